@@ -400,7 +400,9 @@ impl World {
                 let leads = status.role == Role::Leader;
                 status.leader == leader
                     && leads == (leader == Some(host.id))
-                    && (!leads || status.is_redundant || self.hosts.len() < 3)
+                    && (!leads
+                        || status.has_quorum && agent.coordinator.state().has_two_owners_each()
+                        || self.hosts.len() < 3)
                     && agent.coordinator.state().index == version
                     && Some(digest(plane.slots())) == slots
             })

@@ -547,14 +547,13 @@ impl World {
                 .map(|(id, peer)| format!("{id}:{:?}", peer.state))
                 .collect();
             text += &format!(
-                "n{}: {:?} term {} leader {:?}, state {} (installed {}), {}{:?}; alive {alive:?}, {}; {}; connected {:?}\n",
+                "n{}: {:?} term {} leader {:?}, state {} (installed {}), {:?}; alive {alive:?}, {}; {}; connected {:?}\n",
                 host.id,
                 status.role,
                 status.term,
                 status.leader,
                 agent.coordinator.state().index,
                 agent.node.reconciler().installed(),
-                if status.is_redundant { "redundant, " } else { "" },
                 agent.node.controller().record().state(),
                 states.join(" "),
                 members.join(" "),

@@ -4,10 +4,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_agent::MemberStatus;
 use redirector_base::clock::TimeExt as _;
 use redirector_config::{EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::state::MemberState;
+use redirector_status::consensus::MemberStatus;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

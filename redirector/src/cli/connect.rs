@@ -4,11 +4,12 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use redirector_agent::LaggingNode;
 use redirector_agent::change::store;
 use redirector_agent::request::NodesStatus;
-use redirector_agent::{ConsensusStatus, LaggingNode};
 use redirector_base::clock::TimeExt as _;
 use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};
+use redirector_status::consensus::ConsensusStatus;
 use redirector_types::time::Time;
 
 use super::output;

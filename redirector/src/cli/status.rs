@@ -263,8 +263,8 @@ fn list(names: &[String], shown: usize, count: usize) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use redirector_agent::Tolerance;
     use redirector_config::ConfigVersion;
+    use redirector_status::consensus::Tolerance;
 
     use super::*;
     use crate::cli::Arguments;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
-use redirector_agent::MemberStatus;
 use redirector_config::{EditAction, ObjectEdit, ObjectKind};
 use redirector_policy::state::MemberState;
+use redirector_status::consensus::MemberStatus;
 use redirector_types::node::NodeId;
 
 use super::cluster::find_member;

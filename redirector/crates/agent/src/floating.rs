@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use redirector_node::addresses::liveness::Eligibility;
-use redirector_status::problem::{ClusterProblem, ProblemKind};
+use redirector_status::local::FloatingFacts;
 use redirector_types::node::{NodeId, name};
 
 use super::Agent;
@@ -46,28 +46,14 @@ impl Agent {
         self.floating_groups().iter().map(status).collect()
     }
 
-    /// Returns the first local check that fails. A node has each kind of problem once.
-    pub(super) fn local_check_problem(&self) -> Option<ClusterProblem> {
-        let (vip, why) = self.own_floating_groups().find_map(|one| Some((one.group.vips[0], one.check_fault()?)))?;
-        let me = &self.config.running.node.name;
-        let cause = format!("it cannot hold {vip}: {why}");
-        Some(ClusterProblem::new(ProblemKind::LocalCheckFails, me, cause, "redirector get vips -o wide"))
-    }
-
-    /// Describes why floating VIPs may have no second node.
-    pub(super) fn floating_partial_failures(&self) -> Vec<String> {
-        let me = self.config.running.node.id;
-        let failure = |local: &LocalGroup| {
-            let vip = local.group.vips[0];
-            let view = self.view();
-            let has_successor = local.group.nodes.iter().any(|node| *node != me && view.has_vote(*node));
-            match local.ineligible_reason().filter(|_| !local.has_healthy_replica()) {
-                Some(why) => Some(format!("cannot hold {vip}: {why}")),
-                None if has_successor || view.members.len() < 2 => None,
-                None => Some(format!("is the only node that can hold {vip}")),
-            }
-        };
-        self.own_floating_groups().filter_map(failure).collect()
+    pub(super) fn floating_facts(&self) -> Vec<FloatingFacts> {
+        let facts = self.own_floating_groups().map(|local| FloatingFacts {
+            vip: local.group.vips[0],
+            nodes: local.group.nodes.clone(),
+            check_fault: local.check_fault().map(|fault| fault.to_string()),
+            ineligible_reason: local.ineligible_reason().filter(|_| !local.has_healthy_replica()),
+        });
+        facts.collect()
     }
 
     /// Proposes to move a floating VIP, with its VIP group.

@@ -13,7 +13,7 @@ pub mod backends;
 pub mod change;
 mod credentials;
 mod data_dir;
-pub mod diagnosis;
+mod diagnosis;
 mod dns;
 pub mod drill;
 mod event_loop;
@@ -55,9 +55,7 @@ use events::EventRecorder;
 use history::{Observer, services_of_node};
 use host::HostHealth;
 use member::Cluster;
-pub use member::invalid_input::InvalidInputStats;
 pub use member::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
-pub use member::status::{ConsensusStatus, LogStatus, MemberStatus, Tolerance};
 use next_hop_verifier::NextHopVerifier;
 use port_usage::PortUsageWatch;
 use reconcile::configuration::{Finished, Prepared};
@@ -74,6 +72,8 @@ pub use redirector_health::shedding::shedder::LoadStatus;
 use redirector_node::Input;
 use redirector_node::addresses::liveness::ClusterLiveness;
 pub use redirector_policy::backend::drain::DrainStatus;
+use redirector_status::consensus::ConsensusStatus;
+use redirector_status::redundancy::MemberReport;
 use redirector_types::time::Time;
 use request::Snapshot;
 use request::config::ConfigResponse;
@@ -149,33 +149,18 @@ impl Agent {
         Some(ConsensusStatus { unconfirmed_s, is_unreplicated: !self.config.running.replication.enabled, ..status })
     }
 
-    /// Describes the faults despite which this node serves, such as by rerouting. The cluster is not redundant then.
-    fn partial_failures(&self) -> Vec<String> {
-        let mut failures = self.floating_partial_failures();
-        if self.cluster.node.record().verdict.is_link_fault() {
-            failures.push("has a faulty link".to_owned());
-        }
+    /// Returns what this node regularly reports to its peers.
+    fn member_report(&self) -> MemberReport {
+        let synced = self.cluster.messaging.as_ref().and_then(|messaging| messaging.last_sync_status());
+        let mut report = self.facts().report(&self.cluster.state().unwrap_or_default(), &synced.unwrap_or_default());
+        let disk = self.host.disk_problem();
+        report.version = self.unchecked_since.unwrap_or(self.config.saved.running_version());
+        report.cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
+        report.problem = report.problem.or(disk).or_else(|| self.cluster.problem.clone());
         if self.table_growth.failure().is_some() {
-            failures.push("cannot enlarge its flow table".to_owned());
+            report.partial_failures.push("cannot enlarge its flow table".to_owned());
         }
-        let unreached = self.unreached_backends();
-        if !unreached.is_empty() {
-            failures.push(format!("does not reach {}", summary(&unreached)));
-        }
-        let view = self.view();
-        let me = self.config.running.node.id;
-        let held = vip::held(&self.data_plane.maps).unwrap_or_default();
-        let mut held_temporarily = Vec::new();
-        for (vip, ranks) in self.cluster.followed().iter().flat_map(|state| &state.vips) {
-            let holder = ranks.iter().find(|node| view.can_take_over(**node));
-            if holder.is_some_and(|holder| *holder != me) && vip.parse().is_ok_and(|vip| held.contains(&vip)) {
-                held_temporarily.push(vip.clone());
-            }
-        }
-        if !held_temporarily.is_empty() {
-            failures.push(format!("holds {} until the planned holder answers", summary(&held_temporarily)));
-        }
-        failures
+        report
     }
 
     /// Records the state of the configured interfaces.

@@ -23,6 +23,8 @@ use redirector_config::{Config, ConfigVersion};
 use redirector_policy::planner::NodeReport;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{ClusterState, SharedConfig};
+use redirector_status::consensus::ConsensusStatus;
+use redirector_status::snapshot::NodeSnapshot;
 use redirector_transport::quic;
 use redirector_transport::quic::{Identity, Incoming, Transport};
 use redirector_types::node;
@@ -34,10 +36,10 @@ use super::change::store::SavedConfig;
 use super::change::writer::ConfigWriter;
 use super::credentials;
 use super::data_dir::{self, DISK};
-use super::diagnosis::{NodeSnapshot, transport_snapshot};
+use super::diagnosis::add_transport;
 use super::events::EventRecorder;
 use super::member::connections::members;
-use super::member::status::ConsensusStatus;
+use super::member::status::consensus_status;
 use super::request::peer::{Gate, PeerRequest};
 use super::request::{
     self, Changed, Message, NodesStatus, Operation, Rejection, Snapshot, Status, StatusResponse, send,
@@ -227,7 +229,7 @@ impl Witness {
 
     fn status(&self) -> ConsensusStatus {
         let overview = self.handle.overview().borrow().clone();
-        ConsensusStatus::of(overview, &self.state(), &self.transport.counters(), |_| true, true, |_| true)
+        consensus_status(&overview, &self.state(), &self.transport.counters(), BTreeMap::new(), None)
     }
 
     fn respond(&self, message: Message) {
@@ -253,12 +255,11 @@ impl Witness {
             Status::Nodes => {
                 StatusResponse::Nodes(NodesStatus { liveness: None, consensus: Some(Box::new(self.status())) })
             }
-            Status::Findings => StatusResponse::Findings {
-                findings: Box::new(NodeSnapshot {
-                    groups: self.groups.status(),
-                    ..transport_snapshot(name, "redirector-witness", &self.transport, &BTreeMap::new())
-                }),
-            },
+            Status::Findings => {
+                let mut snapshot = NodeSnapshot { groups: self.groups.status(), ..NodeSnapshot::default() };
+                add_transport(&mut snapshot, name, "redirector-witness", &self.transport, &BTreeMap::new());
+                StatusResponse::Findings { findings: Box::new(snapshot) }
+            }
             Status::Breakers => StatusResponse::Breakers { breakers: self.breakers.statuses() },
             _ => StatusResponse::Rejected(self.only_votes()),
         }

@@ -42,7 +42,7 @@ pub struct Peer {
 }
 
 /// Status of a Raft node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct RaftStatus {
     pub role: Role,
@@ -61,9 +61,6 @@ pub struct RaftStatus {
     pub candidates: BTreeSet<NodeId>,
     /// Whether a quorum of the voters is reachable, as far as this node knows.
     pub has_quorum: bool,
-    /// Whether any one node may fail without loss of flows: there is a quorum, and every slot has two owners that
-    /// serve.
-    pub is_redundant: bool,
 }
 
 /// A disk that is neither voter nor learner, as its node describes it.

@@ -1,6 +1,25 @@
-//! What the operator is told.
+//! What the operator is told: problems, redundancy, and the states of nodes and backends.
+//!
+//! Nothing here reads a clock, a socket or a disk. The agent and the simulation pass the same facts, so each seed checks
+//! these rules. Commands, metrics and the console only print the results.
+//!
+//! ```text
+//! Node, facts of its host ─► local ─┬─► MemberReport, of all nodes ─► threats ─► ConsensusStatus ─┐
+//!                                   └─► NodeSnapshot, of all nodes ─────────────────► diagnose ◄──┘
+//!                                                                                        └─► problems ─► Verdict
+//! ```
+//!
+//! Agents exchange the small [`MemberReport`](redundancy::MemberReport) regularly, since drills and upgrades wait for
+//! redundancy. They send a [`NodeSnapshot`](snapshot::NodeSnapshot) only when an operator asks.
 #![deny(missing_docs, unsafe_code)]
 
+pub mod consensus;
+pub mod diagnosis;
+pub mod invalid_input;
+pub mod local;
+pub mod node_state;
 pub mod problem;
+pub mod redundancy;
 pub mod snapshot;
 pub mod upgrade;
+pub mod verdict;

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use redirector_node::heartbeats::detector::{Peer, PeerState};
 use redirector_policy::dial_failure::DialFailure;
 use redirector_policy::lease::status::GroupStatus;
+use redirector_types::node::{NodeId, name};
 use serde::{Deserialize, Serialize};
 
 use crate::problem::ClusterProblem;
@@ -51,6 +53,26 @@ pub struct PeerFault {
     pub dial_failure: Option<DialFailure>,
     /// UDP port of the agents.
     pub port: u16,
+}
+
+impl PeerFault {
+    /// Returns the fault between this member and a peer, if there is one. A witness has no `heartbeats`.
+    pub fn of(
+        id: NodeId,
+        heartbeats: Option<&Peer>,
+        is_connected: bool,
+        dial_failure: Option<DialFailure>,
+        port: u16,
+    ) -> Option<Self> {
+        let heard = match heartbeats.map(|peer| peer.state) {
+            Some(PeerState::Alive | PeerState::Syncing) => Heard::Agent,
+            Some(PeerState::AgentUnreachable) => Heard::DataPlane,
+            Some(PeerState::Suspect | PeerState::Unknown) => Heard::Nothing,
+            None => Heard::NotAsked,
+        };
+        let is_faulty = !is_connected || matches!(heard, Heard::DataPlane | Heard::Nothing);
+        is_faulty.then(|| Self { name: name(id), heard, dial_failure: dial_failure.filter(|_| !is_connected), port })
+    }
 }
 
 /// What heartbeats say about a peer.

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use redirector_agent::ConsensusStatus;
 use redirector_health::heartbeat::LatencySummary;
+use redirector_status::consensus::ConsensusStatus;
 use redirector_status::upgrade::UpgradeStatus;
 
 use super::Views;

@@ -14,7 +14,7 @@ use prometheus_client::collector::Collector;
 pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
-use redirector_agent::diagnosis::NodeSnapshot;
+use redirector_status::snapshot::NodeSnapshot;
 use serde::Deserialize;
 
 use super::Problem;

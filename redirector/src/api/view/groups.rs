@@ -1,10 +1,8 @@
-//! Standby groups, their instances, and what is wrong with them.
+//! Standby groups and their instances.
 
-use std::collections::BTreeMap;
-
-use redirector_agent::diagnosis::NodeSnapshot;
-use redirector_cluster::groups::{GroupStatus, InstanceRole, InstanceStatus};
-use redirector_status::problem::{ClusterProblem, ProblemKind};
+use redirector_cluster::groups::GroupStatus;
+use redirector_status::diagnosis::groups::{absent, join};
+use redirector_status::snapshot::NodeSnapshot;
 
 use super::Source;
 use crate::api::Problem;
@@ -18,52 +16,4 @@ pub(crate) fn groups(source: &dyn Source) -> Result<Vec<GroupStatus>, Problem> {
     let peers = source.ask_peers::<NodeSnapshot>()?;
     let peers = peers.iter().filter_map(|peer| peer.response.as_ref().ok());
     Ok(join([&own].into_iter().chain(peers)))
-}
-
-fn absent(group: &GroupStatus) -> usize {
-    group.instances.iter().filter(|instance| instance.role == InstanceRole::Absent).count()
-}
-
-/// Returns each standby group as the member sees it that knows its newest fencing token and hears most instances. They
-/// report to voters.
-pub(super) fn join<'a>(findings: impl Iterator<Item = &'a NodeSnapshot>) -> Vec<GroupStatus> {
-    let mut best: BTreeMap<&str, &GroupStatus> = BTreeMap::new();
-    for group in findings.flat_map(|findings| &findings.groups) {
-        let known = best.entry(&group.name).or_insert(group);
-        if (group.token, absent(known)) > (known.token, absent(group)) {
-            *known = group;
-        }
-    }
-    best.into_values().cloned().collect()
-}
-
-/// Returns the problem of a standby group, if it has one.
-pub(super) fn problem(group: &GroupStatus) -> Option<ClusterProblem> {
-    let mut reasons: Vec<String> = group.instances.iter().filter_map(reason).collect();
-    reasons.extend(group.choices.clone());
-    for InstanceStatus { node, .. } in group.instances.iter().filter(|instance| instance.has_set_aside) {
-        reasons.push(format!("{node} has set aside files that a resync replaced: review `set-aside` in its storage"));
-    }
-    let name = &group.name;
-    let reasons = reasons.join("; ");
-    let next = "redirector get groups";
-    if group.active().is_some() {
-        return (!reasons.is_empty()).then(|| ClusterProblem::new(ProblemKind::GroupDegraded, name, reasons, next));
-    }
-    let cause = format!("no instance serves{}{reasons}", if reasons.is_empty() { "" } else { ": " });
-    Some(ClusterProblem::new(ProblemKind::GroupDown, name, cause, next))
-}
-
-fn reason(instance: &InstanceStatus) -> Option<String> {
-    let InstanceStatus { node, role, problem, synced_percent, .. } = instance;
-    Some(match (problem, role) {
-        (Some(problem), _) => format!("on {node}, {problem}"),
-        (None, InstanceRole::Active | InstanceRole::Standby) => return None,
-        (None, InstanceRole::Starting) => format!("the application on {node} is starting"),
-        (None, InstanceRole::Syncing) => format!("{node} has synced {} %", synced_percent.unwrap_or(0)),
-        (None, InstanceRole::Stale) => format!("{node} may have missed changes"),
-        (None, InstanceRole::Inconsistent) => format!("{node} is inconsistent, since its resync was interrupted"),
-        (None, InstanceRole::Damaged) => format!("the files on {node} are damaged"),
-        (None, InstanceRole::Absent) => format!("no supervisor responds on {node}"),
-    })
 }

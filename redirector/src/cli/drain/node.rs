@@ -4,9 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use redirector_agent::MemberStatus;
 use redirector_base::clock::TimeExt as _;
 use redirector_policy::state::MemberState;
+use redirector_status::consensus::MemberStatus;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 

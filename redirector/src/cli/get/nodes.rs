@@ -1,8 +1,9 @@
 //! `get nodes`: the nodes, their slots, flow replication and links to them, and the state of the cluster.
 
 use anyhow::Result;
-use redirector_agent::{ConsensusStatus, LinkStatus};
+use redirector_agent::LinkStatus;
 use redirector_health::heartbeat::LatencySummary;
+use redirector_status::consensus::ConsensusStatus;
 use serde::Serialize;
 
 use super::replication;

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::StatusCode;
 use redirector_agent::change::store;
-use redirector_agent::diagnosis::NodeSnapshot;
 use redirector_base::netlink;
 use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{
     CLUSTER_FILE, Config, ConfigVersion, EditAction, NodeConfig, ObjectEdit, ObjectKind, source_field, text,
 };
 use redirector_policy::state::backup::Backup;
+use redirector_status::snapshot::NodeSnapshot;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, MemberRole, NodeName};
 use redirector_types::net::interface::Interface;

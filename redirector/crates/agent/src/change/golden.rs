@@ -8,6 +8,7 @@ use redirector_golden::{Golden, samples};
 use redirector_policy::access::KeyHash;
 use redirector_policy::codec::Kind;
 use redirector_policy::state::{Content, ContentChange};
+use redirector_status::redundancy::MemberReport;
 use redirector_types::node::NodeId;
 
 use super::store::{self, SavedConfig};
@@ -63,12 +64,14 @@ fn requests_keep_their_format() {
     golden.message(Kind::PeerReply, &PeerReply::<()>::Denied);
     golden.message(Kind::PeerReply, &PeerReply::Done(Ok::<String, String>("certificate".to_owned())));
     let response = ConfigResponse {
-        version: ConfigVersion(3),
-        problem: Some("a problem".to_owned()),
-        cannot_vote: true,
-        suspects: [NodeId(2)].into(),
-        partial_failures: vec!["has a fault".to_owned()],
-        has_unsynced_flows: true,
+        report: MemberReport {
+            version: ConfigVersion(3),
+            problem: Some("a problem".to_owned()),
+            cannot_vote: true,
+            suspects: [NodeId(2)].into(),
+            partial_failures: vec!["has a fault".to_owned()],
+            has_unsynced_flows: true,
+        },
         macs: [[2, 0, 0, 0, 0, 1]].into(),
         addresses: [[192, 0, 2, 1].into()].into(),
         rates: Vec::new(),

@@ -86,7 +86,9 @@ impl ConfigPeers {
         let mut unreachable = Vec::new();
         for (id, response) in self.ask(self.nodes.keys().copied().collect(), request, timeout).await {
             match response {
-                Ok(response) => incompatible = incompatible.or_else(|| Some(self.lagging(id, response.problem?))),
+                Ok(response) => {
+                    incompatible = incompatible.or_else(|| Some(self.lagging(id, response.report.problem?)))
+                }
                 Err(_) => unreachable.push(self.nodes[&id].clone()),
             }
         }
@@ -100,7 +102,8 @@ impl ConfigPeers {
     pub(super) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
         for (node, response) in self.versions(self.nodes.keys().copied().collect()).await {
-            if let Some(newer) = response.ok().map(|response| response.version).filter(|newer| *newer > version) {
+            if let Some(newer) = response.ok().map(|response| response.report.version).filter(|newer| *newer > version)
+            {
                 return Err(BootstrapError::Outdated { node, newer, version });
             }
         }
@@ -272,10 +275,10 @@ impl PeerVersions {
         };
         self.waiting = None;
         for (node, response) in &responses {
-            let had_problem = self.of(*node).is_some_and(|before| before.problem.is_some());
-            let what = match &response.problem {
-                Some(problem) if !had_problem => format!("it stays at version {}: {problem}", response.version),
-                None if had_problem => format!("it uses version {} now", response.version),
+            let had_problem = self.of(*node).is_some_and(|before| before.report.problem.is_some());
+            let what = match &response.report.problem {
+                Some(problem) if !had_problem => format!("it stays at version {}: {problem}", response.report.version),
+                None if had_problem => format!("it uses version {} now", response.report.version),
                 _ => continue,
             };
             event_log.note(event_log::Kind::Change, Some(*node), what);
@@ -290,20 +293,25 @@ impl PeerVersions {
 /// Returns why a version is not applied on the node that responded. `None` if it is.
 fn reason(response: Result<ConfigResponse, String>, version: ConfigVersion) -> Option<String> {
     match response {
-        Ok(response) if response.version >= version => None,
-        Ok(response) => Some(response.problem.unwrap_or_else(|| format!("it still uses version {}", response.version))),
+        Ok(response) if response.report.version >= version => None,
+        Ok(response) => Some(
+            response.report.problem.unwrap_or_else(|| format!("it still uses version {}", response.report.version)),
+        ),
         Err(error) => Some(error),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use redirector_status::redundancy::MemberReport;
+
     use super::*;
 
     #[test]
     fn node_lags_until_it_has_the_version() {
         let response = |version, problem: Option<&str>| {
-            Ok(ConfigResponse { version, problem: problem.map(str::to_owned), ..ConfigResponse::default() })
+            let report = MemberReport { version, problem: problem.map(str::to_owned), ..MemberReport::default() };
+            Ok(ConfigResponse { report, ..ConfigResponse::default() })
         };
         assert_eq!(reason(response(ConfigVersion(7), None), ConfigVersion(7)), None);
         assert_eq!(reason(response(ConfigVersion(6), None), ConfigVersion(7)).unwrap(), "it still uses version 6");

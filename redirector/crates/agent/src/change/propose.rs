@@ -14,7 +14,6 @@ use redirector_dataplane::host_addresses;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::probe::authorities;
 use redirector_health::doctor::latency_check;
-use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{Command, CommandError, Content, ContentChange, History, KeySeed};
 use redirector_tables::committed;
@@ -261,26 +260,16 @@ impl Agent {
                 Ok(Some(programs)) => programs.load().await,
                 other => other.map(drop),
             };
-            response.problem = loaded.err().map(|error| with_causes(&error));
+            response.report.problem = loaded.err().map(|error| with_causes(&error));
             responder.send(&response);
         });
     }
 
     /// Returns which version this node uses, and why it could not use a newer one.
     pub(crate) fn config_response(&self) -> ConfigResponse {
-        let disk = self.host.disk_problem();
-        let cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
-        let problem = self.cluster.node.problem().cloned().or(disk).or_else(|| self.cluster.problem.clone());
-        let suspects = self.cluster.node.controller().peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect();
-        let has_unsynced_flows = self.cluster.has_unsynced_flows(self.config.running.node.id);
         let interfaces = || self.data_plane.desired.host_interfaces.values();
         ConfigResponse {
-            version: self.unchecked_since.unwrap_or(self.config.saved.running_version()),
-            problem,
-            cannot_vote,
-            suspects,
-            partial_failures: self.partial_failures(),
-            has_unsynced_flows,
+            report: self.member_report(),
             macs: interfaces().map(|interface| interface.mac).collect(),
             addresses: interfaces()
                 .flat_map(|interface| interface.addresses.iter().take(ADDRESSES_MAX))

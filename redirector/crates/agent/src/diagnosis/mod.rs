@@ -1,87 +1,124 @@
-//! Finds what is wrong, as far as this node can see it. The view `status` asks each node for its [`NodeSnapshot`], and joins
-//! them. Only the counters of drops and of replies are read without a request.
+//! Collects the facts for this node's [`NodeSnapshot`], and adds the problems that only a real host has: its settings,
+//! drops and certificates. Only the counters of drops and of replies are read without a request.
 
-mod backends;
-mod cluster;
 mod drops;
 mod flow_table;
 mod host_policy;
-mod links;
 mod rejections;
 mod replies;
 mod snat;
+mod transport;
 mod veths;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use cluster::lost_redundancy;
-pub(crate) use cluster::transport_snapshot;
 pub(super) use drops::DropWatch;
 pub(super) use host_policy::PolicyWatch;
 use redirector_base::clock::TimeExt as _;
+use redirector_base::event_log;
 use redirector_cluster::groups::Groups;
 use redirector_config::{DnsName, PoolConfig};
-use redirector_node::shedding::metric::Severity;
-use redirector_policy::slots::FULL_SHARE;
-use redirector_types::time::Time;
+use redirector_ebpf::tables::path::RESOLVED;
+use redirector_status::local::{LinkFacts, NodeFacts, PathFacts, SnapshotFacts};
 use redirector_status::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
-pub use redirector_status::snapshot::{Heard, NodeSnapshot, PeerFault};
+use redirector_status::snapshot::NodeSnapshot;
+use redirector_types::time::Time;
 pub(super) use replies::ReplyWatch;
+pub(crate) use transport::add_transport;
 pub(super) use veths::VethWatch;
 
 use super::{Agent, dns};
 use crate::vip;
 
-/// Fill level of the replication queue from which new flows count as not redundant.
-const LATE_REPLICATION_PERCENT: u8 = 70;
-
 impl Agent {
+    /// Returns this node as the rules of `status` need it.
+    pub(crate) fn facts(&self) -> NodeFacts<'_> {
+        NodeFacts {
+            node: &self.cluster.node,
+            config: &self.config.running,
+            desired: &self.data_plane.desired,
+            view: self.view(),
+            held_vips: vip::held(&self.data_plane.maps).unwrap_or_default(),
+            floating: self.floating_facts(),
+            now: Time::now(),
+        }
+    }
+
     /// Returns what this node finds wrong now.
     pub(super) fn findings(&self) -> NodeSnapshot {
         let me = &self.config.running.node.name;
-        let mut findings = match &self.cluster.messaging {
-            Some(messaging) => transport_snapshot(
-                me,
-                "redirector",
-                messaging.transport(),
-                self.cluster.node.controller().detector().peers(),
-            ),
-            None => NodeSnapshot::default(),
-        };
-        findings.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
-        findings.faulty_links = self.nodes_with_faulty_links();
-        findings.shared_fault = self.shared_link_fault();
-        findings.has_filtered_pings = findings.shared_fault.is_some()
+        let mut snapshot = self.evaluate_facts();
+        if let Some(messaging) = &self.cluster.messaging {
+            let heartbeats = self.cluster.node.controller().detector().peers();
+            add_transport(&mut snapshot, me, "redirector", messaging.transport(), heartbeats);
+        }
+        snapshot.has_wrong_heartbeats = self.drops.has_wrong_heartbeats();
+        snapshot.has_filtered_pings = snapshot.shared_fault.is_some()
             && self.cluster.node.links().may_be_filtered(Time::now())
             && self.host_policy.has_traffic();
-        findings.held_vips = vip::held(&self.data_plane.maps).unwrap_or_default();
-        findings.nat_replies = self.replies.findings(&self.data_plane.desired);
+        snapshot.nat_replies = self.replies.findings(&self.data_plane.desired);
         let groups = self.cluster.consensus.as_ref().and_then(|consensus| consensus.groups.as_ref());
-        findings.groups = groups.map(Groups::status).unwrap_or_default();
-        let problems = &mut findings.problems;
-        problems.extend(self.consensus_problems());
+        snapshot.groups = groups.map(Groups::status).unwrap_or_default();
+
+        let problems = &mut snapshot.problems;
         problems.extend(self.config.file_problem());
         problems.extend(self.interface_problems());
-        problems.extend(self.link_problem());
         problems.extend(self.veths.problem(me));
         problems.extend(self.host_policy_problems());
         problems.extend(self.drops.problems(me));
         problems.extend(self.flow_table_problem());
         problems.extend(self.snat_problems());
-        problems.extend(self.health_problems());
-        problems.extend(self.local_check_problem());
-        problems.extend(self.backend_problems());
-        problems.extend(self.backend_link_problems());
-        problems.extend(self.connection_problems());
         problems.extend(self.dns_problems());
         problems.extend(self.controller_problem());
         problems.extend(self.vip_conflicts());
         problems.extend(self.managed_vip_conflicts());
         problems.extend(self.exposure());
-        problems.extend(self.down_services());
         keep_first(problems);
-        findings
+        snapshot
+    }
+
+    /// Returns the part of the snapshot that the simulation has too.
+    fn evaluate_facts(&self) -> NodeSnapshot {
+        let own = self.config_response();
+        let paths = &self.cluster.liveness.paths;
+        self.facts().snapshot(SnapshotFacts {
+            report: &own.report,
+            consensus: self.consensus_status(&own),
+            was_member: self.config.saved.is_committed,
+            managed_pools: self.config.saved.managed.pools().map(|pool| pool.name.as_str()).collect(),
+            links: self.link_facts(),
+            paths: PathFacts {
+                config: &self.config.with_resolved(),
+                faulty: paths.faulty(&self.data_plane.desired),
+                failing_connections: paths.failing_connections(),
+                subnets: self.host.links.as_ref().map_or(&[], |links| &links.subnets),
+                is_resolved: &|id| self.data_plane.maps.neighbours.get(&id, 0).is_ok_and(|word| word & RESOLVED != 0),
+            },
+        })
+    }
+
+    fn link_facts(&self) -> LinkFacts {
+        let watch = &self.host.link_watch;
+        let pinged = self.cluster.node.links().findings(Time::now()).into_iter().map(|finding| finding.address);
+        LinkFacts {
+            without_carrier: self.host.links.as_ref().map(|links| links.without_carrier.clone()).unwrap_or_default(),
+            host_fault: watch.host_fault(),
+            without_route: pinged.filter(|address| watch.lacks_route_by(*address)).collect(),
+        }
+    }
+
+    /// Logs when this node gives its traffic up because of its links, and when that ends.
+    pub(crate) fn log_link_fault(&mut self) {
+        let is_out = self.cluster.node.record().verdict.is_link_fault();
+        if std::mem::replace(&mut self.events.has_link_fault, is_out) == is_out {
+            return;
+        }
+        let what = match self.facts().link_problem(&self.link_facts()).filter(|_| is_out) {
+            Some(problem) => format!("this node has a faulty link: {}", problem.cause),
+            None => "this node accepts traffic again: no peer has a better link".to_owned(),
+        };
+        tracing::warn!("{what}");
+        self.events.event_log.note(event_log::Kind::Own, None, what);
     }
 
     /// Returns a problem of this node. `command` must run on it.
@@ -89,45 +126,8 @@ impl Agent {
         ClusterProblem::on_node(kind, &self.config.running.node.name, cause, command)
     }
 
-    fn down_services(&self) -> Vec<ClusterProblem> {
-        let empty = self.config.running.services_without_backends();
-        let empty_pools: BTreeMap<&String, &String> = empty.map(|service| (&service.name, &service.pool)).collect();
-        let problem = |service: &String| match empty_pools.get(service) {
-            Some(pool) if self.config.saved.managed.pools().any(|managed| managed.name == **pool) => {
-                let cause = "its controller has found no backend";
-                ClusterProblem::new(
-                    ProblemKind::ServiceDown,
-                    service,
-                    cause,
-                    "kubectl get endpointslices -A".to_owned(),
-                )
-            }
-            Some(pool) => {
-                let next = format!("redirector add backend {pool}/NAME address=ADDRESS");
-                ClusterProblem::new(ProblemKind::ServiceDown, service, "its pool has no backend", next)
-            }
-            None => ClusterProblem::service_down(service),
-        };
-        self.cluster
-            .node
-            .backends()
-            .policy
-            .summary()
-            .down_services
-            .iter()
-            .take(PROBLEMS_PER_KIND)
-            .map(problem)
-            .collect()
-    }
-
     fn interface_problems(&self) -> Vec<ClusterProblem> {
         let mut problems = Vec::new();
-        if let Some(names) = self.host.links.as_ref().map(|links| &links.without_carrier)
-            && let Some(first) = names.first()
-        {
-            let cause = format!("there is no carrier on {}", names.join(", "));
-            problems.push(self.own_problem(ProblemKind::InterfaceDown, cause, &format!("ip link show {first}")));
-        }
         let unattached = (!self.host.is_attached).then_some("XDP is not attached to all of its interfaces");
         if let Some(cause) = self.host.links.as_ref().and_then(|links| links.port_problem.as_deref()).or(unattached) {
             problems.push(self.own_problem(ProblemKind::DataPlaneMissing, cause, "redirector doctor"));
@@ -188,38 +188,16 @@ impl Agent {
         };
         self.dns.failures().map(problem).collect()
     }
-
-    fn health_problems(&self) -> Vec<ClusterProblem> {
-        let health = self.host.status(&self.config.running, &self.cluster.node);
-        let mut problems = Vec::new();
-        // A node that is healthy again gets its slots back in steps, and needs no operator for that.
-        if health.slot_share < FULL_SHARE && health.metrics.iter().any(|metric| metric.severity != Severity::Good) {
-            let worse = health.metrics.iter().filter(|metric| metric.severity != Severity::Good);
-            let worse: String = worse.map(|metric| format!("; {} is not good", metric.name)).collect();
-            let score = health.score;
-            let share = health.slot_share;
-            let cause = format!("its health score is {score}, and it keeps {share}/{FULL_SHARE} of its slots{worse}");
-            problems.push(self.own_problem(ProblemKind::NodeUnhealthy, cause, "redirector get health"));
-        }
-        if health.load.load.queue >= LATE_REPLICATION_PERCENT {
-            let cause = "it replicates tracked flows too late, so its failure may break new connections";
-            problems.push(self.own_problem(ProblemKind::NotRedundant, cause, "redirector get stats"));
-        }
-        if health.load.level > 0 {
-            let cause = format!("it denies new flows by their priority: its shed level is {}", health.load.level);
-            problems.push(self.own_problem(ProblemKind::NodeOverloaded, cause, "redirector get health"));
-        }
-        problems
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use redirector_golden::Golden;
     use redirector_policy::codec::Kind;
     use redirector_policy::dial_failure::DialFailure;
+    use redirector_status::snapshot::{Heard, PeerFault};
 
     use super::*;
     use crate::request::StatusResponse;

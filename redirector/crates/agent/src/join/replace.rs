@@ -11,6 +11,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_config::Config;
 use redirector_policy::access::KeyHash;
 use redirector_policy::state::ClusterState;
+use redirector_status::snapshot::{Heard, NodeSnapshot};
 use redirector_transport::join::JoinRequest;
 use redirector_transport::pki::MemberRole;
 use redirector_types::node::NodeId;
@@ -18,7 +19,6 @@ use redirector_types::time::Time;
 use tokio::time::sleep;
 
 use super::{RETRY_PAUSE, Server};
-use crate::diagnosis::{Heard, NodeSnapshot};
 use crate::request::Operation;
 
 /// How long a member may seem to respond after its host has died. Its connection times out after 5 s.

@@ -1,23 +1,12 @@
 //! Faults of the host's own network setup. XDP still answers heartbeats and ARP then, but clients fail.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use redirector_config::{Config, Prefix};
 use redirector_dataplane::host_addresses;
+use redirector_status::local::HostFault;
 
 use crate::vip::Links;
-
-/// What the host lacks.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum HostFault {
-    /// The address of its member, as when a lease has ended.
-    OwnAddress(IpAddr),
-    /// The address that it had in the subnet of this VIP.
-    Subnet(Prefix),
-    /// IP forwarding, which the gateway of mode `nat` needs.
-    Forwarding,
-}
 
 #[derive(Default)]
 pub(super) struct HostFaults {

@@ -13,9 +13,9 @@ use redirector_health::host::Pinger;
 use redirector_node::Node;
 use redirector_node::eligibility::links::Ping;
 use redirector_node::eligibility::meter::Target;
+use redirector_status::local::HostFault;
 use redirector_tables::desired::DesiredTables;
 
-pub(crate) use self::host_faults::HostFault;
 use self::host_faults::HostFaults;
 use self::routes::Upstreams;
 use crate::vip::Links;

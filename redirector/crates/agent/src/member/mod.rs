@@ -3,7 +3,6 @@
 
 pub(crate) mod connections;
 pub(crate) mod heartbeats;
-pub(crate) mod invalid_input;
 pub(crate) mod liveness_status;
 pub(crate) mod raft_client;
 pub(crate) mod status;
@@ -22,19 +21,18 @@ use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{Config, ConfigVersion};
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::configuration::confirm::limit_wait;
-use redirector_node::eligibility::Reach;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::ownership::reconciler::Reconciler;
-use redirector_node::ownership::redundancy;
 use redirector_node::{Input, Node};
 use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
+use redirector_status::consensus::ConsensusStatus;
+use redirector_status::redundancy::HeartbeatFacts;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_transport::quic::{self, StartError};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
-use status::ConsensusStatus;
 use tokio::sync::watch;
 
 use super::change::active::ActiveConfig;
@@ -180,14 +178,6 @@ impl Cluster {
             return Err(ApplyError::LosesQuorum(unreachable.join(" and ")));
         }
         Ok(())
-    }
-
-    /// Returns whether some peers do not have all flows of this node, so that its failure would break connections.
-    pub(super) fn has_unsynced_flows(&self, me: NodeId) -> bool {
-        let alive = self.liveness.maps.alive();
-        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.last_sync_status());
-        let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
-        self.consensus.as_ref().is_some_and(|consensus| !consensus.are_flows_in_sync(is_alive, delivered.as_ref()))
     }
 
     /// Returns whether all these peers have the flows of this node.
@@ -362,62 +352,29 @@ impl Cluster {
         own: &ConfigResponse,
         view: &ClusterLiveness,
     ) -> Option<ConsensusStatus> {
-        let alive = self.liveness.maps.alive();
-        let delivered = self.messaging.as_ref().and_then(|messaging| messaging.last_sync_status());
-        let response = |id| if id == me { Some(own) } else { self.peer_versions.of(id) };
-        let can_vote = |id| response(id).is_none_or(|response| !response.cannot_vote);
-        let is_alive = |id: NodeId| id == me || alive.is_alive(id.0);
         let Some(consensus) = &self.consensus else {
             return self
                 .problem
                 .clone()
                 .map(|problem| ConsensusStatus { problem: Some(problem), ..Default::default() });
         };
-        let mut status = consensus.status(is_alive, delivered.as_ref(), can_vote);
+        let state = self.state().unwrap_or_default();
+        let of_peers = state.members.keys().filter_map(|&id| Some((id, &self.peer_versions.of(id)?.report)));
+        let reports = of_peers.chain([(me, &own.report)]).collect();
+        let heartbeats = Some(HeartbeatFacts::of(self.node.controller(), view.clone()));
+        let mut status =
+            status::consensus_status(&consensus.overview(), &state, &consensus.transport(), reports, heartbeats);
         status.applied = self.node.reconciler().installed();
-        let lacks_copies = |id| is_alive(id) && response(id).is_some_and(|response| response.has_unsynced_flows);
-        status.flows_in_sync &= !status.members.iter().any(|member| lacks_copies(member.node));
-        status.redundant &= status.flows_in_sync;
-        // The committed state follows some seconds later.
-        let troubled = [PeerState::Suspect, PeerState::AgentUnreachable];
-        let is_up =
-            |id: NodeId| status.members.iter().any(|member| member.node == id && member.state == MemberState::Up);
-        status.redundant &= !self.node.controller().peers_in(&troubled).any(is_up);
-        for node in status.members.iter().map(|member| member.node).filter(|id| is_alive(*id)) {
-            let suspects = response(node).into_iter().flat_map(|response| &response.suspects);
-            let suspects = suspects.filter(|id| **id != node && is_alive(**id));
-            status.broken_pairs.extend(suspects.map(|suspect| (name(node), name(*suspect))));
-            let failures = response(node).into_iter().flat_map(|response| &response.partial_failures);
-            status.partial_failures.extend(failures.map(|failure| format!("{} {failure}", name(node))));
-        }
-        // A peer that packets bypass is not asked, so its heartbeats must say why.
-        for (&node, links) in self.node.controller().faulty_peers().iter().filter(|(id, _)| !is_alive(**id)) {
-            let failure = match links.reach {
-                Reach::NoBackend | Reach::NoHost => "does not reach any backend",
-                Reach::NoCarrier => "does not reach the clients: it has no carrier",
-                _ => "has a faulty link",
-            };
-            status.partial_failures.push(format!("{} {failure}", name(node)));
-        }
-        if let Some(state) = self.state().filter(|state| state.members.len() > 1) {
-            status.single_points_of_failure = redundancy::single_points_of_failure(&state, view, me);
-        }
-        status.redundant &= status.partial_failures.is_empty() && status.single_points_of_failure.is_empty();
+
         // Its heartbeats show a peer's cluster even if its agent cannot be reached.
         let begun = self.bootstrapped_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
         status.rivals.extend(begun);
         status.rivals.sort_unstable();
         status.rivals.dedup();
         status.problem.clone_from(&self.problem);
-        if status.version == ConfigVersion::NONE && own.cannot_vote {
-            status.disk_problem.clone_from(&own.problem);
+        if status.version == ConfigVersion::NONE && own.report.cannot_vote {
+            status.disk_problem.clone_from(&own.report.problem);
         }
-        for member in &mut status.members {
-            member.config_version = response(member.node).map(|response| response.version);
-            member.problem = response(member.node).and_then(|response| response.problem.clone());
-        }
-        status.redundant &=
-            status.broken_pairs.is_empty() && status.members.iter().all(|member| member.problem.is_none());
         Some(status)
     }
 

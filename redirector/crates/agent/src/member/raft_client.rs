@@ -16,7 +16,6 @@ use redirector_config::{BackendConfig, Config, ConfigVersion};
 use redirector_ebpf::tables::Slot;
 use redirector_node::RaftView;
 use redirector_node::configuration::confirm::limit_wait;
-use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::ownership::reconciler::Reconciler;
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, Command, Content, LogIndex, Origin};
@@ -27,7 +26,6 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
 use super::connections::PeerMessaging;
-use super::status::ConsensusStatus;
 use crate::change::applied::Durability;
 use crate::change::store::SavedConfig;
 
@@ -301,35 +299,6 @@ impl ConsensusClient {
                 }
             });
         }
-    }
-
-    /// Returns the status. `is_alive` says which nodes this node considers alive, `delivered` which peers are in sync,
-    /// and `can_vote` which nodes can write to their disks.
-    pub(crate) fn status(
-        &self,
-        is_alive: impl Fn(NodeId) -> bool,
-        delivered: Option<&FlowSyncStatus>,
-        can_vote: impl Fn(NodeId) -> bool,
-    ) -> ConsensusStatus {
-        let transport = self.transport();
-        let copied = self.are_flows_in_sync(&is_alive, delivered);
-        let state = self.state.borrow().clone();
-        let overview = self.handle.overview().borrow().clone();
-        ConsensusStatus::of(overview, &state, &transport, is_alive, copied, can_vote)
-    }
-
-    /// Returns whether all alive peers with slots have the flows that this node must send them.
-    pub(super) fn are_flows_in_sync(
-        &self,
-        is_alive: impl Fn(NodeId) -> bool,
-        delivered: Option<&FlowSyncStatus>,
-    ) -> bool {
-        let state = self.state.borrow().clone();
-        let me = self.handle.overview().borrow().me;
-        let has_flows = |id: NodeId| id == me || delivered.is_some_and(|delivered| delivered.to.contains(&id));
-        // A node without slots does not receive flow copies.
-        let needs_flows = |id: NodeId| state.is_up(id) && !state.owns_nothing(id) && is_alive(id);
-        state.members.keys().all(|&id| !needs_flows(id) || has_flows(id))
     }
 
     /// Returns the counters of the transport.

@@ -1,332 +1,91 @@
-//! The status of consensus, for `get nodes`.
+//! Adds the counters of Raft and of the transport to the status of consensus.
 
 use std::collections::BTreeMap;
 
 use redirector_cluster::raft::driver::ConsensusOverview;
-use redirector_config::ConfigVersion;
-use redirector_policy::raft_status::Role;
-use redirector_policy::state::{ClusterState, Drill, LogIndex, Member, MemberState};
-use redirector_status::upgrade::UpgradeStatus;
-use redirector_transport::quic::Counters;
+use redirector_cluster::raft::node::Counters as ConsensusCounters;
+use redirector_policy::state::ClusterState;
+use redirector_status::consensus::{ConsensusStatus, LogStatus};
+use redirector_status::invalid_input::InvalidInputStats;
+use redirector_status::redundancy::{ClusterFacts, HeartbeatFacts, MemberReport};
+use redirector_transport::quic::{Counters as Transport, PeerCounters};
 use redirector_types::node::{NodeId, name};
-use serde::{Deserialize, Serialize};
 
-use super::invalid_input::InvalidInputStats;
-
-/// A member in the committed state.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct MemberStatus {
-    /// Node id.
-    pub node: NodeId,
-    /// Its name.
-    #[serde(default)]
-    pub name: String,
-    /// Its committed state.
-    pub state: MemberState,
-    /// Address of its agent.
-    #[serde(default)]
-    pub address: String,
-    /// Whether this node is connected to its agent.
-    #[serde(default)]
-    pub is_connected: bool,
-    /// Connections of this node to its agent that failed the certificate check on either side.
-    #[serde(default)]
-    pub rejected_certificates: u64,
-    /// Frames of its agent that were truncated, too long, corrupted, or of an unknown version.
-    #[serde(default)]
-    pub damaged_frames: u64,
-    /// The cluster versions that it supports.
-    pub supported_versions: Vec<u8>,
-    /// The version that its agent and this one have agreed on. `None` without a connection, and for this node itself.
-    pub connection_version: Option<u8>,
-    /// `voter` or `learner`. `None` without a Raft membership.
-    pub raft_role: Option<String>,
-    /// Index up to which it has the log. Only the leader knows it.
-    pub log_index: Option<LogIndex>,
-    /// The version of the configuration that it has applied. `None` if it has not responded.
-    #[serde(default)]
-    pub config_version: Option<ConfigVersion>,
-    /// Why it does not use the newest version, or could not use the next one.
-    #[serde(default)]
-    pub problem: Option<String>,
+/// Returns the status of consensus. A witness has neither reports nor heartbeats.
+pub(crate) fn consensus_status(
+    overview: &ConsensusOverview,
+    state: &ClusterState,
+    transport: &Transport,
+    reports: BTreeMap<NodeId, &MemberReport>,
+    heartbeats: Option<HeartbeatFacts>,
+) -> ConsensusStatus {
+    let ConsensusOverview { me, status: raft, counters } = overview;
+    let connected = peers_with(transport, |peer| peer.connected);
+    let refused_by = peers_with(transport, |peer| peer.refuses_this_node);
+    let mut status = ConsensusStatus {
+        stopped: counters.stopped.clone(),
+        incompatible: peers_with(transport, |peer| peer.has_no_common_version).into_iter().map(name).collect(),
+        unlisted: transport.unlisted.iter().copied().map(name).collect(),
+        log: LogStatus {
+            damaged: counters.damaged,
+            repaired: counters.repaired,
+            rejoins: counters.rejoins,
+            removed: counters.removals,
+            disk_failures: counters.disk_failures,
+        },
+        invalid_input: invalid_input(transport, counters),
+        ..ConsensusStatus::of(&ClusterFacts { me: *me, raft, state, connected, refused_by, reports, heartbeats })
+    };
+    for member in &mut status.members {
+        let Some(peer) = transport.peers.get(&member.node) else { continue };
+        member.rejected_certificates = peer.rejected_certificates;
+        member.damaged_frames = peer.damaged_frames;
+        member.connection_version = peer.version.map(|version| version.0);
+    }
+    status
 }
 
-/// Status of consensus, as this node sees it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct ConsensusStatus {
-    /// Raft role of this node.
-    pub role: Role,
-    /// The leader, if there is one.
-    pub leader: Option<NodeId>,
-    /// Raft term.
-    pub term: u64,
-    /// Index of the last committed log entry.
-    pub commit: LogIndex,
-    /// Index of the last log entry that this node's data plane has applied.
-    pub applied: LogIndex,
-    /// Index of the last log entry.
-    pub last_index: LogIndex,
-    /// Version of the committed configuration; 0 without one.
-    pub version: ConfigVersion,
-    /// Version of the formats that the members send and store. `None` outside a cluster.
-    pub cluster_version: Option<u8>,
-    /// The last rolling upgrade.
-    #[serde(default)]
-    pub upgrade: UpgradeStatus,
-    /// Seconds that are left to confirm that version. `None`: it needs no confirmation.
-    #[serde(default)]
-    pub unconfirmed_s: Option<u64>,
-    /// Whether a quorum of the voters is reachable, as far as this node knows.
-    pub quorum: bool,
-    /// Whether any one node may fail without an outage or lost flows, as far as this node knows.
-    pub redundant: bool,
-    /// Whether all alive nodes have the flows that this node must send them.
-    #[serde(default)]
-    pub flows_in_sync: bool,
-    /// Pairs of live nodes of which the first suspects the second. They could not serve each other's flows.
-    #[serde(default)]
-    pub broken_pairs: Vec<(String, String)>,
-    /// Faults of live nodes that rerouting or a temporary VIP holder makes up for, one sentence each.
-    pub partial_failures: Vec<String>,
-    /// What would not be served without some node, one sentence for each such node.
-    pub single_points_of_failure: Vec<String>,
-    /// Why this node cannot talk to others, or take part in consensus.
-    #[serde(default)]
-    pub problem: Option<String>,
-    /// Why consensus has stopped on this node.
-    pub stopped: Option<String>,
-    /// Nodes that support none of this node's cluster versions.
-    pub incompatible: Vec<String>,
-    /// Why its disk keeps this node from joining.
-    #[serde(default)]
-    pub disk_problem: Option<String>,
-    /// Nodes that refuse connections, since their cluster has no such member as this node.
-    #[serde(default)]
-    pub refused_by: Vec<String>,
-    /// Nodes that try to connect, but are no members.
-    #[serde(default)]
-    pub unlisted: Vec<String>,
-    /// Nodes in a cluster without this node.
-    #[serde(default)]
-    pub rivals: Vec<String>,
-    /// Nodes and witnesses that have no Raft log, and ask to join.
-    #[serde(default)]
-    pub candidates: Vec<String>,
-    /// Whether the voters keep a quorum if any one of them fails.
-    #[serde(default)]
-    pub has_spare_voter: bool,
-    /// Whether the configuration switches the replication of flows off.
-    #[serde(default)]
-    pub is_unreplicated: bool,
-    /// Damage and repairs of the log since the agent started.
-    #[serde(default)]
-    pub log: LogStatus,
-    /// Invalid input since the agent started.
-    #[serde(default)]
-    pub invalid_input: InvalidInputStats,
-    /// Whether the CA or the heartbeat key is being replaced.
-    #[serde(default)]
-    pub rotates_keys: bool,
-    /// The last drill.
-    #[serde(default)]
-    pub last_drill: Option<Drill>,
-    /// All members.
-    pub members: Vec<MemberStatus>,
-    /// Nodes that should hold each VIP, in order of preference.
-    #[serde(default)]
-    pub vips: BTreeMap<String, Vec<NodeId>>,
+fn peers_with(transport: &Transport, condition: impl Fn(&PeerCounters) -> bool) -> Vec<NodeId> {
+    transport.peers.iter().filter(|(_, peer)| condition(peer)).map(|(node, _)| *node).collect()
 }
 
-/// Damage and repairs of the log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct LogStatus {
-    /// Number of damaged records.
-    pub damaged: usize,
-    /// How often all damaged records were replaced from peers.
-    pub repaired: usize,
-    /// How often the log was lost, so that this node rejoined as a learner.
-    pub rejoins: usize,
-    /// How often an operator had recovered the cluster without this node, so that it rejoined as a learner.
-    #[serde(default)]
-    pub removed: usize,
-    /// Number of failed writes to disk.
-    pub disk_failures: u64,
+fn invalid_input(transport: &Transport, consensus: &ConsensusCounters) -> InvalidInputStats {
+    let peers = || transport.peers.values();
+    InvalidInputStats {
+        unknown_senders: transport.unknown_senders,
+        over_limit: transport.over_limit,
+        rejected_certificates: peers().map(|peer| peer.rejected_certificates).sum(),
+        damaged_frames: peers().map(|peer| peer.damaged_frames).sum(),
+        bad_checksums: consensus.bad_checksums,
+        newer_formats: consensus.newer_formats,
+        other_clusters: consensus.foreign,
+        no_membership: consensus.wrong_membership,
+        implausible: consensus.implausible,
+        unexpected: consensus.out_of_turn,
+    }
 }
 
-/// The failure that a cluster is built to survive. A cluster that is not built for one has no problem because of that.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Tolerance {
-    /// Any one member may fail.
-    AnyMember,
-    /// Either of two nodes may fail without an outage. No change is possible until it is back.
-    EitherNode,
-    /// A node may fail, but the connections that it tracks break.
-    Unreplicated,
-    /// There is only one node.
-    SingleNode,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl ConsensusStatus {
-    /// Returns the failure that the cluster is built to survive.
-    pub fn tolerance(&self) -> Tolerance {
-        let nodes = self.members.iter().filter(|member| member.state != MemberState::Witness).count();
-        if nodes == 1 {
-            Tolerance::SingleNode
-        } else if self.is_unreplicated {
-            Tolerance::Unreplicated
-        } else if self.members.len() == 2 {
-            Tolerance::EitherNode
-        } else {
-            Tolerance::AnyMember
-        }
-    }
-
-    /// Returns whether the cluster would now survive less than its [`Tolerance`].
-    pub(crate) fn has_lost_redundancy(&self) -> bool {
-        match self.tolerance() {
-            Tolerance::AnyMember => !self.redundant || !self.has_spare_voter,
-            Tolerance::EitherNode => !self.redundant,
-            Tolerance::Unreplicated => !self.single_points_of_failure.is_empty() || !self.partial_failures.is_empty(),
-            Tolerance::SingleNode => false,
-        }
-    }
-
-    /// Returns whether the cluster would survive a further fault.
-    pub fn verdict(&self) -> &'static str {
-        match self {
-            Self { quorum: false, refused_by, .. } if !refused_by.is_empty() => {
-                "not a member: to return this node to the cluster, run `redirector add member` on another node"
-            }
-            Self { problem: Some(_), .. } => "not a member: correct this, and restart the agent",
-            Self { disk_problem: Some(_), .. } => {
-                "not a member yet: this node joins by itself, as soon as it can write to its disk"
-            }
-            Self { version: ConfigVersion::NONE, unlisted, .. } if !unlisted.is_empty() => {
-                "not a member yet: add the [[member]] of these nodes to this node's file, and restart the agent"
-            }
-            Self { version: ConfigVersion::NONE, rivals, .. } if !rivals.is_empty() => {
-                "this node joins the cluster by itself, as soon as a quorum of the cluster's voters is reachable. If it is one \
-                 of two, run `redirector pki token` on the other one, and the command that it prints here, with `--replace`"
-            }
-            Self { rivals, .. } if !rivals.is_empty() => {
-                "two clusters: keep the one that has your services, and follow \"Two clusters\" in recovery.md"
-            }
-            Self { version: ConfigVersion::NONE, .. } => "there is no cluster yet: run `redirector init` on one node",
-            Self { quorum: false, .. } => "no quorum: forwarding continues, but no change is possible",
-            _ if self.tolerance() == Tolerance::SingleNode => "not redundant: this is the only node",
-            Self { redundant: true, .. } if self.tolerance() == Tolerance::EitherNode => {
-                "redundant: either node may fail, but no change is possible until it is back"
-            }
-            Self { redundant: true, has_spare_voter: true, .. } => "redundant: any one node may fail",
-            Self { redundant: true, .. } => {
-                "not redundant for changes: any one node may fail without an outage, but no change is possible until it is back"
-            }
-            Self { flows_in_sync: false, .. } => {
-                "not redundant: not all peers have this node's flows, so its failure would break connections"
-            }
-            Self { broken_pairs, .. } if !broken_pairs.is_empty() => {
-                "not redundant: some nodes do not reach each other, so a failure may break connections"
-            }
-            _ => "not redundant: another fault may break connections or prevent changes",
-        }
-    }
-
-    /// Returns what keeps this node and others from being one cluster, one sentence for each reason.
-    pub fn exclusions(&self) -> Vec<String> {
-        let mut reasons: Vec<String> = self.problem.iter().chain(&self.disk_problem).cloned().collect();
-        reasons.extend(self.stopped.iter().map(|why| format!("consensus has stopped on this node: {why}")));
-        for (nodes, what) in [
-            (&self.incompatible, "and this node have no cluster version in common: upgrade the older one"),
-            (&self.refused_by, "does not accept this node as a member"),
-            (&self.unlisted, "tries to connect, but has no [[member]] here"),
-            (&self.rivals, "is in a cluster without this node"),
-        ] {
-            reasons.extend(nodes.iter().map(|node| format!("{node} {what}")));
-        }
-        reasons
-    }
-
-    /// Builds the status from its parts.
-    pub(crate) fn of(
-        overview: ConsensusOverview,
-        state: &ClusterState,
-        transport: &Counters,
-        is_alive: impl Fn(NodeId) -> bool,
-        copied: bool,
-        can_vote: impl Fn(NodeId) -> bool,
-    ) -> Self {
-        let ConsensusOverview { me, status, counters } = overview;
-        let peer = |id: NodeId| transport.peers.get(&id);
-        let is_reached = |id: NodeId| id == me || peer(id).is_some_and(|peer| peer.connected);
-        // The connection to a failed node can stay open for a while.
-        let is_down = |id: NodeId| state.members.get(&id).is_some_and(|member| member.state() == MemberState::Down);
-        let counts = |id: &NodeId| is_reached(*id) && !is_down(*id) && can_vote(*id);
-        let voters = state.voters().count();
-        let reachable = state.voters().filter(counts).count();
-        let refused_by = transport.peers.iter().filter(|(_, peer)| peer.refuses_this_node);
-        let refused_by: Vec<String> = refused_by.map(|(node, _)| name(*node)).collect();
-        let incompatible = transport.peers.iter().filter(|(_, peer)| peer.has_no_common_version);
-        let member = |(&node, member): (&NodeId, &Member)| MemberStatus {
-            node,
-            name: state.name(node),
-            state: member.state(),
-            address: member.address.clone(),
-            is_connected: is_reached(node),
-            rejected_certificates: peer(node).map_or(0, |peer| peer.rejected_certificates),
-            damaged_frames: peer(node).map_or(0, |peer| peer.damaged_frames),
-            supported_versions: state.supported_by(node).numbers().collect(),
-            connection_version: peer(node).and_then(|peer| peer.version).map(|version| version.0),
-            raft_role: member
-                .membership
-                .map(|membership| if membership.votes { "voter" } else { "learner" }.to_owned()),
-            log_index: status.peers.iter().find(|peer| peer.id == node).and_then(|peer| peer.matched),
-            config_version: None,
-            problem: None,
+    #[test]
+    fn nonzero_counters_are_summed_and_listed() {
+        let peer = |rejected_certificates, damaged_frames| PeerCounters {
+            rejected_certificates,
+            damaged_frames,
+            ..PeerCounters::default()
         };
-        Self {
-            role: status.role,
-            leader: status.leader,
-            term: status.term,
-            commit: status.commit,
-            applied: status.applied,
-            last_index: status.last,
-            version: state.config.version,
-            unconfirmed_s: None,
-            cluster_version: (!state.members.is_empty()).then_some(state.cluster_version.0),
-            upgrade: UpgradeStatus::of(state),
-            quorum: status.has_quorum,
-            redundant: status.is_redundant
-                && state.has_two_owners_of(is_alive)
-                && copied
-                && status.rivals.is_empty()
-                && refused_by.is_empty(),
-            problem: None,
-            disk_problem: None,
-            stopped: counters.stopped.clone(),
-            incompatible: incompatible.map(|(node, _)| name(*node)).collect(),
-            refused_by,
-            unlisted: transport.unlisted.iter().map(|node| name(*node)).collect(),
-            rivals: status.rivals.iter().map(|node| name(*node)).collect(),
-            candidates: status.candidates.iter().map(|node| name(*node)).collect(),
-            flows_in_sync: copied,
-            broken_pairs: Vec::new(),
-            partial_failures: Vec::new(),
-            single_points_of_failure: Vec::new(),
-            has_spare_voter: status.has_quorum && reachable.saturating_sub(1) * 2 > voters,
-            is_unreplicated: false,
-            log: LogStatus {
-                damaged: counters.damaged,
-                repaired: counters.repaired,
-                rejoins: counters.rejoins,
-                removed: counters.removals,
-                disk_failures: counters.disk_failures,
-            },
-            invalid_input: InvalidInputStats::of(transport, &counters),
-            rotates_keys: state.rotates_keys(),
-            last_drill: state.drill,
-            members: state.members.iter().map(member).collect(),
-            vips: state.vips.clone(),
-        }
+        let peers = [(NodeId(2), peer(3, 0)), (NodeId(3), peer(1, 5))].into();
+        let transport = Transport { peers, unknown_senders: 7, ..Transport::default() };
+        let consensus = ConsensusCounters { foreign: 2, out_of_turn: 1, ..ConsensusCounters::default() };
+        let rejected = invalid_input(&transport, &consensus);
+        assert_eq!((rejected.rejected_certificates, rejected.damaged_frames), (4, 5));
+        assert_eq!(
+            rejected.summary().unwrap(),
+            "invalid input since the agent started: 7 connections from non-members, 4 failed certificate checks, \
+             5 damaged frames, 2 consensus messages of another cluster, 1 unexpected consensus messages"
+        );
+        assert_eq!(InvalidInputStats::default().summary(), None);
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::ContentChange;
-use redirector_types::node::NodeId;
+use redirector_status::redundancy::MemberReport;
 use serde::{Deserialize, Serialize};
 
 use crate::rates::RateSample;
@@ -26,18 +26,9 @@ pub enum ConfigRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfigResponse {
-    /// The running version.
-    pub(crate) version: ConfigVersion,
-    /// Why the node cannot run the configuration, or why a newer version is not applied.
-    pub(crate) problem: Option<String>,
-    /// Whether its vote does not count for changes: it cannot write to its disk, or consensus does not run.
-    pub(crate) cannot_vote: bool,
-    /// Nodes that it does not reach by heartbeats.
-    pub(crate) suspects: BTreeSet<NodeId>,
-    /// Faults that another node, or this one, makes up for. Each continues a sentence that starts with its name.
-    pub(crate) partial_failures: Vec<String>,
-    /// Whether some nodes lack flows that it must send them.
-    pub(crate) has_unsynced_flows: bool,
+    /// Its version, and what its peers need to evaluate redundancy.
+    #[serde(flatten)]
+    pub(crate) report: MemberReport,
     /// The MAC addresses with which it answers for VIPs.
     pub(crate) macs: BTreeSet<Mac>,
     /// The first IP addresses of each of its interfaces. A controller must not assign them.

@@ -17,6 +17,8 @@ use redirector_config::ConfigVersion;
 use redirector_health::backend::checker::status::PathStatus;
 use redirector_health::shedding::shedder::LoadStatus;
 use redirector_node::shedding::metric::{AreaStatus, MetricStatus};
+use redirector_status::consensus::ConsensusStatus;
+use redirector_status::snapshot::NodeSnapshot;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -24,10 +26,8 @@ use utoipa::ToSchema;
 
 use super::reply::{Changed, Rejection};
 use crate::backends::BackendStatus;
-use crate::diagnosis::NodeSnapshot;
 use crate::history::{FailoverTimes, NodeHistory};
 use crate::member::liveness_status::LivenessStatus;
-use crate::member::status::ConsensusStatus;
 use crate::rates::{RateSample, ServedRates};
 use crate::vip::floating::FloatingStatus;
 

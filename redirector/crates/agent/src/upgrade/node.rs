@@ -82,12 +82,12 @@ impl Agent {
     /// Returns why this node is not ready.
     fn not_ready_reason(&self, state: &ClusterState) -> Option<String> {
         let config = &self.config.running;
-        let own = self.config_response();
+        let own = self.member_report();
         if !self.cluster.consensus.as_ref().is_some_and(|consensus| consensus.overview().status.has_quorum) {
             return Some(NO_QUORUM.to_owned());
         }
         let view = self.view();
-        let unreached = self.unreached_backends();
+        let unreached = self.facts().unreached_backends();
         let suspecting = view.suspecting(config.node.id).next();
         let is_behind = state.turn().is_some_and(|turn| self.cluster.node.reconciler().installed() < turn.id);
         if own.problem.is_some() {

@@ -19,11 +19,10 @@
 //!    its flows over; see [`Reconciler::should_defer`].
 //! 7. **Flows get new copies.** The next tick passes the new table to [flow sync](crate::flow_sync).
 //! 8. **The result is checked.** The [`audit`] compares the maps with the committed state and with the peers' digests,
-//!    and repairs them. [`redundancy`] finds the nodes whose failure the cluster would not survive now.
+//!    and repairs them.
 //!
 //! [`Reconciler::report`]: reconciler::Reconciler::report
 //! [`Reconciler::should_defer`]: reconciler::Reconciler::should_defer
 
 pub mod audit;
 pub mod reconciler;
-pub mod redundancy;

@@ -12,6 +12,7 @@
 
 pub mod backends;
 pub mod checked_path;
+pub mod faults;
 pub mod host_check;
 pub mod l4_plan;
 pub mod monitor_ids;

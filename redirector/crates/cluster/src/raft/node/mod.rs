@@ -35,7 +35,6 @@ mod status;
 mod unsafe_recover;
 mod validate;
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -92,8 +91,6 @@ struct NodeCommon {
     rng: SeededRng,
     tick: u64,
     state: Arc<ClusterState>,
-    /// Whether every slot has two live owners in this state. Cached, since the check visits all slots.
-    two_owners_each: RefCell<(Arc<ClusterState>, bool)>,
     out: Vec<Action>,
     counters: Counters,
     proposals: u64,

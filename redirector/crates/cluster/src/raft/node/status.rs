@@ -1,7 +1,6 @@
 //! Status and counters of a Raft node.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use redirector_policy::codec::FrameError;
 use redirector_policy::raft_status::{RaftStatus, Role};
@@ -60,7 +59,6 @@ impl<D: Disk> RaftNode<D> {
             rivals: BTreeSet::new(),
             candidates: BTreeSet::new(),
             has_quorum: false,
-            is_redundant: false,
         };
         let running = match &self.phase {
             Phase::Unread(_) => return still(Role::Unread),
@@ -79,7 +77,6 @@ impl<D: Disk> RaftNode<D> {
             applied,
             last: LogIndex(raft.raft_log.last_index()),
             has_quorum,
-            is_redundant: has_quorum && self.own.has_two_owners_each(),
             peers: running.peers(&self.own),
             rivals: self.own.rivals(),
             candidates: self.join_candidates().map(|(id, _)| id).collect(),
@@ -93,15 +90,6 @@ impl<D: Disk> RaftNode<D> {
 }
 
 impl super::NodeCommon {
-    /// Returns whether every slot has two owners that serve.
-    fn has_two_owners_each(&self) -> bool {
-        let mut known = self.two_owners_each.borrow_mut();
-        if !Arc::ptr_eq(&known.0, &self.state) {
-            *known = (self.state.clone(), self.state.has_two_owners_each());
-        }
-        known.1
-    }
-
     /// Returns whether a node was heard within the shortest election timeout.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         node == self.config.node || self.last_heard.get(&node).is_some_and(|&at| self.tick - at <= ELECTION as u64)

@@ -57,7 +57,7 @@ fn three_nodes_commit_the_same_state() {
     let rejected = CommandError::Version { present: ConfigVersion(2), expected: ConfigVersion(1) };
     let result = net.propose(leader, &stale);
     assert!(matches!(result, Some(ProposalResult::Committed { outcome: Err(why), .. }) if why == rejected));
-    assert!(net.machines[&leader].status().is_redundant);
+    assert!(net.machines[&leader].status().has_quorum);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn proposal_without_quorum_fails() {
     net.isolate(&[leader]);
     net.run(100);
     assert_eq!(net.propose(leader, &text("minority")), Some(ProposalResult::Rejected(ProposalError::NoQuorum)));
-    assert!(!net.machines[&leader].status().is_redundant);
+    assert!(!net.machines[&leader].status().has_quorum);
     let index = net.commit(&text("quorum"));
     net.heal();
     net.until_agreed();

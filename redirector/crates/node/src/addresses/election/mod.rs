@@ -41,7 +41,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 pub use self::rules::ShouldHold;
-pub(crate) use self::rules::should_hold;
+pub use self::rules::should_hold;
 use self::rules::{has_new_failure, has_quorum, is_first_only_without_agent, may_be_unannounced, watcher};
 use super::liveness::{ClusterLiveness, Eligibility};
 

@@ -16,7 +16,7 @@ pub enum ShouldHold {
 }
 
 /// Returns whether node `me` should hold a VIP: all better-ranked nodes are out.
-pub(crate) fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> ShouldHold {
+pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> ShouldHold {
     if view.eligibility == Eligibility::LastResort {
         return ShouldHold::Perhaps;
     }

@@ -70,7 +70,6 @@ impl World {
             rivals: BTreeSet::new(),
             candidates: BTreeSet::new(),
             has_quorum: true,
-            is_redundant: true,
         }
     }
 

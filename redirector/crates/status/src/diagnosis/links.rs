@@ -2,15 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use redirector_status::problem::{ClusterProblem, ProblemKind};
-
-use super::peers::Reports;
+use super::Snapshots;
+use crate::problem::{ClusterProblem, ProblemKind};
 
 /// Replaces the nodes' problems with their links by one, if all of them have the same. No link of a node is the cause then.
-pub(super) fn join_shared_fault(reports: &mut Reports, is_witness: impl Fn(&str) -> bool) -> Option<ClusterProblem> {
-    let of_nodes: Vec<_> = reports.iter().filter(|(name, _)| !is_witness(name)).map(|(_, findings)| findings).collect();
+pub(super) fn join_shared_fault(
+    snapshots: &mut Snapshots,
+    is_witness: impl Fn(&str) -> bool,
+) -> Option<ClusterProblem> {
+    let of_nodes: Vec<_> =
+        snapshots.iter().filter(|(name, _)| !is_witness(name)).map(|(_, snapshot)| snapshot).collect();
     let shared = of_nodes.first()?.shared_fault.clone()?;
-    if !of_nodes.iter().all(|findings| findings.shared_fault.as_ref().is_some_and(|own| own.kind == shared.kind)) {
+    if !of_nodes.iter().all(|snapshot| snapshot.shared_fault.as_ref().is_some_and(|own| own.kind == shared.kind)) {
         return None;
     }
     // Peers that do not respond say nothing, and a lossy link of this node is the likely cause of that.
@@ -19,29 +22,29 @@ pub(super) fn join_shared_fault(reports: &mut Reports, is_witness: impl Fn(&str)
     {
         return None;
     }
-    for findings in reports.values_mut() {
-        findings.problems.retain(|problem| problem.kind != ProblemKind::LinkFaulty);
-        findings.faulty_links.clear();
+    for snapshot in snapshots.values_mut() {
+        snapshot.problems.retain(|problem| problem.kind != ProblemKind::LinkFaulty);
+        snapshot.faulty_links.clear();
     }
-    let is_harmless = reports.values().any(|findings| findings.has_filtered_pings);
+    let is_harmless = snapshots.values().any(|snapshot| snapshot.has_filtered_pings);
     (!is_harmless).then_some(shared)
 }
 
 /// Removes the problems that faulty links explain, and adds one for each such node. `me` has asked the other nodes.
 pub(super) fn blame_faulty_links(
     me: &str,
-    reports: &mut Reports,
+    snapshots: &mut Snapshots,
     unanswered: &mut Vec<ClusterProblem>,
     effects: &mut Vec<ClusterProblem>,
 ) {
-    let faulty: BTreeSet<String> = reports.values().flat_map(|findings| &findings.faulty_links).cloned().collect();
+    let faulty: BTreeSet<String> = snapshots.values().flat_map(|snapshot| &snapshot.faulty_links).cloned().collect();
     if faulty.is_empty() {
         return;
     }
-    for (node, findings) in reports.iter_mut() {
-        findings.peers.retain(|peer| !faulty.contains(node) && !faulty.contains(&peer.name));
+    for (node, snapshot) in snapshots.iter_mut() {
+        snapshot.peers.retain(|peer| !faulty.contains(node) && !faulty.contains(&peer.name));
         if faulty.contains(node) {
-            findings.problems.retain(|problem| problem.subject == *node);
+            snapshot.problems.retain(|problem| problem.subject == *node);
         }
     }
     unanswered.retain(|problem| !faulty.contains(me) && !faulty.contains(&problem.subject));

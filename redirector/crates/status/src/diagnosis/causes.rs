@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use redirector_status::problem::{ClusterProblem, ProblemKind};
+use crate::problem::{ClusterProblem, Impact, ProblemKind};
 
 /// The name of each backend that runs on a node, and that node.
 pub(super) type BackendHosts = HashMap<String, String>;
@@ -12,7 +12,7 @@ pub(super) fn keep_causes(mut problems: Vec<ClusterProblem>, hosts: &BackendHost
     let has = |kind| problems.iter().any(|problem| problem.kind == kind);
     let lacks_redundancy = has(ProblemKind::NotRedundant);
     if has(ProblemKind::NoQuorum)
-        && let Some(cause) = problems.iter_mut().find(|problem| separates_members(problem.kind))
+        && let Some(cause) = problems.iter_mut().find(|problem| problem.kind.impact() == Impact::Partition)
     {
         cause.cause += ". A node that has no quorum meanwhile accepts no change";
     }
@@ -23,11 +23,6 @@ pub(super) fn keep_causes(mut problems: Vec<ClusterProblem>, hosts: &BackendHost
     problems.iter().filter(is_cause).cloned().collect()
 }
 
-/// Returns whether the problem keeps a member from talking to others.
-fn separates_members(kind: ProblemKind) -> bool {
-    (ProblemKind::AgentDown..=ProblemKind::LinkFaulty).contains(&kind)
-}
-
 fn explains(cause: &ClusterProblem, effect: &ClusterProblem, hosts: &BackendHosts) -> bool {
     use ProblemKind::*;
 
@@ -36,13 +31,13 @@ fn explains(cause: &ClusterProblem, effect: &ClusterProblem, hosts: &BackendHost
     match (cause.kind, effect.kind) {
         // A node that replicates too late has a fault of its own, which lasts when the other one is repaired.
         (kind, NotRedundant) => effect.subject == "cluster" && kind.explains_lost_redundancy(),
-        (kind, NoQuorum) => separates_members(kind),
+        (kind, NoQuorum) => kind.impact() == Impact::Partition,
         (HeartbeatsLost, AgentPortBlocked) | (InterfaceDown | HostPolicy, LinkFaulty) => is_same,
         (InterfaceDown | LinkFaulty, NodeUnhealthy) => is_same,
         (NodeDown | LinkFaulty, BackendDown | BackendAddressUnused | BackendLacksVip) => is_host(),
         (BackendLacksVip, BackendLacksVip | BackendDown) if pool_of(effect) == Some(&cause.subject) => true,
         // Nodes notice a symptom at different times. Until then, they only see that the backend fails.
-        (kind, BackendDown) => kind.explains_down_backend() && is_same,
+        (kind, BackendDown) => kind.impact() == Impact::Backend && is_same,
         (ConnectionsFail, ConnectionsFail) => pool_of(cause) == Some(&effect.subject),
         (RouterUnreachable | NetworkFaulty | HostPolicy | DriverDrops | ChecksumsUnfinished, ConnectionsFail) => true,
         (LinkFaulty, ConnectionsFail) => is_host() || pool_of(effect).is_none(),

@@ -1,7 +1,5 @@
 //! Counters of invalid input from other hosts.
 
-use redirector_cluster::raft::node::Counters as ConsensusCounters;
-use redirector_transport::quic::Counters as Transport;
 use serde::{Deserialize, Serialize};
 
 /// Invalid input since the agent started. For members, `get nodes` also shows it by peer.
@@ -31,22 +29,6 @@ pub struct InvalidInputStats {
 }
 
 impl InvalidInputStats {
-    pub(crate) fn of(transport: &Transport, consensus: &ConsensusCounters) -> Self {
-        let peers = || transport.peers.values();
-        Self {
-            unknown_senders: transport.unknown_senders,
-            over_limit: transport.over_limit,
-            rejected_certificates: peers().map(|peer| peer.rejected_certificates).sum(),
-            damaged_frames: peers().map(|peer| peer.damaged_frames).sum(),
-            bad_checksums: consensus.bad_checksums,
-            newer_formats: consensus.newer_formats,
-            other_clusters: consensus.foreign,
-            no_membership: consensus.wrong_membership,
-            implausible: consensus.implausible,
-            unexpected: consensus.out_of_turn,
-        }
-    }
-
     /// Returns all counters that are not zero as one line, or `None`.
     pub fn summary(&self) -> Option<String> {
         let counts = [
@@ -64,33 +46,5 @@ impl InvalidInputStats {
         let parts = counts.iter().filter(|(count, _)| *count != 0).map(|(count, what)| format!("{count} {what}"));
         let parts: Vec<String> = parts.collect();
         (!parts.is_empty()).then(|| format!("invalid input since the agent started: {}", parts.join(", ")))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use redirector_transport::quic::PeerCounters;
-    use redirector_types::node::NodeId;
-
-    use super::*;
-
-    #[test]
-    fn nonzero_counters_are_summed_and_listed() {
-        let peer = |rejected_certificates, damaged_frames| PeerCounters {
-            rejected_certificates,
-            damaged_frames,
-            ..PeerCounters::default()
-        };
-        let peers = [(NodeId(2), peer(3, 0)), (NodeId(3), peer(1, 5))].into();
-        let transport = Transport { peers, unknown_senders: 7, ..Transport::default() };
-        let consensus = ConsensusCounters { foreign: 2, out_of_turn: 1, ..ConsensusCounters::default() };
-        let rejected = InvalidInputStats::of(&transport, &consensus);
-        assert_eq!((rejected.rejected_certificates, rejected.damaged_frames), (4, 5));
-        assert_eq!(
-            rejected.summary().unwrap(),
-            "invalid input since the agent started: 7 connections from non-members, 4 failed certificate checks, \
-             5 damaged frames, 2 consensus messages of another cluster, 1 unexpected consensus messages"
-        );
-        assert_eq!(InvalidInputStats::default().summary(), None);
     }
 }

@@ -5,14 +5,17 @@ use std::collections::BTreeMap;
 
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::NodeSet;
+use redirector_node::addresses::election::{ShouldHold, should_hold};
+use redirector_node::addresses::liveness::{ClusterLiveness, Eligibility};
 use redirector_policy::state::ClusterState;
-use redirector_types::node::{NodeId, name};
+use redirector_types::node::NodeId;
 
-use crate::addresses::election::{ShouldHold, should_hold};
-use crate::addresses::liveness::{ClusterLiveness, Eligibility};
-
-/// Describes what would not be served without some node, one sentence for each such node. `view` is that of node `me`.
-pub fn single_points_of_failure(state: &ClusterState, view: &ClusterLiveness, me: NodeId) -> Vec<String> {
+/// Describes what would not be served without a node, for each such node. `view` is that of node `me`.
+pub(super) fn single_points_of_failure(
+    state: &ClusterState,
+    view: &ClusterLiveness,
+    me: NodeId,
+) -> BTreeMap<NodeId, String> {
     let mut losses: BTreeMap<NodeId, String> = BTreeMap::new();
     for (vip, ranks) in &state.vips {
         let can_hold = |node: &&NodeId| eligibility(view, me, **node) == Eligibility::Ready;
@@ -30,7 +33,7 @@ pub fn single_points_of_failure(state: &ClusterState, view: &ClusterLiveness, me
             losses.entry(owner).or_insert_with(|| "no node would have the flows of its slots".to_owned());
         }
     }
-    losses.into_iter().map(|(node, loss)| format!("without {}, {loss}", name(node))).collect()
+    losses
 }
 
 /// Returns whether another node would hold a VIP after the failure of its holder.

@@ -4,21 +4,36 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_base::clock::TimeExt as _;
 use redirector_config::{
     Advertise, BackendConfig, BackendState, Config, Mode, PathConfig, PoolConfig, Prefix, VipConfig,
 };
 use redirector_ebpf::tables::names::kind;
-use redirector_ebpf::tables::path::RESOLVED;
-use redirector_health::backend::checker::faults::{FailingConnections, FaultyPath};
 use redirector_node::eligibility::targets::BackendHost;
+use redirector_node::path_health::faults::{FailingConnections, FaultyPath};
 use redirector_policy::backend::BackendId;
-use redirector_status::problem::{ClusterProblem, ProblemKind};
 
-use crate::Agent;
+use super::NodeFacts;
+use crate::problem::{ClusterProblem, ProblemKind};
 
 /// No path waits longer for the end of its hold-down.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(60);
+
+/// What a host has found out about its paths to backends.
+pub struct PathFacts<'a> {
+    /// The running configuration, with the backends from DNS.
+    pub config: &'a Config,
+    /// The paths that fail their checks, or whose ends have symptoms.
+    pub faulty: Vec<FaultyPath>,
+    /// The paths in use that fail their passive check.
+    pub failing_connections: Vec<FailingConnections>,
+    /// This host's subnets, each with its interface.
+    pub subnets: &'a [(String, Prefix)],
+    /// Returns whether the next hop with this id answers ARP or ND.
+    pub is_resolved: &'a dyn Fn(u32) -> bool,
+}
+
+/// The configured backends with the modes of their pools, by pool and name.
+type Configured<'a> = HashMap<(&'a str, &'a str), (Mode, &'a BackendConfig)>;
 
 /// A faulty path with its configuration.
 struct Case<'a> {
@@ -40,95 +55,92 @@ struct Case<'a> {
     subnets: &'a [(String, Prefix)],
 }
 
-impl Agent {
-    /// Names the backends on which the connections of clients fail, or their pool if no other backend does better.
-    pub(super) fn connection_problems(&self) -> Vec<ClusterProblem> {
-        let problem = |FailingConnections { backend, fault, is_outlier }| {
-            let name = self.data_plane.desired.registry.name(kind::BACKEND, backend.into())?;
-            let (subject, cause) = if is_outlier {
-                (
-                    name,
-                    format!("it passes its checks, but {fault}: check its route and its firewall towards the clients"),
-                )
-            } else {
-                (
-                    name.split_once('/')?.0,
-                    format!("this pool passes its checks, but {fault}: check the way back to the clients"),
-                )
-            };
-            Some(ClusterProblem::new(ProblemKind::ConnectionsFail, subject, cause, "redirector get backends -o wide"))
-        };
-        self.cluster.liveness.paths.failing_connections().into_iter().filter_map(problem).collect()
+impl NodeFacts<'_> {
+    pub(super) fn backend_problems(&self, paths: &PathFacts<'_>) -> Vec<ClusterProblem> {
+        let mut problems = self.path_problems(paths);
+        problems
+            .extend(self.node.links().hosts_without_large_frames().filter_map(|host| self.large_frame_problem(host)));
+        problems.extend(paths.failing_connections.iter().filter_map(|failing| self.connection_problem(failing)));
+        problems
     }
 
-    /// Names one backend of each host that has stopped answering large pings.
-    pub(super) fn backend_link_problems(&self) -> Vec<ClusterProblem> {
-        let problem = |host: &BackendHost| {
-            let registry = &self.data_plane.desired.registry;
-            let name = host.backends.iter().filter_map(|id| registry.name(kind::BACKEND, id.0.into())).min()?;
-            let cause = "it has stopped answering large pings, so clients may stall: check its MTU, that of its switch port, \
-                         and its firewall";
-            let next = format!("ping -c 3 -M do -s 1452 {}", host.target.address);
-            Some(ClusterProblem::new(ProblemKind::BackendDown, name, cause, next))
+    /// Names a backend on which the connections of clients fail, or its pool if no other backend does better.
+    fn connection_problem(&self, failing: &FailingConnections) -> Option<ClusterProblem> {
+        let name = self.desired.registry.name(kind::BACKEND, failing.backend.into())?;
+        let fault = &failing.fault;
+        let (subject, cause) = if failing.is_outlier {
+            (name, format!("it passes its checks, but {fault}: check its route and its firewall towards the clients"))
+        } else {
+            let (pool, _) = name.split_once('/')?;
+            (pool, format!("this pool passes its checks, but {fault}: check the way back to the clients"))
         };
-        self.cluster.node.links().hosts_without_large_frames().filter_map(problem).collect()
+        Some(ClusterProblem::new(ProblemKind::ConnectionsFail, subject, cause, "redirector get backends -o wide"))
+    }
+
+    /// Names one backend of a host that has stopped answering large pings.
+    fn large_frame_problem(&self, host: &BackendHost) -> Option<ClusterProblem> {
+        let name =
+            host.backends.iter().filter_map(|id| self.desired.registry.name(kind::BACKEND, id.0.into())).min()?;
+        let cause = "it has stopped answering large pings, so clients may stall: check its MTU, that of its switch port, \
+                     and its firewall";
+        let next = format!("ping -c 3 -M do -s 1452 {}", host.target.address);
+        Some(ClusterProblem::new(ProblemKind::BackendDown, name, cause, next))
+    }
+
+    fn path_problems(&self, paths: &PathFacts<'_>) -> Vec<ClusterProblem> {
+        // A large site has tens of thousands of backends to index.
+        if paths.faulty.is_empty() {
+            return Vec::new();
+        }
+        let backends = paths.config.pools.iter().flat_map(|pool| {
+            pool.backends.iter().map(|backend| ((pool.name.as_str(), backend.name.as_str()), (pool.mode, backend)))
+        });
+        let backends: Configured<'_> = backends.collect();
+        let advertised = advertised(paths.config);
+
+        let mut problems = Vec::new();
+        for fault in paths.faulty.iter().filter(|fault| !self.is_caused_by_link(fault)) {
+            // A removed backend has no configuration, and is no problem.
+            let Some(case) = self.case(fault, paths, &backends) else { continue };
+            let mut found = case.problems(&advertised);
+            if self.is_replica(BackendId(fault.backend), case.name) {
+                found.retain(|problem| problem.kind != ProblemKind::BackendDown);
+            }
+            problems.extend(found);
+        }
+        paths.config.pools.iter().for_each(|pool| join_tunnel_problems(pool, &mut problems));
+        problems
+    }
+
+    /// Returns whether the link of the backend's node is faulty, or this node's own link has caused the hold-down.
+    fn is_caused_by_link(&self, fault: &FaultyPath) -> bool {
+        let backends = self.node.backends();
+        let was_isolated = backends.policy.isolated_at().is_some_and(|at| self.now - at < HOLD_DOWN_MAX);
+        backends.checks.behind_faulty_links.contains(&BackendId(fault.backend)) || fault.is_recovering && was_isolated
     }
 
     /// A replica fails the probe that asks for the primary. A standby that fails only some services is faulty.
     fn is_replica(&self, id: BackendId, name: &str) -> bool {
-        let backends = self.cluster.node.backends();
+        let backends = self.node.backends();
         backends.policy.summary().is_standby(name) && !backends.checks.closed.contains_key(&id)
     }
 
-    pub(super) fn backend_problems(&self) -> Vec<ClusterProblem> {
-        let desired = &self.data_plane.desired;
-        let faulty = self.cluster.liveness.paths.faulty(desired);
-        if faulty.is_empty() {
-            return Vec::new();
-        }
-        let config = &*self.config.with_resolved();
-        let backends = config.pools.iter().flat_map(|pool| {
-            pool.backends.iter().map(|backend| ((pool.name.as_str(), backend.name.as_str()), (pool.mode, backend)))
-        });
-        let backends: HashMap<_, _> = backends.collect();
-        let subnets = self.host.links.as_ref().map_or(&[][..], |links| &links.subnets);
-        let advertised = advertised(config);
-        let problems_of = |fault: &FaultyPath| {
-            // Its link is named instead.
-            if self.cluster.node.backends().checks.behind_faulty_links.iter().any(|id| id.0 == fault.backend) {
-                return None;
+    fn case<'a>(&'a self, fault: &'a FaultyPath, paths: &PathFacts<'a>, backends: &Configured<'a>) -> Option<Case<'a>> {
+        let PathFacts { config, subnets, .. } = *paths;
+        let desired = self.desired;
+        let name = desired.registry.name(kind::BACKEND, fault.backend.into())?;
+        let &(mode, backend) = backends.get(&name.split_once('/')?)?;
+        let rank = desired.backends.get(&fault.backend)?.paths.iter().position(|path| *path == fault.path)?;
+        let entry = desired.paths.get(&fault.path)?;
+        let (next_hop, interface, is_resolved) = match desired.registry.next_hop(entry.neighbour) {
+            Some((next_hop, interface)) if !entry.ends_on_node() => {
+                (next_hop, interface, (paths.is_resolved)(entry.neighbour))
             }
-            // This node's own link has caused the hold-down.
-            if fault.is_recovering
-                && self.cluster.node.backends().policy.isolated_at().is_some_and(|at| at.elapsed() < HOLD_DOWN_MAX)
-            {
-                return None;
-            }
-            // A removed backend has no configuration, and is no problem.
-            let name = desired.registry.name(kind::BACKEND, fault.backend.into())?;
-            let &(mode, backend) = backends.get(&name.split_once('/')?)?;
-            let rank = desired.backends.get(&fault.backend)?.paths.iter().position(|path| *path == fault.path)?;
-            let entry = desired.paths.get(&fault.path)?;
-            let (next_hop, interface, is_resolved) = match desired.registry.next_hop(entry.neighbour) {
-                Some((next_hop, interface)) if !entry.ends_on_node() => {
-                    let word = self.data_plane.maps.neighbours.get(&entry.neighbour, 0);
-                    (next_hop, interface, word.is_ok_and(|word| word & RESOLVED != 0))
-                }
-                _ => (backend.address, config.interfaces.first()?.name.as_str(), true),
-            };
-            let path = backend.paths.get(rank)?;
-            let snat_source = config.own_source(backend.address).filter(|_| mode == Mode::Snat);
-            let case =
-                Case { name, mode, backend, path, interface, next_hop, snat_source, fault, is_resolved, subnets };
-            let mut problems = case.problems(&advertised);
-            if self.is_replica(BackendId(fault.backend), name) {
-                problems.retain(|problem| problem.kind != ProblemKind::BackendDown);
-            }
-            Some(problems)
+            _ => (backend.address, config.interfaces.first()?.name.as_str(), true),
         };
-        let mut problems = faulty.iter().filter_map(problems_of).flatten().collect();
-        config.pools.iter().for_each(|pool| join_tunnel_problems(pool, &mut problems));
-        problems
+        let path = backend.paths.get(rank)?;
+        let snat_source = config.own_source(backend.address).filter(|_| mode == Mode::Snat);
+        Some(Case { name, mode, backend, path, interface, next_hop, snat_source, fault, is_resolved, subnets })
     }
 }
 

@@ -1,24 +1,23 @@
-//! Names the faults between nodes. Each end of a broken pair blames the other one, so it takes the findings of all nodes
+//! Names the faults between nodes. Each end of a broken pair blames the other one, so it takes the snapshots of all nodes
 //! to tell which is at fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_agent::diagnosis::{Heard, NodeSnapshot, PeerFault};
+use super::Snapshots;
 use redirector_policy::dial_failure::DialFailure;
-use redirector_status::problem::{ClusterProblem, ProblemKind};
 
-/// The findings of the nodes that have responded, by name.
-pub(super) type Reports = BTreeMap<String, NodeSnapshot>;
+use crate::problem::{ClusterProblem, ProblemKind};
+use crate::snapshot::{Heard, NodeSnapshot, PeerFault};
 
 /// A node that reports a fault, and the peer.
 type Pair<'a> = (&'a str, &'a PeerFault);
 
 /// Returns the problems that follow from the faults between nodes.
-pub(super) fn problems(reports: &Reports) -> Vec<ClusterProblem> {
+pub(super) fn problems(snapshots: &Snapshots) -> Vec<ClusterProblem> {
     let mut by_kind: BTreeMap<ProblemKind, Vec<Pair<'_>>> = BTreeMap::new();
-    for (node, findings) in reports {
-        for peer in &findings.peers {
-            for kind in kinds(findings, peer, reports) {
+    for (node, snapshot) in snapshots {
+        for peer in &snapshot.peers {
+            for kind in kinds(snapshot, peer, snapshots) {
                 by_kind.entry(kind).or_default().push((node, peer));
             }
         }
@@ -36,9 +35,10 @@ pub(super) fn problems(reports: &Reports) -> Vec<ClusterProblem> {
 }
 
 /// Returns what is wrong between a node and a peer: with their heartbeats, and with their connection.
-fn kinds(node: &NodeSnapshot, peer: &PeerFault, reports: &Reports) -> impl Iterator<Item = ProblemKind> {
+fn kinds(node: &NodeSnapshot, peer: &PeerFault, snapshots: &Snapshots) -> impl Iterator<Item = ProblemKind> {
     let runs = |peer: &PeerFault| {
-        reports.contains_key(&peer.name) || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoResponse)
+        snapshots.contains_key(&peer.name)
+            || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoResponse)
     };
     // XDP does not count wrong heartbeats by sender. They come from a peer that runs but times out, if there is one.
     let has_other_suspect = || node.peers.iter().any(|other| other.heard == Heard::Nothing && runs(other));
@@ -47,7 +47,7 @@ fn kinds(node: &NodeSnapshot, peer: &PeerFault, reports: &Reports) -> impl Itera
             Some(ProblemKind::KeyMismatch)
         }
         Heard::Nothing if runs(peer) => Some(ProblemKind::HeartbeatsLost),
-        Heard::Nothing | Heard::NotAsked if !runs(peer) && !is_heard(&peer.name, reports) => {
+        Heard::Nothing | Heard::NotAsked if !runs(peer) && !is_heard(&peer.name, snapshots) => {
             Some(ProblemKind::NodeDown)
         }
         Heard::Nothing => Some(ProblemKind::HeartbeatsLost),
@@ -69,8 +69,8 @@ fn kinds(node: &NodeSnapshot, peer: &PeerFault, reports: &Reports) -> impl Itera
 }
 
 /// Returns whether any node gets heartbeats from a peer that it cannot talk to.
-fn is_heard(name: &str, reports: &Reports) -> bool {
-    let mut faults = reports.values().flat_map(|findings| &findings.peers);
+fn is_heard(name: &str, snapshots: &Snapshots) -> bool {
+    let mut faults = snapshots.values().flat_map(|snapshot| &snapshot.peers);
     faults.any(|peer| peer.name == name && matches!(peer.heard, Heard::Agent | Heard::DataPlane))
 }
 
@@ -158,12 +158,12 @@ mod tests {
 
     /// Returns the problems if each of these nodes has the same fault with its peers.
     fn named(
-        reports: &[(&str, &[&str])],
+        snapshots: &[(&str, &[&str])],
         heard: Heard,
         dial_failure: Option<DialFailure>,
         is_key_wrong: bool,
     ) -> String {
-        let findings = |peers: &[&str]| NodeSnapshot {
+        let snapshot = |peers: &[&str]| NodeSnapshot {
             peers: peers
                 .iter()
                 .map(|name| PeerFault { name: (*name).to_owned(), heard, dial_failure, port: 4201 })
@@ -171,9 +171,9 @@ mod tests {
             has_wrong_heartbeats: is_key_wrong,
             ..NodeSnapshot::default()
         };
-        let reports = reports.iter().map(|(node, peers)| ((*node).to_owned(), findings(peers))).collect();
+        let snapshots = snapshots.iter().map(|(node, peers)| ((*node).to_owned(), snapshot(peers))).collect();
         let names =
-            problems(&reports).into_iter().map(|problem| format!("{} {}", problem.kind.name(), problem.subject));
+            problems(&snapshots).into_iter().map(|problem| format!("{} {}", problem.kind.name(), problem.subject));
         names.collect::<Vec<_>>().join(", ")
     }
 

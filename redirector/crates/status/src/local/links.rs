@@ -1,67 +1,93 @@
 //! Links that lose frames, or do not lead to the clients or the backends.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::Kind;
+use redirector_config::Prefix;
 use redirector_node::eligibility::Reach;
 use redirector_node::eligibility::meter::{LinkFinding, LinkSymptom};
-use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_types::node::name;
-use redirector_types::time::Time;
 
-use crate::Agent;
-use crate::link_watch::HostFault;
+use super::NodeFacts;
+use crate::problem::{ClusterProblem, ProblemKind};
 
-impl Agent {
+/// What a host knows about its links without pings.
+#[derive(Default)]
+pub struct LinkFacts {
+    /// The configured interfaces that have no carrier.
+    pub without_carrier: Vec<String>,
+    /// The first fault of its own network setup.
+    pub host_fault: Option<HostFault>,
+    /// The routers by which it has lost its default route.
+    pub without_route: BTreeSet<IpAddr>,
+}
+
+/// What the host lacks.
+#[derive(Clone, Copy, Debug)]
+pub enum HostFault {
+    /// The address of its member, as when a lease has ended.
+    OwnAddress(IpAddr),
+    /// The address that it had in the subnet of this VIP.
+    Subnet(Prefix),
+    /// IP forwarding, which the gateway of mode `nat` needs.
+    Forwarding,
+}
+
+impl NodeFacts<'_> {
     fn has_link_fault(&self) -> bool {
-        self.cluster.node.record().verdict.is_link_fault()
+        self.node.record().verdict.is_link_fault()
     }
 
     pub(super) fn nodes_with_faulty_links(&self) -> BTreeSet<String> {
-        let peers = self.cluster.node.controller().faulty_peers().keys().copied().map(name);
+        let peers = self.node.controller().faulty_peers().keys().copied().map(name);
         // Checks and heartbeats time out seconds before the node hands over.
         let is_faulty = self.has_link_fault() || self.loses_frames();
-        peers.chain(is_faulty.then(|| self.config.running.node.name.clone())).collect()
+        peers.chain(is_faulty.then(|| self.config.node.name.clone())).collect()
     }
 
     fn loses_frames(&self) -> bool {
-        let reading = self.cluster.node.links().reading();
+        let reading = self.node.links().reading();
         reading.is_losing || reading.is_unsteady
     }
 
-    pub(super) fn link_problem(&self) -> Option<ClusterProblem> {
-        let (fault, command) = self.describe_link_fault()?;
+    pub(super) fn carrier_problem(&self, links: &LinkFacts) -> Option<ClusterProblem> {
+        let command = format!("ip link show {}", links.without_carrier.first()?);
+        let cause = format!("there is no carrier on {}", links.without_carrier.join(", "));
+        Some(self.own_problem(ProblemKind::InterfaceDown, cause, &command))
+    }
+
+    /// Returns the fault of this node's links, with its effect.
+    pub fn link_problem(&self, links: &LinkFacts) -> Option<ClusterProblem> {
+        let (fault, command) = self.describe_link_fault(links)?;
         let effect = if self.has_link_fault() { "other nodes have its traffic" } else { "it still serves" };
         Some(self.own_problem(ProblemKind::LinkFaulty, format!("{fault}: {effect}"), &command))
     }
 
     /// Returns what is wrong with this node's links, and a command that shows it.
-    fn describe_link_fault(&self) -> Option<(String, String)> {
+    fn describe_link_fault(&self, links: &LinkFacts) -> Option<(String, String)> {
         let is_out = self.has_link_fault();
-        let links = self.cluster.node.links();
-        let watch = &self.host.link_watch;
-        let (fault, command) = match (watch.host_fault(), self.link_finding()) {
+        let pings = self.node.links();
+        let (fault, command) = match (links.host_fault, self.link_finding()) {
             (Some(HostFault::OwnAddress(address)), _) => (format!("it has lost its address {address}"), "ip address"),
             (Some(HostFault::Subnet(vip)), _) => {
                 (format!("it has lost its address in the subnet of {vip}"), "ip address")
             }
             // Without a handover, `host-policy` or `interface-down` says all.
-            _ if links.reading().reach == Reach::NoCarrier && !is_out => return None,
+            _ if pings.reading().reach == Reach::NoCarrier && !is_out => return None,
             (Some(HostFault::Forwarding), _) => ("IP forwarding is off".to_owned(), "redirector doctor"),
-            _ if links.reading().reach == Reach::NoCarrier => {
+            _ if pings.reading().reach == Reach::NoCarrier => {
                 ("it has no carrier towards the clients".to_owned(), "ip link")
             }
-            (None, Some(LinkFinding { address, .. })) if watch.lacks_route_by(address) => (
+            (None, Some(LinkFinding { address, .. })) if links.without_route.contains(&address) => (
                 format!("it has lost its default route by {address}"),
                 if address.is_ipv4() { "ip route" } else { "ip -6 route" },
             ),
             // No peer gets replies either, or this node would have handed over.
-            (None, Some(finding)) if !is_out && links.may_filter_pings(finding.address, Time::now()) => return None,
+            (None, Some(finding)) if !is_out && pings.may_filter_pings(finding.address, self.now) => return None,
             (None, Some(finding)) => return Some((finding.cause.clone(), ping_command(&finding))),
             _ if self.loses_frames() => ("its link has begun to lose frames".to_owned(), "ip -s link"),
             _ if !is_out => return None,
-            _ if self.cluster.node.backends().checks.is_isolated => {
+            _ if self.node.backends().checks.is_isolated => {
                 ("it reaches no backend, but other nodes do".to_owned(), "redirector get backends")
             }
             _ => ("its link was faulty a moment ago".to_owned(), "redirector get events"),
@@ -70,21 +96,16 @@ impl Agent {
     }
 
     fn link_finding(&self) -> Option<LinkFinding> {
-        self.cluster
-            .node
-            .links()
-            .findings(Time::now())
-            .into_iter()
-            .find(|finding| finding.is_certain || self.has_link_fault())
+        self.node.links().findings(self.now).into_iter().find(|finding| finding.is_certain || self.has_link_fault())
     }
 
     /// Returns the problem of the site if all nodes have the same finding as this one.
-    pub(super) fn shared_link_fault(&self) -> Option<ClusterProblem> {
+    pub(super) fn shared_link_fault(&self, links: &LinkFacts) -> Option<ClusterProblem> {
         let finding = self.link_finding()?;
         let address = finding.address;
-        let next = format!("{}   # on {}", ping_command(&finding), self.config.running.node.name);
+        let next = format!("{}   # on {}", ping_command(&finding), self.config.node.name);
         let (kind, subject, cause) = match finding.symptom {
-            LinkSymptom::Unreachable if self.host.link_watch.lacks_route_by(address) => {
+            LinkSymptom::Unreachable if links.without_route.contains(&address) => {
                 return Some(ClusterProblem::new(
                     ProblemKind::RouterUnreachable,
                     address.to_string(),
@@ -102,20 +123,6 @@ impl Agent {
             }
         };
         Some(ClusterProblem::new(kind, subject, cause, next))
-    }
-
-    /// Logs when this node gives its traffic up because of its links, and when that ends.
-    pub(crate) fn log_link_fault(&mut self) {
-        let is_out = self.has_link_fault();
-        if std::mem::replace(&mut self.events.has_link_fault, is_out) == is_out {
-            return;
-        }
-        let what = match self.link_problem().filter(|_| is_out) {
-            Some(problem) => format!("this node has a faulty link: {}", problem.cause),
-            None => "this node accepts traffic again: no peer has a better link".to_owned(),
-        };
-        tracing::warn!("{what}");
-        self.events.event_log.note(Kind::Own, None, what);
     }
 }
 

@@ -1,13 +1,12 @@
-//! Evaluates a summary. The headline, the exit status, the metrics and the console all show this verdict.
+//! Evaluates the problems. The headline, the exit status, the metrics and the console all show this verdict.
 //!
 //! A summary stores no verdict. It follows from the problems each time, so it cannot contradict them.
 
-use redirector_agent::Tolerance;
-use redirector_status::problem::{ClusterProblem, ProblemKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Summary;
+use crate::consensus::Tolerance;
+use crate::problem::{ClusterProblem, Impact, ProblemKind};
 
 /// How the cluster serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -36,62 +35,46 @@ pub struct Verdict {
     pub redundancy: Option<String>,
 }
 
-/// A summary with its verdict, as `status` prints it.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct StatusReport {
-    #[serde(flatten)]
-    verdict: Verdict,
-    #[serde(flatten)]
-    summary: Summary,
-}
-
-impl From<Summary> for StatusReport {
-    fn from(summary: Summary) -> Self {
-        Self { verdict: summary.verdict(), summary }
-    }
-}
-
-impl Summary {
-    /// Evaluates the problems.
-    pub fn verdict(&self) -> Verdict {
-        let (state, headline) = self.health();
+impl Verdict {
+    /// Evaluates the problems that `node` has found. `tolerance` is `None` without an agent, or without a cluster.
+    pub fn of(node: &str, has_agent: bool, tolerance: Option<Tolerance>, problems: &[ClusterProblem]) -> Self {
+        let (state, headline) = Self::health(node, has_agent, problems);
         let ends_redundancy =
             |problem: &ClusterProblem| problem.kind == ProblemKind::NotRedundant || problem.ends_redundancy;
-        let (is_redundant, redundancy) = match self.tolerance {
+        let (is_redundant, redundancy) = match tolerance {
             None => (false, None),
-            Some(_) if self.problems.iter().any(ends_redundancy) => (false, Some("not redundant")),
+            Some(_) if problems.iter().any(ends_redundancy) => (false, Some("not redundant")),
             Some(Tolerance::AnyMember) => (true, Some("redundant")),
             Some(Tolerance::EitherNode) => (true, Some("redundant, but a change needs both nodes")),
             Some(Tolerance::Unreplicated) => (false, Some("flows are not replicated")),
             Some(Tolerance::SingleNode) => (false, Some("single node")),
         };
-        Verdict { state, headline, is_redundant, redundancy: redundancy.map(str::to_owned) }
+        Self { state, headline, is_redundant, redundancy: redundancy.map(str::to_owned) }
     }
 
-    fn health(&self) -> (ClusterHealth, String) {
-        if !self.has_agent {
-            return (ClusterHealth::Unknown, format!("unknown: the agent of {} does not respond", self.node));
+    fn health(node: &str, has_agent: bool, problems: &[ClusterProblem]) -> (ClusterHealth, String) {
+        if !has_agent {
+            return (ClusterHealth::Unknown, format!("unknown: the agent of {node} does not respond"));
         }
-        if self.problems.iter().any(|problem| problem.kind == ProblemKind::NodeRemoved && problem.subject == self.node)
-        {
-            return (ClusterHealth::Unknown, format!("unknown: {} was removed from the cluster", self.node));
+        if problems.iter().any(|problem| problem.kind == ProblemKind::NodeRemoved && problem.subject == node) {
+            return (ClusterHealth::Unknown, format!("unknown: {node} was removed from the cluster"));
         }
-        if self.problems.iter().any(|problem| problem.kind == ProblemKind::NodeIsolated) {
-            return (ClusterHealth::Unknown, format!("unknown: {} is isolated", self.node));
+        if problems.iter().any(|problem| problem.kind == ProblemKind::NodeIsolated) {
+            return (ClusterHealth::Unknown, format!("unknown: {node} is isolated"));
         }
-        if let Some(router) = self.problems.iter().find(|problem| problem.kind == ProblemKind::RouterUnreachable) {
+        if let Some(router) = problems.iter().find(|problem| problem.kind == ProblemKind::RouterUnreachable) {
             return (ClusterHealth::Down, format!("down: no node reaches {}", router.subject));
         }
         // Effects come last, and clients know the service better than its group.
-        if let Some(last) = self.problems.iter().rfind(|problem| problem.kind.is_outage()) {
-            let mut same = self.problems.iter().filter(|problem| problem.kind == last.kind);
+        if let Some(last) = problems.iter().rfind(|problem| problem.kind.impact() == Impact::Outage) {
+            let mut same = problems.iter().filter(|problem| problem.kind == last.kind);
             let first = same.next().unwrap_or(last);
             let others = if same.next().is_some() { " and others are" } else { " is" };
             return (ClusterHealth::Down, format!("down: {}{others} not served", first.subject));
         }
-        let do_clients_fail = self.problems.iter().any(|problem| problem.kind.fails_clients());
+        let do_clients_fail = problems.iter().any(|problem| problem.kind.impact() == Impact::Clients);
         let effect = if do_clients_fail { "and some clients fail" } else { "but no service is down" };
-        match self.problems.len() {
+        match problems.len() {
             0 => (ClusterHealth::Well, "all is well".to_owned()),
             1 => (ClusterHealth::Degraded, format!("degraded: 1 problem, {effect}")),
             count => (ClusterHealth::Degraded, format!("degraded: {count} problems, {effect}")),
@@ -101,14 +84,14 @@ impl Summary {
 
 #[cfg(test)]
 mod tests {
-    use redirector_agent::diagnosis::{NodeSnapshot, lost_redundancy};
-    use redirector_agent::{ConsensusStatus, MemberStatus};
     use redirector_config::ConfigVersion;
     use redirector_policy::state::MemberState::{self, Drained, Up, Witness};
     use serde_json::json;
 
-    use super::super::{Reports, join, summary_if_removed};
     use super::*;
+    use crate::consensus::{ConsensusStatus, MemberStatus};
+    use crate::diagnosis::{Survey, diagnose};
+    use crate::snapshot::NodeSnapshot;
 
     fn consensus(states: &[MemberState], redundant: bool, has_spare_voter: bool) -> ConsensusStatus {
         let member = |(id, state): (u8, &MemberState)| -> MemberStatus {
@@ -120,11 +103,15 @@ mod tests {
         ConsensusStatus { members, version, quorum: true, redundant, has_spare_voter, ..ConsensusStatus::default() }
     }
 
-    /// Returns the summary of a cluster that has problems of these kinds too.
-    fn summary(consensus: &ConsensusStatus, kinds: &[ProblemKind]) -> Summary {
-        let others = kinds.iter().map(|kind| ClusterProblem::new(*kind, "web", "", ""));
-        let problems = join(&Reports::new(), Vec::new(), others.chain(lost_redundancy(consensus)).collect());
-        Summary { has_agent: true, tolerance: Some(consensus.tolerance()), problems, ..Summary::default() }
+    /// Returns the problems of a cluster whose node `web` reports these kinds.
+    fn problems(consensus: &ConsensusStatus, kinds: &[ProblemKind]) -> Vec<ClusterProblem> {
+        let problems = kinds.iter().map(|kind| ClusterProblem::new(*kind, "web", "", "")).collect();
+        let own = Some(NodeSnapshot { problems, ..NodeSnapshot::default() });
+        diagnose(Survey { own, consensus: Some(consensus), ..Survey::default() }).problems
+    }
+
+    fn verdict(consensus: &ConsensusStatus, kinds: &[ProblemKind]) -> Verdict {
+        Verdict::of("web", true, Some(consensus.tolerance()), &problems(consensus, kinds))
     }
 
     #[test]
@@ -133,12 +120,13 @@ mod tests {
         let flags = [(false, false), (false, true), (true, false), (true, true)];
         for (states, (redundant, has_spare_voter)) in clusters.iter().flat_map(|one| flags.map(|flags| (one, flags))) {
             let consensus = consensus(states, redundant, has_spare_voter);
-            let others = ProblemKind::ALL.chunks(1).filter(|kind| kind != &[ProblemKind::NotRedundant]);
+            let others = ProblemKind::ALL
+                .chunks(1)
+                .filter(|kind| !matches!(kind, [ProblemKind::NotRedundant | ProblemKind::NodeRemoved]));
             for kinds in others.chain([&[][..]]) {
-                let summary = summary(&consensus, kinds);
-                let verdict = summary.verdict();
+                let verdict = verdict(&consensus, kinds);
                 let label = format!("{states:?} {redundant} {has_spare_voter} {kinds:?}: {verdict:?}");
-                assert_eq!(verdict.state == ClusterHealth::Well, summary.problems.is_empty(), "{label}");
+                assert_eq!(verdict.state == ClusterHealth::Well, problems(&consensus, kinds).is_empty(), "{label}");
                 assert_eq!(verdict.is_redundant, consensus.verdict().starts_with("redundant"), "{label}");
                 let is_lost = verdict.redundancy.as_deref() == Some("not redundant");
                 assert!(!(is_lost && verdict.state == ClusterHealth::Well), "{label}");
@@ -148,35 +136,32 @@ mod tests {
 
     #[test]
     fn problem_that_only_a_peer_sees_ends_redundancy() {
-        let verdict = summary(&consensus(&[Up, Up, Up], true, true), &[ProblemKind::NotRedundant]).verdict();
+        let verdict = verdict(&consensus(&[Up, Up, Up], true, true), &[ProblemKind::NotRedundant]);
         assert_eq!((verdict.state, verdict.is_redundant), (ClusterHealth::Degraded, false));
     }
 
     #[test]
     fn two_healthy_servers_are_redundant_until_one_is_drained() {
-        let verdict = summary(&consensus(&[Up, Up], true, false), &[]).verdict();
+        let verdict = verdict(&consensus(&[Up, Up], true, false), &[]);
         assert_eq!((verdict.state, verdict.is_redundant), (ClusterHealth::Well, true));
-        let drained = summary(&consensus(&[Up, Drained], false, false), &[]);
-        assert_eq!(drained.problems[0].next, "redirector undrain n2");
+        let drained = problems(&consensus(&[Up, Drained], false, false), &[]);
+        assert_eq!(drained[0].next, "redirector undrain n2");
     }
 
     #[test]
     fn verdict_tells_degraded_from_down_and_unknown() {
         let healthy = consensus(&[Up, Up, Up], true, true);
-        assert_eq!(summary(&healthy, &[ProblemKind::BackendDown]).verdict().state, ClusterHealth::Degraded);
-        let down = summary(&healthy, &[ProblemKind::BackendDown, ProblemKind::ServiceDown]);
-        assert_eq!(down.verdict().headline, "down: web is not served");
-        assert_eq!(Summary { has_agent: false, ..down }.verdict().state, ClusterHealth::Unknown);
+        assert_eq!(verdict(&healthy, &[ProblemKind::BackendDown]).state, ClusterHealth::Degraded);
+        let down = verdict(&healthy, &[ProblemKind::BackendDown, ProblemKind::ServiceDown]);
+        assert_eq!(down.headline, "down: web is not served");
+        assert_eq!(Verdict::of("web", false, None, &[]).state, ClusterHealth::Unknown);
     }
 
     #[test]
     fn removed_node_reports_only_its_removal() {
-        let problems =
-            [ProblemKind::BackendDown, ProblemKind::NodeRemoved].map(|kind| ClusterProblem::new(kind, "lb3", "", ""));
-        let summary =
-            summary_if_removed(&NodeSnapshot { problems: problems.into(), ..NodeSnapshot::default() }).unwrap();
-        assert_eq!(summary.problems.len(), 1);
-        assert_eq!(summary.verdict().headline, "unknown: lb3 was removed from the cluster");
-        assert!(summary_if_removed(&NodeSnapshot::default()).is_none());
+        let cluster = consensus(&[Up, Up, Up], false, false);
+        let kinds = [ProblemKind::BackendDown, ProblemKind::NodeRemoved];
+        assert_eq!(problems(&cluster, &kinds).len(), 1);
+        assert_eq!(verdict(&cluster, &kinds).headline, "unknown: web was removed from the cluster");
     }
 }

@@ -1,0 +1,66 @@
+//! What is wrong with paths, for `status`.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::passive::PassiveFault;
+use super::path_set::PathSet;
+use super::path_state::PathState;
+use super::shared_probe::SharedProbe;
+
+/// A path that fails its checks, or whose end has symptoms.
+#[derive(Debug, Default)]
+pub struct FaultyPath {
+    /// Id of the path.
+    pub path: u16,
+    /// Id of its backend.
+    pub backend: u16,
+    /// Why it is out, or why some of its services are closed.
+    pub failure: Option<String>,
+    /// Whether it is out, and another path of the backend serves.
+    pub is_replaced: bool,
+    /// Whether it passes its checks again, and only waits for the end of its hold-down.
+    pub is_recovering: bool,
+    /// Whether its end does not respond to L4 checks.
+    pub is_unreachable: bool,
+    /// A VIP at which its end times out, although it responds at its own address.
+    pub unreachable_vip: Option<IpAddr>,
+    /// The VIPs for which its end answers ARP or ND.
+    pub claimed_vips: Vec<IpAddr>,
+    /// A UDP service, and the other address that its replies come from.
+    pub wrong_source: Option<(SocketAddr, IpAddr)>,
+}
+
+impl FaultyPath {
+    /// Describes a path without its symptoms. `None` if it is unknown.
+    pub fn of<P: SharedProbe, T>(states: &PathSet<P, T>, path: u16, failure: Option<String>) -> Option<Self> {
+        let checked = states.paths.get(&path)?;
+        Some(Self {
+            path,
+            backend: checked.backend.0,
+            failure,
+            is_replaced: !checked.health.admitted && !states.are_down(&checked.siblings),
+            is_recovering: checked.health.state == PathState::Recovering,
+            is_unreachable: checked.is_host_unreachable(),
+            ..Self::default()
+        })
+    }
+
+    /// Returns whether it has a failure or a symptom.
+    pub fn is_faulty(&self) -> bool {
+        self.failure.is_some()
+            || self.unreachable_vip.is_some()
+            || !self.claimed_vips.is_empty()
+            || self.wrong_source.is_some()
+    }
+}
+
+/// A path that passes its active checks, while the connections of clients fail on it.
+#[derive(Debug)]
+pub struct FailingConnections {
+    /// Id of its backend.
+    pub backend: u16,
+    /// What the passive check has found.
+    pub fault: PassiveFault,
+    /// Whether connections work on another path of the pool. Otherwise the backend may not be the cause.
+    pub is_outlier: bool,
+}

@@ -1,0 +1,83 @@
+//! What a node reports to its peers, so that each can tell whether the cluster is redundant.
+
+use redirector_node::flow_sync::FlowSyncStatus;
+use redirector_node::heartbeats::detector::PeerState;
+use redirector_policy::state::ClusterState;
+
+use super::{FloatingFacts, NodeFacts};
+use crate::redundancy::MemberReport;
+
+impl NodeFacts<'_> {
+    /// Returns the node's report. The caller adds the failures of its disk and of its maps.
+    pub fn report(&self, state: &ClusterState, synced: &FlowSyncStatus) -> MemberReport {
+        MemberReport {
+            version: self.node.reconciler().running_version(),
+            problem: self.node.problem().cloned(),
+            cannot_vote: false,
+            suspects: self.node.controller().peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect(),
+            partial_failures: self.partial_failures(),
+            has_unsynced_flows: self.has_unsynced_flows(state, synced),
+        }
+    }
+
+    /// Returns the names of the backends that this node does not reach, although the cluster uses them.
+    pub fn unreached_backends(&self) -> Vec<String> {
+        let suspects = self.node.backends().policy.suspects();
+        let mut names: Vec<String> = suspects.map(|(backend, _)| backend.name.to_string()).collect();
+        names.sort_unstable();
+        names
+    }
+
+    fn has_unsynced_flows(&self, state: &ClusterState, synced: &FlowSyncStatus) -> bool {
+        let mut unsynced = state.members.keys().filter(|id| **id != self.config.node.id && !synced.to.contains(id));
+        // A node without slots does not receive flow copies.
+        unsynced.any(|&id| state.is_up(id) && self.view.alive.is_alive(id.0) && !state.owns_nothing(id))
+    }
+
+    /// Describes the faults despite which this node serves, such as by rerouting.
+    fn partial_failures(&self) -> Vec<String> {
+        let mut failures: Vec<String> = self.floating.iter().filter_map(|group| self.floating_failure(group)).collect();
+        if self.node.record().verdict.is_link_fault() {
+            failures.push("has a faulty link".to_owned());
+        }
+        if let Some(backends) = abbreviate(&self.unreached_backends()) {
+            failures.push(format!("does not reach {backends}"));
+        }
+        if let Some(vips) = abbreviate(&self.temporarily_held_vips()) {
+            failures.push(format!("holds {vips} until the planned holder answers"));
+        }
+        failures
+    }
+
+    /// Describes why floating VIPs may have no second node.
+    fn floating_failure(&self, group: &FloatingFacts) -> Option<String> {
+        let vip = group.vip;
+        let has_successor = group.nodes.iter().any(|node| *node != self.config.node.id && self.view.has_vote(*node));
+        match &group.ineligible_reason {
+            Some(why) => Some(format!("cannot hold {vip}: {why}")),
+            None if has_successor || self.view.members.len() < 2 => None,
+            None => Some(format!("is the only node that can hold {vip}")),
+        }
+    }
+
+    fn temporarily_held_vips(&self) -> Vec<String> {
+        let mut vips = Vec::new();
+        for (vip, ranks) in self.node.reconciler().followed().iter().flat_map(|state| &state.vips) {
+            let planned = ranks.iter().find(|node| self.view.can_take_over(**node));
+            let is_held = vip.parse().is_ok_and(|vip| self.held_vips.contains(&vip));
+            if is_held && planned.is_some_and(|holder| *holder != self.config.node.id) {
+                vips.push(vip.clone());
+            }
+        }
+        vips
+    }
+}
+
+/// Returns the first name, and the number of others.
+fn abbreviate(names: &[String]) -> Option<String> {
+    match names {
+        [] => None,
+        [only] => Some(only.clone()),
+        [first, others @ ..] => Some(format!("{first}, and {} more", others.len())),
+    }
+}

@@ -1,0 +1,40 @@
+//! Services that have no healthy backend, or too few.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::NodeFacts;
+use crate::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind};
+
+impl NodeFacts<'_> {
+    pub(super) fn down_services(&self, managed_pools: &BTreeSet<&str>) -> Vec<ClusterProblem> {
+        let empty = self.config.services_without_backends();
+        let empty_pools: BTreeMap<&String, &String> = empty.map(|service| (&service.name, &service.pool)).collect();
+        let mut problems = Vec::new();
+        for service in self.node.backends().policy.summary().down_services.iter().take(PROBLEMS_PER_KIND) {
+            let (cause, next) = match empty_pools.get(service) {
+                Some(pool) if managed_pools.contains(pool.as_str()) => {
+                    ("its controller has found no backend", "kubectl get endpointslices -A".to_owned())
+                }
+                Some(pool) => {
+                    ("its pool has no backend", format!("redirector add backend {pool}/NAME address=ADDRESS"))
+                }
+                None => ("no backend of its pool passes the checks", "redirector get backends".to_owned()),
+            };
+            problems.push(ClusterProblem::new(ProblemKind::ServiceDown, service, cause, next));
+        }
+        problems
+    }
+
+    /// Names the services that are up, but in panic mode.
+    pub(super) fn degraded_services(&self) -> impl Iterator<Item = ClusterProblem> {
+        let catalog = &self.desired.catalog;
+        let down = &self.node.backends().policy.summary().down_services;
+        let in_panic =
+            catalog.services.values().filter(|service| self.desired.overlay.panic_pools.contains(&service.pool));
+        in_panic.filter(|service| !down.contains(&service.name)).map(|service| {
+            let pool = &catalog.pools[&service.pool].name;
+            let cause = format!("panic mode: too few backends of pool {pool} are healthy, so unhealthy ones serve too");
+            ClusterProblem::new(ProblemKind::ServiceDegraded, &service.name, cause, "redirector get backends")
+        })
+    }
+}

@@ -1,0 +1,257 @@
+//! The whole cluster at a glance: its objects counted by state, and its problems.
+//!
+//! This view collects the snapshots of all members for [`diagnose`], so it is the same on every node.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
+use std::thread;
+use std::time::Duration;
+
+use redirector_cluster::groups::GroupStatus;
+use redirector_config::ConfigVersion;
+use redirector_policy::state::{Drill, DrillResult};
+use redirector_status::consensus::{ConsensusStatus, Tolerance};
+use redirector_status::diagnosis::{self, Diagnosis, SurveyedBackend, SurveyedNode, SurveyedVip, diagnose};
+use redirector_status::problem::{ClusterProblem, ProblemKind};
+use redirector_status::snapshot::NodeSnapshot;
+use redirector_status::upgrade::UpgradeStatus;
+use redirector_status::verdict::Verdict;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Backend, Canary, Node, Service, Source, Vip, backends, canaries, nodes, services, vips, while_asking};
+use crate::api::Problem;
+
+/// Most names in a [`StateCount`].
+const NAMES_MAX: usize = 10;
+
+/// Time after which a problem that may pass by itself is checked again. Default heartbeats come three times in it.
+const SECOND_LOOK: Duration = Duration::from_millis(300);
+
+/// The state of the whole cluster. [`Summary::verdict`] evaluates it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct Summary {
+    /// Name of the node that has made it.
+    pub node: String,
+    /// Version of the committed configuration. `None` without an agent, or without a cluster.
+    pub version: Option<ConfigVersion>,
+    /// Name of the Raft leader.
+    pub leader: Option<String>,
+    /// Whether that node's agent has responded. Otherwise this has only what its maps show.
+    pub has_agent: bool,
+    /// The failure that the cluster is built to survive. `None` as for the version.
+    pub tolerance: Option<Tolerance>,
+    /// The last rolling upgrade.
+    #[serde(default)]
+    pub upgrade: UpgradeStatus,
+    /// End of the validity of this node's certificate, in seconds since 1970. `None` if the agent uses none.
+    pub certificate_expires_at_s: Option<u64>,
+    /// Services: `up`, `degraded` or `down`; `unknown` without the agent.
+    pub services: Vec<StateCount>,
+    /// VIPs: `held`, `routed` or `not-held`.
+    pub vips: Vec<StateCount>,
+    /// Nodes and witnesses, by the states of `get nodes`.
+    pub nodes: Vec<StateCount>,
+    /// Backends, by the states of `get backends`.
+    pub backends: Vec<StateCount>,
+    /// The standby groups, with the roles of their instances.
+    pub groups: Vec<GroupStatus>,
+    /// The services that have a canary.
+    pub canaries: Vec<Canary>,
+    /// The last drill.
+    pub last_drill: Option<LastDrill>,
+    /// The problems that any node sees, causes before their effects. At most 100 of each kind.
+    pub problems: Vec<ClusterProblem>,
+}
+
+impl Summary {
+    /// Evaluates the problems.
+    pub fn verdict(&self) -> Verdict {
+        Verdict::of(&self.node, self.has_agent, self.tolerance, &self.problems)
+    }
+}
+
+/// A summary with its verdict, as `status` prints it.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct StatusReport {
+    #[serde(flatten)]
+    verdict: Verdict,
+    #[serde(flatten)]
+    summary: Summary,
+}
+
+impl From<Summary> for StatusReport {
+    fn from(summary: Summary) -> Self {
+        Self { verdict: summary.verdict(), summary }
+    }
+}
+
+/// The last drill of the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LastDrill {
+    /// Name of the node that was unreachable.
+    pub node: String,
+    /// When it was asked for, in ms since 1970.
+    pub started_at_ms: u64,
+    /// `None` while it runs, or if the agent that watched it has ended.
+    pub result: Option<DrillResult>,
+}
+
+impl LastDrill {
+    fn of(consensus: &ConsensusStatus) -> Option<Self> {
+        let Drill { node, started_at_ms, result, .. } = consensus.last_drill?;
+        let member = consensus.members.iter().find(|member| member.node == node);
+        Some(Self { node: member.map_or_else(|| format!("n{node}"), |it| it.name.clone()), started_at_ms, result })
+    }
+}
+
+/// The objects that are in one state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StateCount {
+    /// The state.
+    pub state: String,
+    /// Number of objects.
+    pub count: usize,
+    /// Names of the first ten.
+    pub names: Vec<String>,
+}
+
+/// Counts objects, given as state and name. The most frequent state comes first.
+fn count<'a>(objects: impl IntoIterator<Item = (&'a str, String)>) -> Vec<StateCount> {
+    let mut by_state: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    objects.into_iter().for_each(|(state, name)| by_state.entry(state).or_default().push(name));
+    let counted = |(state, mut names): (&str, Vec<String>)| {
+        let count = names.len();
+        names.truncate(NAMES_MAX);
+        StateCount { state: state.to_owned(), count, names }
+    };
+    let mut counts: Vec<StateCount> = by_state.into_iter().map(counted).collect();
+    counts.sort_by_key(|one| std::cmp::Reverse(one.count));
+    counts
+}
+
+/// Returns the state of the whole cluster. Without the agent, it has only what this node's maps show.
+pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
+    let first = survey(source)?.summary;
+    // A healthy cluster has these for a moment: while a VIP is handed over, or while one agent is late or connects.
+    let is_transient = |problem: &ClusterProblem| {
+        matches!(problem.kind, ProblemKind::NotRedundant | ProblemKind::VipNotHeld | ProblemKind::AgentPortBlocked)
+    };
+    if first.problems.is_empty() || !first.problems.iter().all(is_transient) {
+        return Ok(first);
+    }
+    thread::sleep(SECOND_LOOK);
+    Ok(survey(source)?.summary)
+}
+
+/// A summary, and the views that it was made from.
+pub(crate) struct Survey {
+    pub(crate) summary: Summary,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) services: Vec<Service>,
+    pub(crate) vips: Vec<Vip>,
+    pub(crate) backends: Vec<Backend>,
+}
+
+/// Looks at the whole cluster once.
+pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
+    let objects = || Ok::<_, Problem>((nodes(source)?, services(source)?, vips(source)?, backends(source)?));
+    let own = source.status_soon::<NodeSnapshot>();
+    let has_agent = own.is_some();
+    let ask_peers = || if has_agent { source.ask_peers::<NodeSnapshot>().unwrap_or_default() } else { Vec::new() };
+    let (objects, responses) = while_asking(ask_peers, objects);
+    let (nodes, services, vips, backends) = objects?;
+    let me = nodes.iter().find(|node| node.is_self).map(|node| node.name.clone()).unwrap_or_default();
+    let certificate_expires_at_s = own.as_ref().and_then(|own| own.certificate_expires_at_s);
+    let consensus = nodes.iter().find_map(|node| node.consensus.as_deref());
+
+    let Diagnosis { problems, holders, groups, is_removed } = diagnose(diagnosis::Survey {
+        me: me.clone(),
+        own,
+        peers: responses.into_iter().map(|peer| (peer.name, peer.response.map_err(|why| why.to_string()))).collect(),
+        consensus,
+        nodes: nodes.iter().map(surveyed_node).collect(),
+        vips: vips.iter().filter_map(surveyed_vip).collect(),
+        backends: backends.iter().filter_map(surveyed_backend).collect(),
+    });
+    if is_removed {
+        // The maps of a removed node may no longer have its name.
+        let node = problems.first().map_or(me, |removal| removal.subject.clone());
+        let summary = Summary { node, has_agent, problems, ..Summary::default() };
+        return Ok(Survey { summary, nodes, services, vips, backends });
+    }
+
+    let cluster = consensus.filter(|consensus| consensus.version != ConfigVersion::NONE);
+    let summary = Summary {
+        node: me,
+        version: cluster.map(|cluster| cluster.version),
+        leader: nodes.iter().find(|node| node.is_leader).map(|node| node.name.clone()),
+        has_agent,
+        tolerance: cluster.map(ConsensusStatus::tolerance),
+        upgrade: consensus.map(|consensus| consensus.upgrade.clone()).unwrap_or_default(),
+        certificate_expires_at_s,
+        services: count_services(&services, &problems),
+        vips: count(vips.iter().map(|vip| vip_state(vip, &holders))),
+        nodes: count(nodes.iter().map(|node| (node.state.as_str(), node.name.clone()))),
+        backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
+        groups,
+        canaries: canaries::join(&services, &backends),
+        last_drill: consensus.and_then(LastDrill::of),
+        problems,
+    };
+    Ok(Survey { summary, nodes, services, vips, backends })
+}
+
+fn surveyed_node(node: &Node) -> SurveyedNode {
+    let Node { address, state, alive, .. } = *node;
+    SurveyedNode { name: node.name.clone(), address, state, is_alive: alive, is_witness: node.is_witness() }
+}
+
+/// Returns `None` for a prefix.
+fn surveyed_vip(vip: &Vip) -> Option<SurveyedVip> {
+    Some(SurveyedVip { address: vip.address.parse().ok()?, planned_holders: vip.holders.clone(), is_held: vip.is_held })
+}
+
+fn surveyed_backend(backend: &Backend) -> Option<SurveyedBackend> {
+    let name = format!("{}/{}", backend.pool, backend.name);
+    Some(SurveyedBackend { name, address: backend.address?, is_alive: backend_state(backend) == "alive" })
+}
+
+fn vip_state(vip: &Vip, holders: &HashMap<IpAddr, String>) -> (&'static str, String) {
+    match vip.address.parse().ok().and_then(|address| holders.get(&address)) {
+        Some(holder) => ("held", format!("{} by {holder}", vip.address)),
+        None if vip.holders.is_empty() => ("routed", vip.address.clone()),
+        None => ("not-held", vip.address.clone()),
+    }
+}
+
+fn service_state(service: &Service) -> &'static str {
+    match service.is_up {
+        None => "unknown",
+        Some(false) => "down",
+        Some(true) if service.is_panic_mode => "degraded",
+        Some(true) => "up",
+    }
+}
+
+/// Counts the services by state. The problems decide which are down, so that both agree.
+fn count_services(services: &[Service], problems: &[ClusterProblem]) -> Vec<StateCount> {
+    let down = problems.iter().filter(|problem| problem.kind == ProblemKind::ServiceDown);
+    let down: HashSet<&str> = down.map(|problem| problem.subject.as_str()).collect();
+    let state = |service: &Service| match service_state(service) {
+        _ if down.contains(service.name.as_str()) => "down",
+        // This node has a faulty link, so its checks prove nothing.
+        "down" if down.is_empty() => "unknown",
+        state => state,
+    };
+    // A service has a row for each VIP and protocol.
+    count(services.chunk_by(|a, b| a.name == b.name).map(|rows| (state(&rows[0]), rows[0].name.clone())))
+}
+
+fn backend_state(backend: &Backend) -> &str {
+    match &backend.health {
+        Some(health) => health.state.as_str(),
+        None if backend.paths_alive == 0 => "suspect",
+        None => "unwatched",
+    }
+}
