@@ -127,7 +127,8 @@ fn mistakes_of_backends_are_told_apart() -> Result<()> {
         let Summary { services, problems, .. } = status(&cluster, "n2")?;
         let count = |kind| problems.iter().filter(|problem| problem.kind == kind).count();
         let are_down = services.iter().all(|services| services.state == "down");
-        Ok(are_down && (count(ProblemKind::ServiceDown), count(ProblemKind::BackendDown)) == (8, 12))
+        // Three hosts with two addresses each are in four pools.
+        Ok(are_down && (count(ProblemKind::ServiceDown), count(ProblemKind::BackendDown)) == (8, 6))
     })
 }
 

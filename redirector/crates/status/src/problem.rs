@@ -75,7 +75,7 @@ kinds! {
     GroupDown "group-down" Outage "No instance of a group serves.";
     GroupDegraded "group-degraded" Other "An instance of a group has a problem, or could not be promoted.";
     ServiceDown "service-down" Outage "A service has no healthy backend.";
-    ServiceDegraded "service-degraded" Other "A service runs in panic mode.";
+    ServiceDegraded "service-degraded" Other "A service runs in panic mode, or is down on some nodes only.";
     LocalCheckFails "local-check-fails" Redundancy "A node cannot hold a floating VIP, since its local check fails.";
     VipConflict "vip-conflict" Other "A host outside the cluster answers ARP or ND for a VIP.";
     VipNotHeld "vip-not-held" Outage "No node answers ARP or ND for a VIP.";
@@ -157,6 +157,15 @@ pub fn keep_first(problems: &mut Vec<ClusterProblem>) {
         counts[problem.kind as usize] += 1;
         counts[problem.kind as usize] <= PROBLEMS_PER_KIND
     });
+}
+
+/// Returns the first name, and the number of others.
+pub(crate) fn abbreviate(names: &[String]) -> Option<String> {
+    match names {
+        [] => None,
+        [only] => Some(only.clone()),
+        [first, others @ ..] => Some(format!("{first}, and {} more", others.len())),
+    }
 }
 
 #[cfg(test)]

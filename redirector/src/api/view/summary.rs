@@ -236,16 +236,21 @@ fn service_state(service: &Service) -> &'static str {
 
 /// Counts the services by state. The problems decide which are down, so that both agree.
 fn count_services(services: &[Service], problems: &[ClusterProblem]) -> Vec<StateCount> {
-    let down = problems.iter().filter(|problem| problem.kind == ProblemKind::ServiceDown);
-    let down: HashSet<&str> = down.map(|problem| problem.subject.as_str()).collect();
+    let down = subjects_of(problems, ProblemKind::ServiceDown);
+    let degraded = subjects_of(problems, ProblemKind::ServiceDegraded);
     let state = |service: &Service| match service_state(service) {
         _ if down.contains(service.name.as_str()) => "down",
+        _ if degraded.contains(service.name.as_str()) => "degraded",
         // This node has a faulty link, so its checks prove nothing.
         "down" if down.is_empty() => "unknown",
         state => state,
     };
     // A service has a row for each VIP and protocol.
     count(services.chunk_by(|a, b| a.name == b.name).map(|rows| (state(&rows[0]), rows[0].name.clone())))
+}
+
+fn subjects_of(problems: &[ClusterProblem], kind: ProblemKind) -> HashSet<&str> {
+    problems.iter().filter(|problem| problem.kind == kind).map(|problem| problem.subject.as_str()).collect()
 }
 
 fn backend_state(backend: &Backend) -> &str {

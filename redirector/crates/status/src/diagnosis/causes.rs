@@ -33,7 +33,7 @@ fn explains(cause: &ClusterProblem, effect: &ClusterProblem, hosts: &BackendHost
         (kind, NotRedundant) => effect.subject == "cluster" && kind.explains_lost_redundancy(),
         (kind, NoQuorum) => kind.impact() == Impact::Partition,
         (HeartbeatsLost, AgentPortBlocked) | (InterfaceDown | HostPolicy, LinkFaulty) => is_same,
-        (InterfaceDown | LinkFaulty, NodeUnhealthy) => is_same,
+        (InterfaceDown | LinkFaulty, NodeUnhealthy) | (ServiceDown, ServiceDegraded) => is_same,
         (NodeDown | LinkFaulty, BackendDown | BackendAddressUnused | BackendLacksVip) => is_host(),
         (BackendLacksVip, BackendLacksVip | BackendDown) if pool_of(effect) == Some(&cause.subject) => true,
         // Nodes notice a symptom at different times. Until then, they only see that the backend fails.

@@ -1,6 +1,7 @@
 //! Turns the snapshots of all members into the problems of the cluster. Nodes that get the same snapshots name the same
 //! problems.
 
+mod backends;
 mod causes;
 pub mod groups;
 mod links;
@@ -60,11 +61,12 @@ pub fn diagnose(mut survey: Survey<'_>) -> Diagnosis {
     }
     effects.extend(links::join_shared_fault(&mut snapshots, |name| survey.is_witness(name)));
     links::blame_faulty_links(&survey.me, &mut snapshots, &mut unanswered, &mut effects);
+    backends::outvote_outages(&mut snapshots, |name| survey.is_witness(name));
     // The snapshots may be older than this status, or their problems may have been left out for a faulty link.
     effects.extend(survey.consensus.and_then(ConsensusStatus::redundancy_problem));
 
     let problems = causes::keep_causes(join(&snapshots, unanswered, effects), &survey.backend_hosts());
-    Diagnosis { problems, holders, groups, is_removed: false }
+    Diagnosis { problems: backends::join_hosts(problems, &survey.backends), holders, groups, is_removed: false }
 }
 
 /// Returns the snapshots of the peers that have responded, and a problem for each other one.

@@ -5,6 +5,7 @@ use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::state::ClusterState;
 
 use super::{FloatingFacts, NodeFacts};
+use crate::problem::abbreviate;
 use crate::redundancy::MemberReport;
 
 impl NodeFacts<'_> {
@@ -70,14 +71,5 @@ impl NodeFacts<'_> {
             }
         }
         vips
-    }
-}
-
-/// Returns the first name, and the number of others.
-fn abbreviate(names: &[String]) -> Option<String> {
-    match names {
-        [] => None,
-        [only] => Some(only.clone()),
-        [first, others @ ..] => Some(format!("{first}, and {} more", others.len())),
     }
 }

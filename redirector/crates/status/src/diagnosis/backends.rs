@@ -1,0 +1,90 @@
+//! Joins what the nodes say about backends and services.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use super::{Snapshots, SurveyedBackend};
+use crate::problem::{ClusterProblem, ProblemKind, abbreviate};
+
+/// Reports a service as degraded instead of down, unless most nodes find it down. The other nodes still serve it.
+pub(super) fn outvote_outages(snapshots: &mut Snapshots, is_witness: impl Fn(&str) -> bool) {
+    // A witness checks no backend, and checks over a faulty link prove nothing.
+    let with_good_links =
+        snapshots.keys().filter(|name| snapshots.values().all(|any| !any.faulty_links.contains(*name)));
+    let voters = with_good_links.filter(|name| !is_witness(name)).count();
+
+    let mut by_service: HashMap<String, Vec<&mut ClusterProblem>> = HashMap::new();
+    let problems = snapshots.values_mut().flat_map(|snapshot| &mut snapshot.problems);
+    for problem in problems.filter(|problem| problem.kind == ProblemKind::ServiceDown) {
+        by_service.entry(problem.subject.clone()).or_default().push(problem);
+    }
+    for problem in by_service.into_values().filter(|votes| votes.len() * 2 <= voters).flatten() {
+        problem.kind = ProblemKind::ServiceDegraded;
+        problem.cause = "some nodes find no healthy backend for it, but others do".to_owned();
+    }
+}
+
+/// Keeps one problem for a host that fails in several pools. Its cause counts the backends that are left out.
+pub(super) fn join_hosts(problems: Vec<ClusterProblem>, backends: &[SurveyedBackend]) -> Vec<ClusterProblem> {
+    let addresses: HashMap<&String, IpAddr> = backends.iter().map(|backend| (&backend.name, backend.address)).collect();
+    let mut kept: Vec<ClusterProblem> = Vec::new();
+    // The index of each host's first problem, and the subjects of its further ones.
+    let mut hosts: HashMap<IpAddr, (usize, Vec<String>)> = HashMap::new();
+    for problem in problems {
+        // The other kinds depend on the mode or on the VIP, so each pool needs its own repair.
+        if matches!(problem.kind, ProblemKind::BackendAddressUnused | ProblemKind::BackendDown)
+            && let Some(address) = addresses.get(&problem.subject)
+        {
+            let (first, further) = hosts.entry(*address).or_insert((kept.len(), Vec::new()));
+            if *first < kept.len() {
+                further.push(problem.subject);
+                continue;
+            }
+        }
+        kept.push(problem);
+    }
+    for (first, further) in hosts.into_values() {
+        if let Some(names) = abbreviate(&further) {
+            kept[first].cause += &format!(". Its host also fails as {names}");
+        }
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::{Survey, diagnose};
+    use crate::snapshot::NodeSnapshot;
+
+    fn snapshot(kind: ProblemKind, subjects: &[&str]) -> NodeSnapshot {
+        let problems = subjects.iter().map(|subject| ClusterProblem::new(kind, *subject, "it fails", "")).collect();
+        NodeSnapshot { problems, ..NodeSnapshot::default() }
+    }
+
+    #[test]
+    fn service_is_down_only_if_most_nodes_say_so() {
+        use ProblemKind::{ServiceDegraded, ServiceDown};
+
+        for (down_on_n2, expected) in [(&[][..], ServiceDegraded), (&["web"], ServiceDown)] {
+            let peers = [("n2", down_on_n2), ("n3", &[])]
+                .map(|(node, down)| (node.to_owned(), Ok(snapshot(ServiceDown, down))));
+            let survey =
+                Survey { own: Some(snapshot(ServiceDown, &["web"])), peers: peers.into(), ..Survey::default() };
+            let kinds: Vec<_> = diagnose(survey).problems.iter().map(|problem| problem.kind).collect();
+            assert_eq!(kinds, [expected]);
+        }
+    }
+
+    #[test]
+    fn host_in_two_pools_is_one_problem() {
+        let backends = [("api/b1", 1), ("web/b1", 1), ("web/b2", 2)].map(|(name, host)| SurveyedBackend {
+            name: name.to_owned(),
+            address: [192, 0, 2, host].into(),
+            is_alive: false,
+        });
+        let problems = snapshot(ProblemKind::BackendDown, &["api/b1", "web/b1", "web/b2"]).problems;
+        let causes: Vec<_> = join_hosts(problems, &backends).into_iter().map(|problem| problem.cause).collect();
+        assert_eq!(causes, ["it fails. Its host also fails as web/b1", "it fails"]);
+    }
+}
