@@ -114,7 +114,7 @@ fn services_have_backends_and_counters(cluster: &Cluster) -> Result<()> {
     let text = maps(cluster, "services")?;
     for (pool, target) in cluster.config.pool.iter().zip(cluster.config.targets(HTTP_PORT)) {
         ensure_line(&text, &format!("{} tcp {target} {}", pool.name, pool.mode))?;
-        ensure_line(&text, &format!("{}/b1 {} {} eth0 up", pool.name, pool.backend[0].address, pool.mode))?;
+        ensure_line(&text, &format!("{}/b1 {} {} eth0 alive", pool.name, pool.backend[0].address, pool.mode))?;
     }
 
     let view: Json = cluster.lab.ask("n1", &arguments("services stateful6"))?;
@@ -130,7 +130,7 @@ fn keys_are_what_the_user_knows(cluster: &Cluster) -> Result<()> {
     let targets = cluster.config.targets(HTTP_PORT);
     for (key, words) in [
         ("BACKENDS stateless4/b1".to_owned(), format!("address {backend}")),
-        (format!("BACKENDS {backend}"), "stateful4/b1 snat up".to_owned()),
+        (format!("BACKENDS {backend}"), "stateful4/b1 snat alive".to_owned()),
         (format!("SERVICES {}", targets[3]), "service stateful6".to_owned()),
         (format!("VIPS4 {}", targets[0].ip()), "default-action".to_owned()),
         ("SLOTS 16383".to_owned(), "slot 16383".to_owned()),

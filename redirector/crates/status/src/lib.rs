@@ -13,6 +13,7 @@
 //! redundancy. They send a [`NodeSnapshot`](snapshot::NodeSnapshot) only when an operator asks.
 #![deny(missing_docs, unsafe_code)]
 
+pub mod backend_state;
 pub mod consensus;
 pub mod diagnosis;
 pub mod invalid_input;

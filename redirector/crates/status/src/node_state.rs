@@ -30,6 +30,8 @@ pub enum NodeState {
     Alive,
     /// It hands over its slots and VIPs.
     Draining,
+    /// An operator has drained it, and it owns nothing any more.
+    Drained,
     /// Its data plane serves, but its agent is inactive.
     AgentDown,
     /// It has stopped replying.
@@ -57,6 +59,7 @@ impl NodeState {
             Self::Syncing => "syncing",
             Self::Alive => "alive",
             Self::Draining => "draining",
+            Self::Drained => "drained",
             Self::AgentDown => "agent-down",
             Self::Suspect => "suspect",
             Self::Isolated => "isolated",
@@ -99,6 +102,7 @@ impl ObservedNode {
             node.state = match (node.state, committed) {
                 (NodeState::Suspect | NodeState::Unknown, Some(MemberState::Down)) => NodeState::Down,
                 (NodeState::Suspect, _) if !consensus.quorum && !node.has_recent_reply => NodeState::Down,
+                (NodeState::Draining, Some(MemberState::Drained)) => NodeState::Drained,
                 (state, _) => state,
             };
         }

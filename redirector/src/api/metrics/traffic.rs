@@ -97,7 +97,7 @@ pub(super) fn pools(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
 pub(super) fn backends(out: &mut Encoder, backends: &[Backend]) -> fmt::Result {
     let labels = |row: &Backend| [row.pool.clone(), row.name.clone()];
     let mut t = out.table(backends, ["pool", "backend"], labels);
-    t.state("backend_state", "State of a backend.", |row| row.health.as_ref().map(|health| health.state.as_str()))?;
+    t.state("backend_state", "State of a backend.", |row| Some(row.state.as_str()))?;
     t.gauge("backend_weight", "Its configured weight.", |row| row.weight)?;
     t.gauge("backend_share_ratio", "Its share of the pool's new flows.", |row| from_percent(row.share))?;
     t.gauge("backend_paths_alive", "Its paths that are alive.", |row| row.paths_alive)?;

@@ -5,8 +5,10 @@ use std::net::IpAddr;
 
 use redirector_agent::BackendStatus;
 use redirector_agent::request::BackendsStatus;
-use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::{BackendState, Traffic};
+use redirector_policy::backend::record::BackendPhase;
+use redirector_status::backend_state;
 use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -21,6 +23,8 @@ use crate::api::Problem;
 pub struct Backend {
     pub pool: String,
     pub name: String,
+    /// Its state: from the agent, or else from the maps.
+    pub state: BackendPhase,
     /// Its configured address. `None`: the agent does not respond, or the backend was removed.
     #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
@@ -46,7 +50,7 @@ pub struct Backend {
     /// Its replies that this node has translated, in mode `nat`.
     pub reply_packets: u64,
     pub reply_bytes: u64,
-    /// State of the backend. `None`: the agent does not respond.
+    /// What the agent knows about it. `None`: the agent does not respond.
     pub health: Option<BackendStatus>,
 }
 
@@ -54,9 +58,11 @@ pub struct Backend {
 pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     let local = LocalMaps::open(source)?;
     let (backends, (mut statuses, configured)) = while_asking(|| ask_agent(source), || list(source, &local));
-    let with_status = |(id, backend)| {
+    let with_status = |(id, backend): (u16, Backend)| {
         let (address, weight) = configured.get(&id).copied().unzip();
-        Backend { address, weight, health: statuses.remove(&id), ..backend }
+        let health = statuses.remove(&id);
+        let state = health.as_ref().map_or(backend_state::without_checks(backend.state), |health| health.state);
+        Backend { state, address, weight, health, ..backend }
     };
     Ok(backends?.into_iter().map(with_status).collect())
 }
@@ -93,15 +99,17 @@ fn list(source: &dyn Source, local: &LocalMaps) -> Result<Vec<(u16, Backend)>, M
         let [by_path @ .., replies] = traffic.get(usize::from(*id)).copied().unwrap_or_default();
         let traffic = Traffic::sum(by_path);
         let open = local.maps.flows.open_connections(*id);
+        let paths_alive = paths.iter().filter(is_alive).count();
         let backend = Backend {
             pool,
             name,
+            state: backend_state::in_maps(BackendState::from_number(row.state), paths_alive > 0),
             address: None,
             weight: None,
             share: (current as f64 * 1000.0 / whole.max(1) as f64).round() / 10.0,
             entries: current,
             entries_migrating: leaving,
-            paths_alive: paths.iter().filter(is_alive).count(),
+            paths_alive,
             paths: paths.len(),
             flows: flows.on(*id),
             open_connections: (open > 0 || tracked_pools.contains(&row.pool)).then_some(open),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use redirector_cluster::groups::GroupStatus;
 use redirector_config::ConfigVersion;
+use redirector_policy::backend::record::BackendPhase;
 use redirector_policy::state::{Drill, DrillResult};
 use redirector_status::consensus::{ConsensusStatus, Tolerance};
 use redirector_status::diagnosis::{self, Diagnosis, SurveyedBackend, SurveyedNode, SurveyedVip, diagnose};
@@ -193,7 +194,7 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
         services: count_services(&services, &problems),
         vips: count(vips.iter().map(|vip| vip_state(vip, &holders))),
         nodes: count(nodes.iter().map(|node| (node.state.as_str(), node.name.clone()))),
-        backends: count(backends.iter().map(|one| (backend_state(one), format!("{}/{}", one.pool, one.name)))),
+        backends: count(backends.iter().map(|one| (one.state.as_str(), format!("{}/{}", one.pool, one.name)))),
         groups,
         canaries: canaries::join(&services, &backends),
         last_drill: consensus.and_then(LastDrill::of),
@@ -214,7 +215,7 @@ fn surveyed_vip(vip: &Vip) -> Option<SurveyedVip> {
 
 fn surveyed_backend(backend: &Backend) -> Option<SurveyedBackend> {
     let name = format!("{}/{}", backend.pool, backend.name);
-    Some(SurveyedBackend { name, address: backend.address?, is_alive: backend_state(backend) == "alive" })
+    Some(SurveyedBackend { name, address: backend.address?, is_alive: backend.state == BackendPhase::Alive })
 }
 
 fn vip_state(vip: &Vip, holders: &HashMap<IpAddr, String>) -> (&'static str, String) {
@@ -251,12 +252,4 @@ fn count_services(services: &[Service], problems: &[ClusterProblem]) -> Vec<Stat
 
 fn subjects_of(problems: &[ClusterProblem], kind: ProblemKind) -> HashSet<&str> {
     problems.iter().filter(|problem| problem.kind == kind).map(|problem| problem.subject.as_str()).collect()
-}
-
-fn backend_state(backend: &Backend) -> &str {
-    match &backend.health {
-        Some(health) => health.state.as_str(),
-        None if backend.paths_alive == 0 => "suspect",
-        None => "unwatched",
-    }
 }

@@ -101,7 +101,7 @@ impl Row for Rated<'_, Backend> {
         vec![
             backend.pool.clone(),
             backend.name.clone(),
-            cell(backend.health.as_ref().map(|health| &health.state)),
+            backend.state.to_string(),
             cell(backend.address),
             cell(backend.weight),
             format!("{:.1}%", backend.share),

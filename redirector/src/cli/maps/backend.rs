@@ -7,6 +7,8 @@ use redirector_dataplane::maps::read;
 use redirector_ebpf::tables::names::kind as named;
 use redirector_ebpf::tables::path::{alive, kind};
 use redirector_ebpf::tables::{BackendState, Path as MapPath, Traffic};
+use redirector_policy::backend::record::BackendPhase;
+use redirector_status::backend_state;
 use redirector_tables::address::ip;
 use serde::Serialize;
 
@@ -24,7 +26,7 @@ pub(super) struct Backend {
     pub(super) pool: String,
     /// The end of its first path.
     pub(super) address: Option<String>,
-    pub(super) health: Health,
+    pub(super) health: BackendPhase,
     /// Entries of the pool's Maglev table that send new flows to it.
     pub(super) maglev_entries: usize,
     /// Their part of that table. The maps do not have the weight that it follows from.
@@ -36,21 +38,6 @@ pub(super) struct Backend {
     #[serde(flatten)]
     pub(super) counters: Counters,
     pub(super) paths: Vec<Path>,
-}
-
-/// The committed state of a backend, and whether a path to it works.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Health {
-    Up,
-    /// The path in use has no MAC address for its next hop, so XDP drops the packets.
-    Unresolved,
-    Suspect,
-    Draining,
-    Down,
-    Closed,
-    Fenced,
-    Paused,
 }
 
 /// A path to a backend.
@@ -88,23 +75,9 @@ pub(super) struct Counters {
     pub(super) bytes: u64,
 }
 
-impl Health {
-    fn of(state: BackendState, paths: &[Path]) -> Self {
-        match state {
-            BackendState::Active => match paths.iter().find(|path| path.is_alive()) {
-                Some(in_use) if in_use.next_hop.is_some() && in_use.mac.is_none() => Self::Unresolved,
-                Some(_) => Self::Up,
-                None => Self::Suspect,
-            },
-            BackendState::Draining => Self::Draining,
-            BackendState::Unhealthy | BackendState::Refusing | BackendState::Unreachable | BackendState::Rehashed => {
-                Self::Down
-            }
-            BackendState::Closed => Self::Closed,
-            BackendState::Fenced => Self::Fenced,
-            BackendState::Paused => Self::Paused,
-        }
-    }
+/// XDP drops the packets if the path in use has no MAC address for its next hop.
+fn has_usable_path(paths: &[Path]) -> bool {
+    paths.iter().find(|path| path.is_alive()).is_some_and(|in_use| in_use.next_hop.is_none() || in_use.mac.is_some())
 }
 
 impl Path {
@@ -134,7 +107,7 @@ pub(super) fn read_all(decoder: &Decoder) -> Result<Vec<Backend>> {
             name: names.backend_if(id).unwrap_or_default(),
             pool: names.backend(id).0,
             address: names.registry.paths.get(&row.paths[0]).map(|path| far_end(names, path)),
-            health: Health::of(BackendState::from_number(row.state), &paths),
+            health: backend_state::in_maps(BackendState::from_number(row.state), has_usable_path(&paths)),
             maglev_entries: share.entries,
             share_percent: percent(share.entries, share.table_size),
             closed_services: closed.map(|closed| names.service(closed.service)).collect(),
@@ -225,14 +198,14 @@ mod tests {
     }
 
     #[test]
-    fn backend_is_up_only_if_its_path_in_use_is_resolved() {
+    fn backend_is_alive_only_if_its_path_in_use_is_resolved() {
         let resolved = |state| path(state, Some("192.0.2.1"), Some("02:00:00:00:00:01"));
         let unresolved = |state| path(state, Some("192.0.2.2"), None);
-        let health = |paths: &[Path]| Health::of(BackendState::Active, paths);
-        assert_eq!(health(&[unresolved(PathState::InUse), resolved(PathState::Alive)]), Health::Unresolved);
-        assert_eq!(health(&[unresolved(PathState::Down), resolved(PathState::InUse)]), Health::Up);
-        assert_eq!(health(&[unresolved(PathState::Down)]), Health::Suspect);
+        let health = |paths: &[Path]| backend_state::in_maps(BackendState::Active, has_usable_path(paths));
+        assert_eq!(health(&[unresolved(PathState::InUse), resolved(PathState::Alive)]), BackendPhase::Suspect);
+        assert_eq!(health(&[unresolved(PathState::Down), resolved(PathState::InUse)]), BackendPhase::Alive);
+        assert_eq!(health(&[unresolved(PathState::Down)]), BackendPhase::Suspect);
         // A backend on this node has no next hop.
-        assert_eq!(health(&[path(PathState::InUse, None, None)]), Health::Up);
+        assert_eq!(health(&[path(PathState::InUse, None, None)]), BackendPhase::Alive);
     }
 }

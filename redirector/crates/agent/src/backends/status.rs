@@ -9,6 +9,7 @@ use redirector_policy::backend::BackendId;
 use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::backend::record::{BackendPhase, BackendRecord, Rotation};
 use redirector_policy::state::SLOW_START_STEPS;
+use redirector_status::backend_state;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
@@ -55,10 +56,8 @@ fn status_of(
 ) -> Option<BackendStatus> {
     let record = backends.policy.records().get(&id)?;
     let own_paths = &desired.registry.backends.get(&id.0)?.paths;
-    let state = match backends.phase(id, now)? {
-        BackendPhase::Alive if !paths.have_answered(own_paths) => BackendPhase::Unwatched,
-        phase => phase,
-    };
+    let phase = backends.phase(id, now)?;
+    let state = if paths.have_answered(own_paths) { phase } else { backend_state::without_checks(phase) };
     let drain = backends.drains.status(id, now);
     let reason = match &drain {
         _ if record.failure.is_some() => paths.why_down(own_paths),

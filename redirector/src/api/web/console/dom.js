@@ -45,7 +45,7 @@ function patchElement(old, next) {
 }
 
 const TONES = {
-  good: ["alive", "active", "up", "held", "routed", "reached", "witness", "unwatched"],
+  good: ["alive", "active", "up", "held", "routed", "reached", "unwatched"],
   idle: ["standby", "draining", "drained", "removed", "joining", "slow-start", "syncing", "unknown"],
   bad: ["down", "suspect", "panic", "isolated", "link-faulty", "not-held", "absent"],
 };

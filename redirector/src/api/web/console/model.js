@@ -31,19 +31,12 @@ function rateOf(kind, name) {
 const total = (rows) => (rows.some((row) => row.packets != null) ? sum(rows, (row) => row.packets) : null);
 const worst = (rows) => rows.reduce((most, row) => Math.max(most, severity(row.state)), 0);
 
-function nodeState(node) {
-  const committed = node.cluster_state?.state;
-  if (committed === "witness") return node.alive ? "witness" : "down";
-  return ["down", "draining", "drained"].includes(committed) ? committed : node.state;
-}
-
 function nodes(reasonOf) {
   const rates = presentRates();
   const live = rates?.nodes.filter((node) => !rates.unanswered.includes(node.name));
   const answered = new Map(live?.map((node) => [node.name, node.history.at(-1)]));
   return (feeds.nodes.data ?? []).map((node) => ({
     ...node,
-    state: nodeState(node),
     isWitness: node.cluster_state?.state === "witness",
     packets: answered.get(node.name)?.served ?? null,
     reason: reasonOf(node.name),
@@ -60,7 +53,7 @@ function backends(reasonOf) {
     const id = `${backend.pool}/${backend.name}`;
     const reason = reasonOf(id) ?? backend.health?.reason;
     const rate = { ...rateOf("backends", id), ...(servicesOf.get(backend.pool)?.every(isUncounted) && UNCOUNTED) };
-    return { ...backend, ...rate, id, state: backend.health?.state ?? "unknown", reason };
+    return { ...backend, ...rate, id, reason };
   });
 }
 

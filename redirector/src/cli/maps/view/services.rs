@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::{Result, ensure};
 use redirector_base::clock::TimeExt as _;
+use redirector_policy::backend::record::BackendPhase;
 use serde::Serialize;
 
 use super::{Earlier, Options, Origin, View, counted};
 use crate::api::view::{CanaryRule, Service as Listed, services_in_maps};
-use crate::cli::maps::backend::{self, Backend, Counters, Health, Path};
+use crate::cli::maps::backend::{self, Backend, Counters, Path};
 use crate::cli::maps::decode::Decoder;
 use crate::cli::maps::endpoint::{Endpoint, with_ports};
 use crate::cli::maps::table::{Table, bytes, count};
@@ -103,7 +104,7 @@ fn by_pool<T>(all: &[T], pool: fn(&T) -> &String) -> BTreeMap<&str, Vec<&T>> {
 impl Service {
     fn new(listed: Listed, backends: &[&Backend]) -> Self {
         let serves = |backend: &&Backend| {
-            backend.health == Health::Up
+            backend.health == BackendPhase::Alive
                 && backend.maglev_entries > 0
                 && !backend.closed_services.contains(&listed.name)
         };

@@ -1,0 +1,22 @@
+//! The state that is shown for a backend. Commands, metrics and the console all use the words of [`BackendPhase`].
+
+use redirector_ebpf::tables::BackendState;
+use redirector_policy::backend::record::BackendPhase;
+
+/// Returns the state as far as the maps have it. They know nothing of slow start, panic mode or the end of a drain.
+pub fn in_maps(state: BackendState, has_usable_path: bool) -> BackendPhase {
+    use BackendState::*;
+
+    match state {
+        Active if has_usable_path => BackendPhase::Alive,
+        Active => BackendPhase::Suspect,
+        Draining => BackendPhase::Draining,
+        Fenced | Paused if has_usable_path => BackendPhase::Standby,
+        Fenced | Paused | Closed | Unhealthy | Refusing | Unreachable | Rehashed => BackendPhase::Down,
+    }
+}
+
+/// Returns the state of a backend that no check has reached, or whose node has no agent.
+pub fn without_checks(phase: BackendPhase) -> BackendPhase {
+    if phase == BackendPhase::Alive { BackendPhase::Unwatched } else { phase }
+}
