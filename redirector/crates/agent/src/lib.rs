@@ -151,8 +151,7 @@ impl Agent {
 
     /// Returns what this node regularly reports to its peers.
     fn member_report(&self) -> MemberReport {
-        let synced = self.cluster.messaging.as_ref().and_then(|messaging| messaging.last_sync_status());
-        let mut report = self.facts().report(&self.cluster.state().unwrap_or_default(), &synced.unwrap_or_default());
+        let mut report = self.facts().report(&self.cluster.state().unwrap_or_default(), &self.cluster.sync_status());
         let disk = self.host.disk_problem();
         report.version = self.unchecked_since.unwrap_or(self.config.saved.running_version());
         report.cannot_vote = disk.is_some() || self.cluster.consensus.is_none();

@@ -105,7 +105,7 @@ impl Agent {
         let followed = self.cluster.followed();
         let is_migrating =
             followed.is_some_and(|state| state.pools.values().any(|pool| pool.phase() != MigrationPhase::Settled));
-        let is_replicated = !self.member_report().has_unsynced_flows;
+        let is_replicated = !self.cluster.has_unsynced_flows(self.config.running.node.id);
         let has_unsynced_peer =
             self.config.running.replication.enabled && !self.cluster.are_in_sync(self.data_plane.desired.peers.keys());
         if let Some(scan) = self.data_plane.scan_flows(draining, is_migrating, is_replicated, has_unsynced_peer, &alive)

@@ -98,7 +98,7 @@ pub(crate) async fn wait_for_member_address(config: &Config) -> Result<()> {
 impl PeerMessaging {
     /// Returns which peers the sender has last found in sync. The rules must wait until it has applied a new slot table.
     /// `status` must not report that wait as a fault: most changes need no further replicas.
-    pub(crate) fn last_sync_status(&self) -> Option<FlowSyncStatus> {
+    pub(super) fn last_sync_status(&self) -> Option<FlowSyncStatus> {
         let replication = self.replication.as_ref()?;
         let from = replication.complete_from();
         replication.read_peers(|peers| {

@@ -21,12 +21,14 @@ use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{Config, ConfigVersion};
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::configuration::confirm::limit_wait;
+use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::ownership::reconciler::Reconciler;
 use redirector_node::{Input, Node};
 use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
 use redirector_status::consensus::ConsensusStatus;
+use redirector_status::local::has_unsynced_flows;
 use redirector_status::redundancy::HeartbeatFacts;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables as _;
@@ -180,9 +182,20 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns whether some peers do not have all flows of this node, so that its failure would break connections.
+    pub(super) fn has_unsynced_flows(&self, me: NodeId) -> bool {
+        self.state()
+            .is_some_and(|state| has_unsynced_flows(me, &self.liveness.maps.alive(), &state, &self.sync_status()))
+    }
+
+    /// Returns which peers are in sync. None are without messaging.
+    pub(super) fn sync_status(&self) -> FlowSyncStatus {
+        self.messaging.as_ref().and_then(PeerMessaging::last_sync_status).unwrap_or_default()
+    }
+
     /// Returns whether all these peers have the flows of this node.
     pub(super) fn are_in_sync<'a>(&self, mut peers: impl Iterator<Item = &'a NodeId>) -> bool {
-        let status = self.messaging.as_ref().and_then(|messaging| messaging.last_sync_status()).unwrap_or_default();
+        let status = self.sync_status();
         peers.all(|peer| status.to.contains(peer))
     }
 

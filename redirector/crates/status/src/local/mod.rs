@@ -19,6 +19,7 @@ use redirector_types::time::Time;
 
 pub use self::backends::PathFacts;
 pub use self::links::{HostFault, LinkFacts};
+pub use self::report::has_unsynced_flows;
 use crate::consensus::ConsensusStatus;
 use crate::problem::{ClusterProblem, ProblemKind};
 use crate::redundancy::MemberReport;

@@ -1,8 +1,10 @@
 //! What a node reports to its peers, so that each can tell whether the cluster is redundant.
 
+use redirector_ebpf::tables::NodeSet;
 use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::state::ClusterState;
+use redirector_types::node::NodeId;
 
 use super::{FloatingFacts, NodeFacts};
 use crate::problem::abbreviate;
@@ -17,7 +19,7 @@ impl NodeFacts<'_> {
             cannot_vote: false,
             suspects: self.node.controller().peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect(),
             partial_failures: self.partial_failures(),
-            has_unsynced_flows: self.has_unsynced_flows(state, synced),
+            has_unsynced_flows: has_unsynced_flows(self.config.node.id, &self.view.alive, state, synced),
         }
     }
 
@@ -27,12 +29,6 @@ impl NodeFacts<'_> {
         let mut names: Vec<String> = suspects.map(|(backend, _)| backend.name.to_string()).collect();
         names.sort_unstable();
         names
-    }
-
-    fn has_unsynced_flows(&self, state: &ClusterState, synced: &FlowSyncStatus) -> bool {
-        let mut unsynced = state.members.keys().filter(|id| **id != self.config.node.id && !synced.to.contains(id));
-        // A node without slots does not receive flow copies.
-        unsynced.any(|&id| state.is_up(id) && self.view.alive.is_alive(id.0) && !state.owns_nothing(id))
     }
 
     /// Describes the faults despite which this node serves, such as by rerouting.
@@ -72,4 +68,11 @@ impl NodeFacts<'_> {
         }
         vips
     }
+}
+
+/// Returns whether a live peer lacks flows that node `me` must send it.
+pub fn has_unsynced_flows(me: NodeId, alive: &NodeSet, state: &ClusterState, synced: &FlowSyncStatus) -> bool {
+    let mut unsynced = state.members.keys().filter(|id| **id != me && !synced.to.contains(id));
+    // A node without slots does not receive flow copies.
+    unsynced.any(|&id| state.is_up(id) && alive.is_alive(id.0) && !state.owns_nothing(id))
 }
