@@ -24,6 +24,7 @@ use redirector_tables::address::mac_word;
 use redirector_tables::desired;
 use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_tables::liveness::LivenessTables as _;
+use redirector_tables::paths::PathTables as _;
 
 /// The kernel's index of the node's interface, in the namespace of the cells.
 pub(crate) const IFINDEX: u32 = 100;

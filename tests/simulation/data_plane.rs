@@ -127,8 +127,8 @@ pub struct Plane {
     pub tables: SimulatedTables,
     /// The liveness tables.
     pub board: Board,
-    /// The paths that the agent has taken out.
-    pub(crate) paths: PathTable,
+    /// The maps of path monitoring.
+    pub paths: PathTable,
     pub(crate) hardware: Hardware,
     /// Packets that it has sent to backends.
     pub(crate) served_packets: u64,
@@ -195,9 +195,9 @@ impl Plane {
             timer_state: TimerState::default(),
         };
         Self {
+            paths: PathTable::new(&mut memory),
             tables: SimulatedTables { memory, bug },
             board,
-            paths: PathTable::default(),
             hardware: Hardware::default(),
             served_packets: 0,
             has_peer_event: false,
@@ -255,6 +255,11 @@ impl Plane {
             term != 0 && self.board.latch(*node).alive_epoch.load() == u64::from(term)
         };
         NodeId::all().filter(|node| before.is_alive(node.0) && !alive.is_alive(node.0)).filter(latched).collect()
+    }
+
+    /// Runs the part of a timer round that checks the paths.
+    pub(crate) fn check_paths(&mut self, now: u64) {
+        self.paths.run_timer(&mut self.tables.memory, self.board.timer_state.can_suspect.load() != 0, now);
     }
 
     /// Writes the desired tables.

@@ -23,7 +23,7 @@ mod hardware;
 pub mod host;
 pub mod injected_bugs;
 pub mod network;
-mod path_table;
+pub mod path_table;
 mod segment;
 pub mod sites;
 mod split_brain;

@@ -1,104 +1,132 @@
-//! The kernel timer's list of paths. It outlasts an agent. Simulated paths have no heartbeats, so only the agent takes
-//! them out, and the list needs only those that are out.
+//! The maps of path monitoring in memory, and the kernel timer's rounds on them. They outlast an agent.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
 
+use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::path_liveness::{PathLivenessTables, update_alive_bit};
-use redirector_ebpf::tables::liveness::SuspectLatch;
+use redirector_ebpf::tables::PathTcpStats;
+use redirector_ebpf::tables::liveness::{SuspectLatch, slot};
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::path_monitor::{NO_MONITOR, PathMonitorRx, PathMonitorTx, TrackedPath};
-use redirector_node::path_health::checked_path::CheckedPath;
-use redirector_node::path_health::path_set::{PathChange, PathHost, PathSignals};
-use redirector_policy::backend::check_result::PathFault;
-use redirector_types::time::Time;
+use redirector_ebpf::tables::path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx, TrackedPath};
+use redirector_tables::error::MapsError;
+use redirector_tables::paths::PathTables;
+use redirector_tables::tcp_counts::Counts;
 
-/// The paths that the agent does not mark alive.
-#[derive(Default)]
-pub(crate) struct PathTable {
-    out: BTreeMap<u16, OutPath>,
-    /// The paths that the agent has marked alive since the timer's last round.
-    marked_alive: Vec<u16>,
+/// All ids of paths, backends and path monitors in a run are below this.
+const IDS: usize = 1024;
+
+/// A handle of the maps. The agent and the timer each have one.
+#[derive(Clone)]
+pub struct PathTable {
+    config: Rc<Cell<PathMonitorConfig>>,
+    entries: Rc<[Entries]>,
+    tcp_stats: Arc<[[PathTcpStats; 4]]>,
 }
 
-/// The entries of one path in the timer's maps.
+/// The entries of all maps at one index.
 #[derive(Default)]
-struct OutPath {
+struct Entries {
     tracked: SharedU64,
     latch: SuspectLatch,
     alive_word: SharedU64,
-}
-
-impl OutPath {
-    fn new(path: u16) -> Self {
-        let entries = Self::default();
-        entries.tracked.store(TrackedPath { path, monitor: NO_MONITOR, has_no_carrier: false, alive_epoch: 0 }.word());
-        entries.alive_word.store(alive::ON);
-        entries
-    }
-}
-
-impl PathLivenessTables for OutPath {
-    fn tracked_path(&self, _: u32) -> Option<&SharedU64> {
-        Some(&self.tracked)
-    }
-
-    fn path_latch(&self, _: u16) -> Option<&SuspectLatch> {
-        Some(&self.latch)
-    }
-
-    fn path_alive_word(&self, _: u16) -> Option<&SharedU64> {
-        Some(&self.alive_word)
-    }
-
-    fn monitor_tx(&self, _: u16) -> Option<&PathMonitorTx> {
-        None
-    }
-
-    fn monitor_rx(&self, _: u16) -> Option<&PathMonitorRx> {
-        None
-    }
+    tx: PathMonitorTx,
+    rx: PathMonitorRx,
 }
 
 impl PathTable {
-    /// Returns why a path is out, if it is.
-    pub(crate) fn fault(&self, id: u16) -> Option<PathFault> {
-        PathFault::from_number(self.out.get(&id)?.latch.why.load())
-    }
-
-    pub(crate) fn mark_alive(&mut self, id: u16) {
-        self.out.remove(&id);
-        self.marked_alive.push(id);
-    }
-
-    /// Stops tracking the other paths. As in the kernel, they keep their last alive words.
-    pub(crate) fn keep_only(&mut self, is_tracked: impl Fn(u16) -> bool) {
-        self.out.retain(|id, _| is_tracked(*id));
-    }
-
-    /// Runs a round of the timer. `paths_off` has the alive words that packets read.
-    pub(crate) fn run_timer(&mut self, paths_off: &mut BTreeMap<u16, u64>, now: u64) {
-        for id in self.marked_alive.drain(..) {
-            paths_off.remove(&id);
+    /// Creates empty maps, and lets the pipeline count in them.
+    pub(crate) fn new(memory: &mut MemoryTables) -> Self {
+        memory.path_tcp_stats = (0..IDS).map(|_| Default::default()).collect();
+        Self {
+            config: Rc::default(),
+            entries: (0..IDS).map(|_| Entries::default()).collect(),
+            tcp_stats: memory.path_tcp_stats.clone(),
         }
-        for (&id, path) in &self.out {
-            update_alive_bit(path, 0, now, true);
-            paths_off.insert(id, path.alive_word.load());
+    }
+
+    /// Records a reply to the last heartbeat of a path monitor.
+    pub(crate) fn record_reply(&self, monitor: u16, now: u64) {
+        let Entries { tx, rx, .. } = self.at(monitor);
+        rx.answered.store(tx.sequence.load());
+        rx.at.store(now);
+        slot(&rx.times, tx.sequence.load()).store(now);
+    }
+
+    /// Runs a round of the timer, and copies the alive words to the tables that packets read.
+    pub(crate) fn run_timer(&self, memory: &mut MemoryTables, can_suspect: bool, now: u64) {
+        memory.monitor_rules = self.config.get();
+        for row in 0..memory.monitor_rules.paths {
+            let path = PathTables::tracked_path(self, row as usize).path;
+            update_alive_bit(self, row, now, can_suspect);
+            match self.at(path).alive_word.load() {
+                alive::ON => memory.paths_off.remove(&path),
+                word => memory.paths_off.insert(path, word),
+            };
         }
+    }
+
+    fn at(&self, id: u16) -> &Entries {
+        &self.entries[usize::from(id)]
     }
 }
 
-impl<P> PathHost<P, ()> for PathTable {
-    fn signals(&self, id: u16, (): &(), _: impl Fn(u16) -> bool, _: Time) -> PathSignals {
-        PathSignals { on: !self.out.contains_key(&id), carrier: true, ..PathSignals::default() }
+impl PathLivenessTables for PathTable {
+    fn tracked_path(&self, row: u32) -> Option<&SharedU64> {
+        Some(&self.entries[row as usize].tracked)
     }
 
-    fn apply(&mut self, id: u16, path: &mut CheckedPath<P, ()>, _: PathChange) {
-        match path.health.why {
-            Some(why) if !path.health.admitted => {
-                self.out.entry(id).or_insert_with(|| OutPath::new(id)).latch.why.store(why as u64);
-            }
-            _ => self.mark_alive(id),
-        }
+    fn path_latch(&self, path: u16) -> Option<&SuspectLatch> {
+        Some(&self.at(path).latch)
+    }
+
+    fn path_alive_word(&self, path: u16) -> Option<&SharedU64> {
+        Some(&self.at(path).alive_word)
+    }
+
+    fn monitor_tx(&self, monitor: u16) -> Option<&PathMonitorTx> {
+        Some(&self.at(monitor).tx)
+    }
+
+    fn monitor_rx(&self, monitor: u16) -> Option<&PathMonitorRx> {
+        Some(&self.at(monitor).rx)
+    }
+}
+
+impl PathTables for PathTable {
+    fn set_monitor_config(&mut self, config: &PathMonitorConfig) -> Result<(), MapsError> {
+        self.config.set(*config);
+        Ok(())
+    }
+
+    fn monitor_tx(&self, monitor: u16) -> &PathMonitorTx {
+        &self.at(monitor).tx
+    }
+
+    fn monitor_rx(&self, monitor: u16) -> &PathMonitorRx {
+        &self.at(monitor).rx
+    }
+
+    fn latch(&self, path: u16) -> &SuspectLatch {
+        &self.at(path).latch
+    }
+
+    fn tcp_stats(&self, backend: u16, rank: u8) -> Counts {
+        let stats = &self.tcp_stats[usize::from(backend)][usize::from(rank)];
+        Counts { syns: stats.syns.load(), retransmits: stats.retransmits.load(), resets: stats.resets.load() }
+    }
+
+    fn rows(&self) -> usize {
+        IDS
+    }
+
+    fn tracked_path(&self, row: usize) -> TrackedPath {
+        TrackedPath::of(self.entries[row].tracked.load())
+    }
+
+    fn set_tracked_path(&self, row: usize, tracked_path: TrackedPath) {
+        self.entries[row].tracked.store(tracked_path.word());
     }
 }

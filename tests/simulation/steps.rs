@@ -79,7 +79,7 @@ impl Recorder {
             desired: &mut self.desired,
             tables: &mut self.plane.tables,
             liveness: &self.plane.board,
-            paths: &SimulatedChecks::new(0).states,
+            paths: &mut SimulatedChecks::new(self.plane.paths.clone(), 0).states,
             flow_sync: None,
             raft: None,
             is_busy: self.is_busy,

@@ -34,6 +34,7 @@ use redirector_tables::address::{address, mapped};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::liveness::LivenessTables as _;
+use redirector_tables::paths::PathTables as _;
 use redirector_tables::tcp_counts::Counts;
 use redirector_types::node::NodeId;
 

@@ -1,4 +1,4 @@
-//! Runs the product's L4 checks, probes and path states, as the threads of the health crate do. Packets of checks are
+//! Runs the product's L4 checks, probes and path heartbeats, as the threads of the health crate do. Packets of checks are
 //! not built: the [`Responders`] say what comes back.
 
 use std::cell::{Cell, RefCell};
@@ -10,19 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fixtures::random::Random;
-use redirector_config::L4CheckTiming;
-use redirector_node::path_health::checked_path::CheckedPath;
+use redirector_config::{Config, L4CheckTiming};
 use redirector_node::path_health::host_check::{HostCheck, HostResults, OwnLoss, ResponseKind};
 use redirector_node::path_health::l4_plan::{L4Plan, is_neighbour, own_address, replace_checks};
-use redirector_node::path_health::path_set::PathSet;
-use redirector_node::path_health::path_state::RecoveryPolicy;
+use redirector_node::path_health::monitor_plan::PathMonitorPlan;
+use redirector_node::path_health::path_set::{PathSet, RunningChecks};
 use redirector_node::path_health::rise_fall::{ProbeStateMachine, Rules};
 use redirector_node::path_health::shared_probe::SharedProbe;
-use redirector_policy::backend::BackendId;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::checks::{CheckedHost, CheckedService, Target};
+use redirector_tables::paths::PathTables as _;
 use redirector_types::time::Time;
 
 use crate::path_table::PathTable;
@@ -129,12 +128,14 @@ impl RunningProbe {
 /// The health checks of a node, and the states of its paths.
 pub struct SimulatedChecks {
     /// The states of the paths.
-    pub states: PathSet<Probe, ()>,
+    pub states: PathSet<Probe, PathTable>,
+    table: PathTable,
+    heartbeats: PathMonitorPlan,
     plan: L4Plan<Probe>,
     /// Both lists are in the order of their first paths, so that equal seeds give equal runs.
     hosts: Vec<L4Host>,
     probes: Vec<RunningProbe>,
-    result_changes: Rc<Cell<u64>>,
+    pub(super) result_changes: Rc<Cell<u64>>,
     pub(super) is_link_lossy: bool,
     random: Random,
     due: Time,
@@ -142,9 +143,11 @@ pub struct SimulatedChecks {
 
 impl SimulatedChecks {
     /// Starts without paths. The seed decides when probes start.
-    pub fn new(seed: u64) -> Self {
+    pub fn new(table: PathTable, seed: u64) -> Self {
         Self {
-            states: PathSet::default(),
+            states: PathSet::new(table.clone(), 0),
+            table,
+            heartbeats: PathMonitorPlan::default(),
             plan: L4Plan::new(),
             hosts: Vec::new(),
             probes: Vec::new(),
@@ -156,24 +159,14 @@ impl SimulatedChecks {
     }
 
     /// Applies a configuration. Checks and paths that stay keep their states.
-    pub(super) fn configure(&mut self, desired: &DesiredTables, table: &mut PathTable, now: Time) {
+    pub(super) fn configure(&mut self, config: &Config, desired: &DesiredTables, now: Time) {
         let checks = desired.watched.iter().filter_map(|(&id, watched)| Some((id, watched.services.as_ref()?)));
         let share = |machine| Probe { machine: RefCell::new(machine), changes: self.result_changes.clone() };
-        let mut services = replace_checks(&mut self.plan, checks, share, now);
+        let services = replace_checks(&mut self.plan, checks, share, now);
         self.configure_hosts(desired, now);
-        let mut probes = self.configure_probes(desired, now);
-
-        self.states.paths.retain(|id, _| desired.watched.contains_key(id));
-        table.keep_only(|id| desired.watched.contains_key(&id));
-        for (&backend, entry) in desired.registry.backends.iter() {
-            for id in entry.paths.into_iter().filter(|id| desired.watched.contains_key(id)) {
-                let path = self.states.paths.entry(id).or_insert_with(|| adopt(id, table, now));
-                path.configure(id, BackendId(backend), desired, false);
-                path.services = services.remove(&id).unwrap_or_default();
-                path.probed = probes.remove(&id);
-            }
-        }
-        self.states.handle_configuration();
+        let checks = RunningChecks { services, probes: self.configure_probes(desired, now) };
+        self.heartbeats =
+            self.states.configure(config, desired, checks, now).expect("the maps have room for all paths");
     }
 
     fn configure_hosts(&mut self, desired: &DesiredTables, now: Time) {
@@ -214,6 +207,7 @@ impl SimulatedChecks {
 
     /// Runs a round of checks and probes, if it is due.
     pub(super) fn run(&mut self, responders: &mut impl Responders, now: Time) {
+        self.send_heartbeats(responders, now.as_nanos());
         if now < self.due {
             return;
         }
@@ -226,18 +220,16 @@ impl SimulatedChecks {
         self.probes.iter_mut().for_each(|probe| probe.run(responders, &mut self.random, now));
     }
 
-    /// Updates the states of the paths from the results so far.
-    pub(super) fn step(&mut self, table: &mut PathTable, now: Time) {
-        self.states.step(table, self.result_changes.get(), now);
+    fn send_heartbeats(&self, responders: &mut impl Responders, now: u64) {
+        for end in &self.heartbeats.ends {
+            let tx = self.table.monitor_tx(end.number);
+            if now / end.interval == tx.time(tx.sequence.load()) / end.interval {
+                continue;
+            }
+            self.heartbeats.next_request(end.number, tx, 0, now);
+            if responders.ping(end.monitor.target) {
+                self.table.record_reply(end.number, now);
+            }
+        }
     }
-}
-
-/// Creates a path that is new to this agent. If an earlier agent has taken it out, it stays out.
-fn adopt(id: u16, table: &mut PathTable, now: Time) -> CheckedPath<Probe, ()> {
-    let mut path = CheckedPath::new((), now);
-    match table.fault(id) {
-        Some(why) => path.health.adopt_down(now, &RecoveryPolicy::STANDARD, Some(why)),
-        None => table.mark_alive(id),
-    }
-    path
 }

@@ -207,7 +207,7 @@ impl Agent {
             node: Node::new(controller, reconciler, &desired, time),
             addresses: AddressHolder::new(AddressSettings::of(&config, &BTreeMap::new()), &held, time),
             replication: FlowReplication::new(&config, plane, bug, random),
-            checks: SimulatedChecks::new(seed as u64),
+            checks: SimulatedChecks::new(plane.paths.clone(), seed as u64),
             links: SimulatedLinks::default(),
             local_check: HostEligibility::Pending,
             lacks_carrier: false,
@@ -233,7 +233,7 @@ impl Agent {
         if agent.has_reverted() {
             agent.node.handle(Input::Reverted(active_version), time);
         }
-        agent.configure_paths(plane, time);
+        agent.checks.configure(&agent.config, &agent.desired, time);
         agent.handle(Input::Committed, plane, now);
         // A real agent waits for its disk at the start.
         agent.finish_write(plane, now);

@@ -67,7 +67,7 @@ impl Agent {
                 desired: &mut self.desired,
                 tables: &mut plane.tables,
                 liveness: &plane.board,
-                paths: &self.checks.states,
+                paths: &mut self.checks.states,
                 flow_sync: Some(&mut self.replication),
                 raft: Some(RaftView {
                     state,
@@ -206,12 +206,8 @@ impl Agent {
         let keys = heartbeat_keys(&self.config);
         let plan = self.node.configure_heartbeats(&mut plane.board, &self.config, &keys, &self.desired, host)?;
         self.scheduler.set_plan(&plane.board, plan, now.as_nanos());
-        self.configure_paths(plane, now);
+        self.checks.configure(&self.config, &self.desired, now);
         Ok(())
-    }
-
-    pub(super) fn configure_paths(&mut self, plane: &mut Plane, now: Time) {
-        self.checks.configure(&self.desired, &mut plane.paths, now);
     }
 
     fn configure_addresses(&mut self, plane: &mut Plane, now: Time) {
@@ -224,12 +220,12 @@ impl Agent {
     }
 
     fn measure(&mut self, due: DueMeasurements, plane: &mut Plane, now: Time) -> Measurement {
-        self.checks.step(&mut plane.paths, now);
         Measurement {
             load: due.load.then(|| plane.hardware.sample(now)),
             capacity: self.config.shedding.capacity.into(),
             metrics: due.metrics.then(|| plane.hardware.metrics()),
             ping_replies: due.pings.then(|| std::mem::take(&mut self.links.replies)),
+            result_changes: self.checks.result_changes.get(),
             may_have_receive_drops: false,
             lacks_carrier: self.lacks_carrier,
             vips_without_carrier: self.lacks_carrier.then(|| self.config.vips[0].address).into_iter().collect(),

@@ -244,6 +244,7 @@ impl Site {
         let assured_at = connection.assured_at.or(assures.then_some(now));
         match outcome {
             Outcome::Reached(_) if reconnects => {
+                *self.sockets.reconnects.entry(flow).or_default() += 1;
                 // All connections from one port count as one, or they would outnumber the lasting ones.
                 if let Some(next) = self.handshake(flow, habit) {
                     self.keep_open(Connection { is_checked: connection.is_checked, ..next });

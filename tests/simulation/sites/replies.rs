@@ -52,6 +52,8 @@ struct Socket {
 #[derive(Default)]
 pub(super) struct Sockets {
     by_flow: BTreeMap<Flow, Socket>,
+    /// How often each client has connected again from its port.
+    pub(super) reconnects: BTreeMap<Flow, u32>,
     /// The flow that has last used each reply tuple.
     users: BTreeMap<Tuple, Flow>,
 }
@@ -63,7 +65,11 @@ impl Sockets {
 
     /// Gives a client's segment the sequence numbers that its backend expects.
     pub(super) fn in_sequence(&self, flow: Flow, packet: Packet) -> Packet {
-        let Some(socket) = self.by_flow.get(&flow) else { return packet };
+        let Some(socket) = self.by_flow.get(&flow) else {
+            // With the same number, the passive check would take a new connection for a retransmission.
+            let offset = self.reconnects.get(&flow).copied().unwrap_or(0);
+            return packet.flags(|tcp| tcp.sequence_number += offset);
+        };
         packet.flags(|tcp| {
             tcp.sequence_number = socket.receive_next;
             tcp.acknowledgment_number = socket.send_next;

@@ -158,7 +158,7 @@ impl Site {
         for host in &mut world.hosts {
             let time = host.time(world.now);
             if let Some(plane) = &mut host.plane {
-                plane.paths.run_timer(&mut plane.tables.memory.paths_off, time);
+                plane.check_paths(time);
             }
             let node = host.id;
             let is_running = host.is_agent_running();

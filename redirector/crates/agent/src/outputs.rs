@@ -48,7 +48,7 @@ impl Agent {
             desired: &mut self.data_plane.desired,
             tables: &mut self.data_plane.maps,
             liveness: &liveness.maps,
-            paths: &liveness.paths,
+            paths: &mut liveness.paths.states,
             flow_sync: messaging.as_mut().map(|messaging| messaging as &mut dyn FlowSync),
             raft: consensus.as_ref().map(ConsensusClient::view),
             is_busy,
@@ -176,12 +176,10 @@ impl Agent {
     fn measure(&mut self, due: DueMeasurements) -> Measurement {
         let Self { config, data_plane, host, cluster, .. } = self;
         host.rates.update(&data_plane.maps, cluster.node.shedder().load().percent());
-        let impaired = cluster.node.links().hosts_without_large_frames().flat_map(|host| &host.backends);
-        cluster.liveness.paths.set_without_large_pings(impaired.copied().collect());
         let of_host = host
             .measure(due, &config.running, data_plane, cluster.messaging.as_ref(), || cluster.preferred_link_replies());
-        cluster.liveness.paths.step();
         Measurement {
+            result_changes: self.cluster.liveness.paths.result_changes(),
             served_packets: if self.cluster.node.record().is_isolated { self.served_packets() } else { 0 },
             has_withdrawn: self.cluster.node.record().is_leaving() && !self.may_attract_clients(),
             turn: self.upgrade.report(),

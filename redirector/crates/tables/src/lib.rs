@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`desired`] | the content of all maps, computed from a configuration |
 //! | [`committed`] | the writes of slots and Maglev entries, in a safe order |
-//! | [`liveness`] | access to heartbeats and alive bits |
+//! | [`liveness`], [`paths`] | access to heartbeats and alive bits |
 //! | [`flows`], [`scan_result`], [`tcp_counts`] | what XDP has recorded about connections |
 //!
 //! `redirector-dataplane` implements the traits, for the kernel's maps and for maps in memory.
@@ -16,5 +16,6 @@ pub mod desired;
 pub mod error;
 pub mod flows;
 pub mod liveness;
+pub mod paths;
 pub mod scan_result;
 pub mod tcp_counts;

@@ -57,12 +57,12 @@ fn status_of(
     let record = backends.policy.records().get(&id)?;
     let own_paths = &desired.registry.backends.get(&id.0)?.paths;
     let phase = backends.phase(id, now)?;
-    let state = if paths.have_answered(own_paths) { phase } else { backend_state::without_checks(phase) };
+    let state = if paths.states.have_answered(own_paths) { phase } else { backend_state::without_checks(phase) };
     let drain = backends.drains.status(id, now);
     let reason = match &drain {
-        _ if record.failure.is_some() => paths.why_down(own_paths),
+        _ if record.failure.is_some() => paths.states.why_down(own_paths),
         Some(drain) if state != BackendPhase::Down => Some(drain.why()),
-        _ => paths.why_closed(own_paths).or_else(|| why_in_rotation(record)),
+        _ => paths.states.why_closed(own_paths).or_else(|| why_in_rotation(record)),
     };
     let state_age_ms = record.failure.map(|failure| (now - failure.since).as_millis() as u64);
     Some(BackendStatus { backend: id.0, state, reason, drain, state_age_ms, snat_port_usage: ports.of(id.0) })

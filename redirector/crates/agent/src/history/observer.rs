@@ -422,7 +422,8 @@ impl Agent {
             self.cluster
                 .liveness
                 .paths
-                .alive_at(&self.data_plane.desired.backends[&id.0].paths, None)
+                .states
+                .alive_at(&self.data_plane.desired.backends[&id.0].paths, None, Time::now())
                 .min(failure.since),
         )
     }
@@ -434,7 +435,9 @@ impl Agent {
         let own = desired.service_pools.get(&service)?;
         let pools = [own].into_iter().chain(desired.backups.get(own)).filter_map(|pool| desired.pools.get(pool));
         let backends = pools.flat_map(|pool| &pool.members).filter_map(|member| desired.backends.get(&member.id));
-        backends.map(|backend| self.cluster.liveness.paths.alive_at(&backend.paths, Some(service))).max()
+        backends
+            .map(|backend| self.cluster.liveness.paths.states.alive_at(&backend.paths, Some(service), Time::now()))
+            .max()
     }
 }
 

@@ -202,7 +202,7 @@ impl Cluster {
 
     /// Records whether an interface has a carrier.
     pub(crate) fn set_carrier(&mut self, interface: u8, carrier: bool) {
-        self.liveness.paths.set_carrier(interface, carrier);
+        self.liveness.paths.states.set_carrier(interface, carrier);
         self.node.controller().set_carrier(&self.liveness.maps, interface, carrier);
     }
 

@@ -10,7 +10,6 @@
 
 pub mod checker;
 pub(crate) mod l4_check;
-pub mod passive;
 pub mod probe;
 mod responses;
 mod results;

@@ -8,6 +8,5 @@ mod stats;
 #[cfg(test)]
 mod tests;
 
-pub use path_monitors::{MonitorTarget, PathMonitorPlan};
 pub use sender::{HeartbeatSender, StartError, Watcher};
 pub use stats::{LatencyBuckets, LatencySummary, PathMonitorStats};

@@ -5,46 +5,13 @@ use std::collections::{BTreeMap, HashSet};
 use aya::maps::{Array, MapData};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_dataplane::maps::paths::PathMaps;
-use redirector_ebpf::heartbeat::Heartbeat;
-use redirector_ebpf::tables::liveness::slot;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_ebpf::tables::path_monitor::PathMonitorTx;
-use redirector_tables::desired::PathMonitor;
-use redirector_types::node::NodeId;
+use redirector_node::path_health::monitor_plan::{MonitorTarget, PathMonitorPlan};
+use redirector_tables::paths::PathTables as _;
 
 use super::stats::{PathMonitorStats, new_replies};
 use crate::path_frame;
 use crate::path_frame::{FrameAddresses, octets};
-
-/// A path monitor that sends requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MonitorTarget {
-    /// Its id.
-    pub number: u16,
-    /// Its path and addresses.
-    pub monitor: PathMonitor,
-    /// The kernel's index of the interface.
-    pub interface: u32,
-    /// The interface's MAC address.
-    pub mac: u64,
-    /// Nanoseconds between two requests.
-    pub interval: u64,
-}
-
-/// Which path monitors send requests, and how.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PathMonitorPlan {
-    /// This node's id.
-    pub node: NodeId,
-    /// The cluster's id.
-    pub cluster: u32,
-    /// This host's boot id.
-    pub boot_id: u64,
-    /// The key and its id.
-    pub key: ([u64; 2], u8),
-    /// The path monitors.
-    pub ends: Vec<MonitorTarget>,
-}
 
 /// Sockets by interface, each with the frames to send next.
 pub(super) type Sockets = BTreeMap<u32, (PacketSocket, Vec<Vec<u8>>)>;
@@ -131,7 +98,7 @@ impl PathMonitors {
                 let missed = (time - target.due) / target.end.interval;
                 target.due += (missed + 1) * target.end.interval;
                 let number = target.end.number;
-                let heartbeat = request(&self.plan, number, self.maps.monitor_tx(number), self.nonce_base, time);
+                let heartbeat = self.plan.next_request(number, self.maps.monitor_tx(number), self.nonce_base, time);
                 if let (Some(target_mac), Some((_, frames))) =
                     (target.target_mac, sockets.get_mut(&target.end.interface))
                 {
@@ -178,18 +145,4 @@ impl PathMonitors {
             target.recorded = answered.max(target.recorded);
         }
     }
-}
-
-/// Creates the next request of a path monitor. Its time and number are stored before it is sent, since the reply can
-/// arrive at once. It counts even if the next hop is unresolved: a path that cannot be reached must become suspect.
-fn request(plan: &PathMonitorPlan, monitor: u16, tx: &PathMonitorTx, nonce_base: u64, time: u64) -> Heartbeat {
-    let number = tx.sequence.load() + 1;
-    let turn = [number, nonce_base.wrapping_add(number), time];
-    let (key, key_id) = &plan.key;
-    let mut heartbeat =
-        Heartbeat::path_request(*key_id, plan.cluster, plan.node.0, plan.boot_id, u32::from(monitor), turn);
-    heartbeat.seal_with(key);
-    slot(&tx.times, number).store(time);
-    tx.sequence.store(number);
-    heartbeat
 }

@@ -24,13 +24,14 @@ use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_node::heartbeats::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
+use redirector_node::path_health::monitor_plan::PathMonitorPlan;
 use redirector_tables::address::ip;
 use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use tokio::sync::watch;
 
-use super::path_monitors::{PathMonitorPlan, PathMonitors, Sockets};
+use super::path_monitors::{PathMonitors, Sockets};
 use super::stats::{HeartbeatStats, LinkStats, new_replies};
 use crate::path_frame;
 use crate::path_frame::{FrameAddresses, octets};

@@ -45,7 +45,7 @@ impl Node {
         if let Some(RaftView { state: Some(state), can_commit, .. }) = &context.raft {
             backends.cluster = cluster_view(state, *can_commit, controller, reconciler, context.liveness);
         }
-        backends.checks = context.paths.results(context.desired, &backends.policy);
+        backends.checks = context.paths.results(context.desired, &backends.policy, now);
         backends.checks.has_link_fault = controller.record().verdict.is_link_fault();
         backends.checks.has_only_lossier_peers = controller.has_only_lossier_peers();
         for &peer in controller.faulty_peers().keys() {

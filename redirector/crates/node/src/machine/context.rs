@@ -33,8 +33,8 @@ pub struct Context<'a, M: MapTypes> {
     pub tables: &'a mut M::Cluster,
     /// The maps of heartbeats.
     pub liveness: &'a M::Liveness,
-    /// The health checks of backends.
-    pub paths: &'a dyn PathChecks,
+    /// The paths to backends, with their maps and the results of their checks.
+    pub paths: &'a mut dyn PathChecks,
     /// `None` without connections to peers.
     pub flow_sync: Option<&'a mut dyn FlowSync>,
     /// `None` if Raft could not start.

@@ -92,6 +92,8 @@ pub struct Measurement {
     pub metrics: Option<Vec<MetricValue>>,
     /// The replies since the last round of pings, each with its sender. `None` if no round was due.
     pub ping_replies: Option<Vec<(IpAddr, Ping)>>,
+    /// A number that rises whenever the result of any health check changes, or the cause for which it is unhealthy.
+    pub result_changes: u64,
     /// Whether the interfaces lose received packets, or that is not known yet.
     pub may_have_receive_drops: bool,
     /// Whether the host lacks a carrier that clients need, or an address or a setting.

@@ -43,7 +43,7 @@ pub enum Output {
     ConfigurePlanner,
     /// Pass the running configuration and the committed plan to the holder of addresses.
     ConfigureAddresses,
-    /// Measure this host, and evaluate the health checks. Result: `Measured`.
+    /// Measure this host. Result: `Measured`.
     Measure(DueMeasurements),
     /// Write this level, if the maps have another. It follows each sample, since the kernel timer lowers the level while the
     /// agent stalls.

@@ -1,5 +1,7 @@
 //! Connects the [rules for backends](redirector_policy::backend) to the tables.
 
+use std::collections::BTreeSet;
+
 use redirector_policy::backend::drain::BackendDrains;
 use redirector_policy::backend::findings::{CheckResults, ClusterView};
 use redirector_policy::backend::overlay::Overlay;
@@ -15,10 +17,13 @@ use redirector_types::time::Time;
 use crate::heartbeats::controller::{LivenessController, SelfReport};
 use crate::ownership::reconciler::Reconciler;
 
-/// The health checks of the paths to backends.
+/// A [`PathSet`](super::path_set::PathSet), whatever its maps and locks are.
 pub trait PathChecks {
+    /// Updates the states of the paths and their alive bits. See [`crate::Measurement::result_changes`].
+    fn step(&mut self, result_changes: u64, without_large_pings: BTreeSet<BackendId>, now: Time);
+
     /// Sums up the checks by backend. Only the backends that the policy [awaits](BackendPolicy::awaited) are verified.
-    fn results(&self, desired: &DesiredTables, policy: &BackendPolicy) -> CheckResults;
+    fn results(&self, desired: &DesiredTables, policy: &BackendPolicy, now: Time) -> CheckResults;
 
     /// Returns a number that rises whenever the state of a path changes.
     fn changes(&self) -> u64;

@@ -11,12 +11,14 @@ use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 
+use super::passive_check::PassiveCheck;
 use super::path_state::{PathState, PathStateMachine};
 use super::service_results::ServiceResults;
 use super::shared_probe::SharedProbe;
+use super::tracking::Tracking;
 
-/// One path. `T` is what the caller needs for its maps, heartbeats and counters.
-pub struct CheckedPath<P, T> {
+/// One path.
+pub struct CheckedPath<P> {
     /// Whether it is used, and why not.
     pub health: PathStateMachine,
     /// Its backend.
@@ -29,21 +31,21 @@ pub struct CheckedPath<P, T> {
     pub closed: BTreeSet<u16>,
     /// The results of its probe.
     pub probed: Option<Arc<P>>,
-    /// The caller's data.
-    pub tracking: T,
+    /// Its backend and interface, for log lines.
+    pub(super) name: String,
+    pub(super) tracking: Tracking,
+    pub(super) passive: PassiveCheck,
     /// Whether the probe goes the way of the packets. One to the backend's own address bypasses a tunnel.
     probe_uses_path: bool,
     /// Whether the probe uses UDP, where only the application responds, and not its host.
     has_udp_probe: bool,
-    /// Whether it has heartbeats, whose changes nothing announces.
-    needs_polling: bool,
     /// The results of L4 checks and probe at the last observation.
     pub(super) seen_results: [CheckResult; 2],
 }
 
-impl<P: SharedProbe, T> CheckedPath<P, T> {
+impl<P: SharedProbe> CheckedPath<P> {
     /// Creates a path without checks. It must be marked alive.
-    pub fn new(tracking: T, now: Time) -> Self {
+    pub(super) fn new(name: String, tracking: Tracking, passive: PassiveCheck, now: Time) -> Self {
         Self {
             health: PathStateMachine::new(now),
             backend: BackendId(0),
@@ -51,16 +53,17 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
             services: ServiceResults::default(),
             closed: BTreeSet::new(),
             probed: None,
+            name,
             tracking,
+            passive,
             probe_uses_path: false,
             has_udp_probe: false,
-            needs_polling: false,
             seen_results: [CheckResult::Unknown; 2],
         }
     }
 
-    /// Applies a configuration to the path with this id. `has_monitor` says whether it gets heartbeats.
-    pub fn configure(&mut self, id: u16, backend: BackendId, desired: &DesiredTables, has_monitor: bool) {
+    /// Applies a configuration to the path with this id.
+    pub(super) fn configure(&mut self, id: u16, backend: BackendId, desired: &DesiredTables) {
         let (Some(row), Some(watched)) = (desired.registry.paths.get(&id), desired.watched.get(&id)) else { return };
         self.backend = backend;
         self.siblings = desired.registry.backends.get(&backend.0).copied().unwrap_or_default().paths;
@@ -68,7 +71,6 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
         self.has_udp_probe = watched.probe.as_ref().is_some_and(|target| {
             matches!(target.probe.request, ProbeKind::Udp { .. } | ProbeKind::Dns { .. } | ProbeKind::Sip { .. })
         });
-        self.needs_polling = has_monitor;
     }
 
     /// Returns whether all L4 checks of its host time out.
@@ -129,7 +131,8 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
         let is_healthy = !self.seen_results.contains(&CheckResult::Unhealthy)
             && !self.services.has_failure()
             && self.closed.is_empty();
-        self.health.admitted && is_healthy && !self.needs_polling
+        // Nothing announces a missed heartbeat, so such a path must be polled.
+        self.health.admitted && is_healthy && self.tracking.monitor.is_none()
     }
 
     /// Returns whether it is out, and stays so until a check has another result.
@@ -139,6 +142,21 @@ impl<P: SharedProbe, T> CheckedPath<P, T> {
         let fails =
             services == CheckResult::Unhealthy || probe == CheckResult::Unhealthy && !self.services.has_failure();
         fails && self.health.state == PathState::Suspect
+    }
+
+    /// Returns the id of its path monitor. `None` if it gets no heartbeats.
+    pub fn monitor(&self) -> Option<u16> {
+        self.tracking.monitor
+    }
+
+    /// Returns why it is out, or why it last was.
+    pub fn why(&self) -> Option<String> {
+        let fault = self.health.why?;
+        let detail = match fault {
+            PathFault::PassiveCheckFails => self.passive.fault(),
+            _ => self.failure().map(|failure| failure.to_string()),
+        };
+        Some(detail.map_or_else(|| fault.to_string(), |detail| format!("{fault}: {detail}")))
     }
 
     /// Returns how the check failed that took it out.

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use redirector_tables::paths::PathTables;
+
 use super::passive::PassiveFault;
 use super::path_set::PathSet;
 use super::path_state::PathState;
@@ -32,8 +34,13 @@ pub struct FaultyPath {
 
 impl FaultyPath {
     /// Describes a path without its symptoms. `None` if it is unknown.
-    pub fn of<P: SharedProbe, T>(states: &PathSet<P, T>, path: u16, failure: Option<String>) -> Option<Self> {
-        let checked = states.paths.get(&path)?;
+    pub fn of<P: SharedProbe, M: PathTables>(states: &PathSet<P, M>, path: u16) -> Option<Self> {
+        let checked = states.paths().get(&path)?;
+        let failure = if checked.health.admitted {
+            states.why_closed(&[path])
+        } else {
+            Some(checked.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
+        };
         Some(Self {
             path,
             backend: checked.backend.0,

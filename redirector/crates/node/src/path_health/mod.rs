@@ -3,7 +3,7 @@
 //! ```text
 //! L4 checks ─► host_check ─► service_results ─┐
 //! probes ─► rise_fall ────────────────────────┤
-//! TCP counters ─► passive ────────────────────┼─► path_state ─► path_set ─► backends ─► overlay of the tables
+//! TCP counters ─► passive ─► passive_check ───┼─► path_state ─► path_set ─► backends ─► overlay of the tables
 //! heartbeats ─────────────────────────────────┘
 //! ```
 //!
@@ -16,9 +16,12 @@ pub mod faults;
 pub mod host_check;
 pub mod l4_plan;
 pub mod monitor_ids;
+pub mod monitor_plan;
 pub mod passive;
+pub mod passive_check;
 pub mod path_set;
 pub mod path_state;
 pub mod rise_fall;
 pub mod service_results;
 pub mod shared_probe;
+mod tracking;

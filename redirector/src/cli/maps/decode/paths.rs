@@ -9,6 +9,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::{alive as word, kind as carried};
 use redirector_ebpf::tables::path_monitor::{MONITORS, NO_MONITOR, TrackedPath};
 use redirector_tables::address::ip;
+use redirector_tables::paths::PathTables as _;
 use redirector_tables::tcp_counts::Counts;
 use redirector_types::node::NodeId;
 

@@ -107,7 +107,7 @@ pub struct MemoryTables {
     /// Heartbeats received, by path monitor.
     pub monitor_heard: Vec<PathMonitorRx>,
     /// TCP statistics for the passive check, by backend and path rank.
-    pub path_tcp_stats: Vec<[PathTcpStats; 4]>,
+    pub path_tcp_stats: Arc<[[PathTcpStats; 4]]>,
     evicted: RefCell<HashSet<IpAddr>>,
     syn_records: Vec<SharedU64>,
     sequence_cells: Vec<SequenceCell>,

@@ -1,10 +1,10 @@
 //! What `get backends` shows about a path.
 
+use redirector_node::path_health::passive_check::PassiveCheckStatus;
 use redirector_node::path_health::path_state::PathState;
 use redirector_node::path_health::service_results::ServiceResults;
 use serde::{Deserialize, Serialize};
 
-use crate::backend::passive::PassiveCheckStatus;
 use crate::backend::probe::{ProbeResults, ProbeStatus};
 use crate::heartbeat::PathMonitorStats;
 

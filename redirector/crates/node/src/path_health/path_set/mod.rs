@@ -1,64 +1,53 @@
 //! All paths of a node: updates their states from the results of their checks, and sums up their failures by backend.
 
-use std::collections::BTreeMap;
+mod configure;
+mod outliers;
+mod queries;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
+use redirector_ebpf::tables::path_monitor::PathMonitorConfig;
 use redirector_policy::backend::check_result::{CheckResult, PathFault};
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_policy::backend::findings::CheckResults;
-use redirector_policy::backend::{BackendPolicy, ServiceId};
-use redirector_tables::desired::DesiredTables;
+use redirector_policy::backend::{BackendId, BackendPolicy, ServiceId};
+use redirector_tables::desired::{DesiredTables, PathMonitor};
+use redirector_tables::paths::PathTables;
 use redirector_types::time::Time;
 
+pub use self::configure::RunningChecks;
 use super::backends::PathChecks;
 use super::checked_path::CheckedPath;
+use super::passive_check::PassiveSchedule;
 use super::path_state::{Observation, PathAction, PathState, RecoveryPolicy};
 use super::shared_probe::SharedProbe;
 
 /// L4 checks time out for longer than this before a host is unreachable. Most other hosts are asked in this time.
 const CONFIRMATION_WINDOW: Duration = Duration::from_millis(400);
 
-/// What a host knows of a path, besides its L4 checks and its probe. See [`Observation`] for the fields of the same name.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct PathSignals {
-    /// Whether the timer has not suspected it since the agent marked it alive.
-    pub on: bool,
-    /// Whether its interface has a carrier.
-    pub carrier: bool,
-    /// Whether it gets heartbeats.
-    pub has_monitor: bool,
-    /// Number of heartbeats in a row with a reply. `None` if nothing ever replied.
-    pub streak: Option<u32>,
-    /// Whether enough heartbeats in a row timed out to suspect it.
-    pub is_timed_out: bool,
-    /// Whether the passive check keeps it out.
-    pub is_ejected: bool,
-    /// Whether its backend has several paths and none of them is used.
-    pub is_needed: bool,
-}
+/// Most faulty paths that are looked at. The agent's loop does that, and a large site may lose all its paths at once.
+pub const FAULTY_MAX: usize = 1000;
 
-/// A change of a path's state or of its fault.
-#[derive(Clone, Copy, Debug)]
-pub struct PathChange {
-    /// What to do with its alive bit.
-    pub action: Option<PathAction>,
-    /// Its state until now.
-    pub state_before: PathState,
-}
+/// All paths of this node. `P` holds the results of a check, which another thread may run, and `M` are the maps.
+pub struct PathSet<P, M> {
+    maps: M,
+    paths: BTreeMap<u16, CheckedPath<P>>,
+    /// The rows of an earlier agent's paths in the timer's list, until this agent has adopted them.
+    inherited_rows: BTreeMap<u16, usize>,
+    /// Ids of the path monitors. A monitor keeps its id while it is used.
+    monitors: HashMap<PathMonitor, u16>,
+    monitor_config: PathMonitorConfig,
+    boot_id: u64,
+    /// Interfaces without a carrier.
+    without_carrier: Vec<u8>,
+    without_large_pings: BTreeSet<BackendId>,
 
-/// The maps, heartbeats and counters of a host's paths.
-pub trait PathHost<P, T> {
-    /// Reads what the host knows of a path. `is_used` says whether another path is used.
-    fn signals(&self, id: u16, tracking: &T, is_used: impl Fn(u16) -> bool, now: Time) -> PathSignals;
+    passive_schedule: PassiveSchedule,
+    passive_checked_at: Time,
+    /// The only paths of the backends that new flows avoid because of the passive check, or that are on trial.
+    avoided: Vec<u16>,
 
-    /// Writes a change to the maps.
-    fn apply(&mut self, id: u16, path: &mut CheckedPath<P, T>, change: PathChange);
-}
-
-/// All paths of this node.
-pub struct PathSet<P, T> {
-    /// The paths by id. [`Self::handle_configuration`] must follow if any is added, removed or configured.
-    pub paths: BTreeMap<u16, CheckedPath<P, T>>,
     /// How often a path became alive or was taken out, or a service closed or opened.
     changes: u64,
     /// Paths that fail a check, or whose state can change at any time.
@@ -75,10 +64,22 @@ pub struct PathSet<P, T> {
     needs_full_pass: bool,
 }
 
-impl<P, T> Default for PathSet<P, T> {
-    fn default() -> Self {
+impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
+    /// Starts without paths. [`Self::configure`] adopts those that an earlier agent has left in the maps.
+    pub fn new(maps: M, boot_id: u64) -> Self {
+        let rows = (0..maps.rows()).map(|row| (maps.tracked_path(row).path, row));
         Self {
+            inherited_rows: rows.filter(|(path, _)| *path != 0).collect(),
+            maps,
             paths: BTreeMap::new(),
+            monitors: HashMap::new(),
+            monitor_config: PathMonitorConfig::default(),
+            boot_id,
+            without_carrier: Vec::new(),
+            without_large_pings: BTreeSet::new(),
+            passive_schedule: PassiveSchedule::default(),
+            passive_checked_at: Time::ZERO,
+            avoided: Vec::new(),
             changes: 0,
             unsteady: Vec::new(),
             polled: Vec::new(),
@@ -88,37 +89,39 @@ impl<P, T> Default for PathSet<P, T> {
             needs_full_pass: true,
         }
     }
-}
 
-impl<P: SharedProbe, T> PathSet<P, T> {
-    /// Follows a change of [`Self::paths`].
-    pub fn handle_configuration(&mut self) {
-        self.needs_full_pass = true;
-        // Adopted paths that are out count before the first step.
-        self.classify_paths();
+    /// Returns the paths by id.
+    pub fn paths(&self) -> &BTreeMap<u16, CheckedPath<P>> {
+        &self.paths
     }
 
-    /// Makes the next step look at all paths, since a carrier or a passive check has changed.
-    pub fn schedule_full_pass(&mut self) {
+    /// Records whether an interface has a carrier. The timer learns it at once.
+    pub fn set_carrier(&mut self, interface: u8, has_carrier: bool) {
+        self.without_carrier.retain(|other| *other != interface);
+        if !has_carrier {
+            self.without_carrier.push(interface);
+        }
         self.needs_full_pass = true;
+        for path in self.paths.values().filter(|path| path.tracking.interface == interface) {
+            path.tracking.write(&self.maps, &self.without_carrier);
+        }
     }
 
-    /// Updates the state of the paths and their alive bits. `result_changes` must rise whenever the result of any check
-    /// changes, or the cause for which it is unhealthy.
-    pub fn step(&mut self, host: &mut impl PathHost<P, T>, result_changes: u64, now: Time) {
+    /// Updates the paths whose state may have changed.
+    fn update_states(&mut self, result_changes: u64, now: Time) {
         let has_results = std::mem::replace(&mut self.seen_changes, result_changes) != result_changes;
         let needs_full_pass = std::mem::take(&mut self.needs_full_pass);
         let mut has_changed = needs_full_pass || has_results;
         let due = if has_changed {
             let may_change =
-                |path: &CheckedPath<P, T>| needs_full_pass || !path.is_steady() || path.results() != path.seen_results;
+                |path: &CheckedPath<P>| needs_full_pass || !path.is_steady() || path.results() != path.seen_results;
             self.paths.iter().filter(|(_, path)| may_change(path)).map(|(&id, _)| id).collect()
         } else {
             self.polled.clone()
         };
 
         for id in due {
-            has_changed |= self.observe(id, host, now);
+            has_changed |= self.observe(id, now);
         }
         if has_changed {
             self.classify_paths();
@@ -131,7 +134,7 @@ impl<P: SharedProbe, T> PathSet<P, T> {
     }
 
     /// Returns the checked paths among these ids.
-    pub fn with_ids<'a>(&'a self, ids: &'a [u16]) -> impl Iterator<Item = &'a CheckedPath<P, T>> {
+    pub fn with_ids<'a>(&'a self, ids: &'a [u16]) -> impl Iterator<Item = &'a CheckedPath<P>> {
         ids.iter().filter_map(|id| self.paths.get(id))
     }
 
@@ -146,15 +149,14 @@ impl<P: SharedProbe, T> PathSet<P, T> {
     }
 
     /// Updates the state of a path. Returns whether it has changed.
-    fn observe(&mut self, id: u16, host: &mut impl PathHost<P, T>, now: Time) -> bool {
+    fn observe(&mut self, id: u16, now: Time) -> bool {
         let Some(path) = self.paths.get(&id) else { return false };
         // Read first, so that a result that comes in between is seen at the next step.
         let results = path.results();
         let mut closed = path.services.closed(now);
-        let is_used = |other: u16| self.paths.get(&other).is_some_and(|other| other.health.admitted);
-        let mut seen = observation(path, host.signals(id, &path.tracking, is_used, now));
+        let mut seen = self.observation(path, now);
         // If a service fails on this path only, the backend's next path serves.
-        let serves_all = |other: &CheckedPath<P, T>| other.is_verified() && !other.services.has_failure();
+        let serves_all = |other: &CheckedPath<P>| other.is_verified() && !other.services.has_failure();
         if !closed.is_empty() && self.with_ids(&path.siblings).any(serves_all) {
             seen.services = CheckResult::Unhealthy;
         }
@@ -171,9 +173,53 @@ impl<P: SharedProbe, T> PathSet<P, T> {
 
         let has_other_state = path.health.state != state_before || path.health.why != why_before;
         if has_other_state {
-            host.apply(id, path, PathChange { action, state_before });
+            self.write_change(id, action, state_before);
         }
         has_other_state || has_other_services
+    }
+
+    /// Combines the results of a path's checks with what the maps say.
+    fn observation(&self, path: &CheckedPath<P>, now: Time) -> Observation {
+        let monitor = path.monitor();
+        let streak = monitor.and_then(|monitor| self.maps.streak(monitor, now.as_nanos()));
+        // A path that has timed out stays out until some heartbeats are answered.
+        let awaits_reply = monitor.is_some() && path.health.is_out_for(PathFault::Unreachable);
+        let is_ejected = path.passive.is_ejected(now, |other| self.is_used(other));
+        Observation {
+            on: path.tracking.is_on(&self.maps),
+            carrier: !self.without_carrier.contains(&path.tracking.interface),
+            streak: streak.or(awaits_reply.then_some(0)),
+            is_timed_out: monitor.is_some_and(|monitor| self.maps.is_timed_out(monitor, now.as_nanos())),
+            services: path.services.result(),
+            is_host_unreachable: path.is_host_unreachable(),
+            probes: path.probe_result(),
+            flows: if is_ejected { CheckResult::Unhealthy } else { CheckResult::Unknown },
+            is_needed: path.passive.has_no_other_path(|other| self.is_used(other)),
+        }
+    }
+
+    fn is_used(&self, id: u16) -> bool {
+        self.paths.get(&id).is_some_and(|path| path.health.admitted)
+    }
+
+    /// Writes a path's new state or fault to the maps.
+    fn write_change(&mut self, id: u16, action: Option<PathAction>, before: PathState) {
+        let Some(path) = self.paths.get_mut(&id) else { return };
+        let alive_epoch = &mut path.tracking.alive_epoch;
+        match action {
+            Some(PathAction::MarkAlive) => *alive_epoch = self.maps.next_alive_epoch(id, *alive_epoch),
+            Some(PathAction::ClearAlive) => *alive_epoch = 0,
+            None => {}
+        }
+        let fault = path.health.why.filter(|_| !path.health.admitted);
+        self.maps.latch(id).why.store(fault.map_or(0, |fault| fault as u64));
+
+        // A first success is not logged: a large site has tens of thousands.
+        let after = path.health.state;
+        if after != before && (before, after) != (PathState::Unchecked, PathState::Alive) {
+            path.tracking.write(&self.maps, &self.without_carrier);
+            tracing::info!(path = path.name, from = ?before, to = ?after, why = path.why(), "path state changed");
+        }
     }
 
     fn sum_up_failures(&self) -> CheckResults {
@@ -222,8 +268,14 @@ impl<P: SharedProbe, T> PathSet<P, T> {
     }
 }
 
-impl<P: SharedProbe, T> PathChecks for PathSet<P, T> {
-    fn results(&self, desired: &DesiredTables, policy: &BackendPolicy) -> CheckResults {
+impl<P: SharedProbe, M: PathTables> PathChecks for PathSet<P, M> {
+    fn step(&mut self, result_changes: u64, without_large_pings: BTreeSet<BackendId>, now: Time) {
+        self.without_large_pings = without_large_pings;
+        self.run_passive_checks(now);
+        self.update_states(result_changes, now);
+    }
+
+    fn results(&self, desired: &DesiredTables, policy: &BackendPolicy, now: Time) -> CheckResults {
         let mut results = self.failures.clone();
         let mut failed = self.failures.failed.keys().peekable();
         for id in policy.awaited() {
@@ -238,27 +290,14 @@ impl<P: SharedProbe, T> PathChecks for PathSet<P, T> {
             }
         }
         results.has_unconfirmed_timeout = !results.is_isolated && self.has_unconfirmed_timeout();
+        results.without_large_pings.clone_from(&self.without_large_pings);
+
+        let avoided = self.with_ids(&self.avoided).filter(|path| path.health.admitted && path.passive.is_avoided(now));
+        results.behind_faulty_links.extend(avoided.map(|path| path.backend));
         results
     }
 
     fn changes(&self) -> u64 {
         self.changes
-    }
-}
-
-/// Combines the results of a path's checks with what its host knows.
-fn observation<P: SharedProbe, T>(path: &CheckedPath<P, T>, signals: PathSignals) -> Observation {
-    // A path that has timed out stays out until some heartbeats are answered.
-    let awaits_reply = signals.has_monitor && path.health.is_out_for(PathFault::Unreachable);
-    Observation {
-        on: signals.on,
-        carrier: signals.carrier,
-        streak: signals.streak.or(awaits_reply.then_some(0)),
-        is_timed_out: signals.is_timed_out,
-        services: path.services.result(),
-        is_host_unreachable: path.is_host_unreachable(),
-        probes: path.probe_result(),
-        flows: if signals.is_ejected { CheckResult::Unhealthy } else { CheckResult::Unknown },
-        is_needed: signals.is_needed,
     }
 }

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use redirector_config::PassiveCheckMode;
-use redirector_dataplane::maps::paths::PathMaps;
 use redirector_ebpf::tables::Backend;
-use redirector_node::path_health::passive::{PassiveFault, Signals};
 use redirector_tables::desired::DesiredTables;
+use redirector_tables::paths::PathTables;
 use redirector_tables::tcp_counts::Counts;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
+
+use super::passive::{PassiveFault, Signals};
 
 /// If more flows per second than this open, XDP samples fewer of them. Below a quarter of it, XDP samples more. The
 /// table of recent SYNs must hold a few seconds of them.
@@ -19,7 +20,7 @@ const MAX_SAMPLED_PER_SECOND: u64 = 4000;
 const TRIAL_TIME: Duration = Duration::from_secs(5);
 
 /// Passive check of one path.
-pub(crate) struct Flows {
+pub(super) struct PassiveCheck {
     backend: u16,
     rank: u8,
     pool: u16,
@@ -41,7 +42,7 @@ pub struct PassiveCheckStatus {
 }
 
 /// Returns the backend of each path, and the path's rank there.
-pub(crate) fn path_ranks(desired: &DesiredTables) -> BTreeMap<u16, (u16, u8, Backend)> {
+pub(super) fn path_ranks(desired: &DesiredTables) -> BTreeMap<u16, (u16, u8, Backend)> {
     let ranks = |(&id, backend): (&u16, &Backend)| {
         let entry = *backend;
         (0..).zip(entry.paths).filter(|(_, path)| *path != 0).map(move |(rank, path)| (path, (id, rank, entry)))
@@ -49,10 +50,10 @@ pub(crate) fn path_ranks(desired: &DesiredTables) -> BTreeMap<u16, (u16, u8, Bac
     desired.registry.backends.iter().flat_map(ranks).collect()
 }
 
-impl Flows {
+impl PassiveCheck {
     /// Starts the check of a path at its current counters.
-    pub(crate) fn new(
-        maps: &PathMaps,
+    pub(super) fn new(
+        maps: &impl PathTables,
         path: u16,
         path_rank: (u16, u8, Backend),
         passive: PassiveCheckMode,
@@ -65,7 +66,7 @@ impl Flows {
     }
 
     /// Applies a new configuration, and keeps the counts if the path has not moved.
-    pub(crate) fn configure(&mut self, next: Self) {
+    pub(super) fn configure(&mut self, next: Self) {
         let is_same = (self.backend, self.rank) == (next.backend, next.rank);
         let signals = if is_same { self.signals.clone() } else { next.signals.clone() };
         *self = Self { signals, ..next };
@@ -77,73 +78,73 @@ impl Flows {
     }
 
     /// Returns whether the path must stay out. It needs another path of its backend that is `admitted`.
-    pub(crate) fn is_ejected(&self, now: Time, admitted: impl Fn(u16) -> bool) -> bool {
+    pub(super) fn is_ejected(&self, now: Time, admitted: impl Fn(u16) -> bool) -> bool {
         self.passive == PassiveCheckMode::Eject
             && self.signals.is_out(now)
             && self.others.iter().any(|other| admitted(*other))
     }
 
     /// Returns whether the backend has other paths, but none of them is `used`.
-    pub(crate) fn has_no_other_path(&self, used: impl Fn(u16) -> bool) -> bool {
+    pub(super) fn has_no_other_path(&self, used: impl Fn(u16) -> bool) -> bool {
         !self.others.is_empty() && !self.others.iter().any(|other| used(*other))
     }
 
     /// Returns the fault that was found.
-    pub(crate) fn complaint(&self) -> Option<PassiveFault> {
+    pub(super) fn complaint(&self) -> Option<PassiveFault> {
         self.signals.complaint()
     }
 
     /// Returns the path's pool, if recent connections show that the path works.
-    pub(crate) fn working_pool(&self) -> Option<u16> {
+    pub(super) fn working_pool(&self) -> Option<u16> {
         self.signals.works().then_some(self.pool)
     }
 
     /// Returns the path's pool.
-    pub(crate) fn pool(&self) -> u16 {
+    pub(super) fn pool(&self) -> u16 {
         self.pool
     }
 
     /// Returns whether to eject the path: it is faulty, the configuration says so, and another path of its backend is `is_eligible`.
-    pub(crate) fn should_eject(&self, is_eligible: impl Fn(u16) -> bool) -> bool {
+    pub(super) fn should_eject(&self, is_eligible: impl Fn(u16) -> bool) -> bool {
         let is_bad = self.passive == PassiveCheckMode::Eject && self.signals.complaint().is_some();
         is_bad && self.others.iter().any(|other| is_eligible(*other))
     }
 
     /// Returns whether new flows may avoid its backend: it is the only path, and its SYNs get no response.
-    pub(crate) fn may_avoid_backend(&self) -> bool {
+    pub(super) fn may_avoid_backend(&self) -> bool {
         let is_unanswered = matches!(self.signals.complaint(), Some(PassiveFault::Unanswered(_)));
         self.passive == PassiveCheckMode::Eject && self.others.is_empty() && is_unanswered
     }
 
     /// Returns whether new flows avoid its backend until its next trial.
-    pub(crate) fn is_avoided(&self, now: Time) -> bool {
+    pub(super) fn is_avoided(&self, now: Time) -> bool {
         self.passive == PassiveCheckMode::Eject && self.signals.is_out(now)
     }
 
     /// Returns why they do. The fault counts until the trial could have shown it again.
-    pub(crate) fn why_avoided(&self, now: Time) -> Option<PassiveFault> {
+    pub(super) fn why_avoided(&self, now: Time) -> Option<PassiveFault> {
         self.signals.fault().filter(|_| self.is_avoided(now - TRIAL_TIME))
     }
 
     /// Takes the path out until its next trial.
-    pub(crate) fn eject(&mut self, now: Time) {
+    pub(super) fn eject(&mut self, now: Time) {
         self.signals.eject(now);
     }
 
     /// Reads the counters, and adds the recent counts to those of the pool.
-    pub(crate) fn tick(&mut self, maps: &PathMaps, pools: &mut BTreeMap<u16, Counts>) {
+    pub(super) fn tick(&mut self, maps: &impl PathTables, pools: &mut BTreeMap<u16, Counts>) {
         self.signals.tick(maps.tcp_stats(self.backend, self.rank));
         let pool = pools.entry(self.pool).or_default();
         *pool = *pool + self.signals.recent();
     }
 
     /// Records that another check has found a fault of the path.
-    pub(crate) fn note_outage(&mut self, now: Time) {
+    pub(super) fn note_outage(&mut self, now: Time) {
         self.signals.note_outage(now);
     }
 
     /// Evaluates the path by its recent counts and those of its pool.
-    pub(crate) fn evaluate(&mut self, path: &str, pools: &BTreeMap<u16, Counts>, now: Time) {
+    pub(super) fn evaluate(&mut self, path: &str, pools: &BTreeMap<u16, Counts>, now: Time) {
         let had_fault = self.signals.complaint().is_some();
         self.signals.evaluate(pools.get(&self.pool).copied().unwrap_or_default() - self.signals.recent(), now);
         match self.signals.complaint() {
@@ -154,18 +155,18 @@ impl Flows {
     }
 
     /// Returns how many sampled flows have opened in the last tick.
-    pub(crate) fn opened(&self) -> u64 {
+    pub(super) fn opened(&self) -> u64 {
         self.signals.last().syns
     }
 
     /// Returns why the path was last ejected.
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(super) fn fault(&self) -> Option<String> {
         self.signals.fault().map(|fault| fault.to_string())
     }
 
     /// Returns the check for `get backends`. `sampling` is
     /// [`redirector_ebpf::tables::path_monitor::PathMonitorConfig::sampling`].
-    pub(crate) fn status(&self, sampling: u8) -> Option<PassiveCheckStatus> {
+    pub(super) fn status(&self, sampling: u8) -> Option<PassiveCheckStatus> {
         self.is_enabled().then(|| PassiveCheckStatus {
             recent: self.signals.recent(),
             one_in: 1 << sampling.saturating_sub(1),
@@ -176,7 +177,7 @@ impl Flows {
 
 /// The paths whose flows are checked. Most paths of a large site have no TCP events, so a look at their counters is enough.
 #[derive(Default)]
-pub(crate) struct CheckedPaths {
+pub(super) struct PassiveSchedule {
     /// Paths with recent events, or with a fault.
     active: Vec<u16>,
     /// All others.
@@ -192,16 +193,16 @@ struct QuietPath {
     counted: Counts,
 }
 
-impl CheckedPaths {
+impl PassiveSchedule {
     /// Creates the list from all paths.
-    pub(crate) fn of<'a>(paths: impl Iterator<Item = (u16, &'a Flows)>) -> Self {
+    pub(super) fn of<'a>(paths: impl Iterator<Item = (u16, &'a PassiveCheck)>) -> Self {
         let mut checked = Self::default();
         paths.filter(|(_, flows)| flows.is_enabled()).for_each(|(path, flows)| checked.add(path, flows));
         checked
     }
 
-    fn add(&mut self, path: u16, flows: &Flows) {
-        let Flows { backend, rank, ref signals, .. } = *flows;
+    fn add(&mut self, path: u16, flows: &PassiveCheck) {
+        let PassiveCheck { backend, rank, ref signals, .. } = *flows;
         if signals.recent() != Counts::default() || signals.complaint().is_some() {
             self.active.push(path)
         } else {
@@ -210,30 +211,30 @@ impl CheckedPaths {
     }
 
     /// Returns the paths with recent events, or with a fault.
-    pub(crate) fn active(&self) -> &[u16] {
+    pub(super) fn active(&self) -> &[u16] {
         &self.active
     }
 
     /// Returns whether there are none.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.active.is_empty() && self.quiet.is_empty()
     }
 
     /// Removes and returns the paths that have to be evaluated. [`Self::put_back`] takes them again.
-    pub(crate) fn take_active(&mut self, maps: &PathMaps) -> Vec<u16> {
+    pub(super) fn take_active(&mut self, maps: &impl PathTables) -> Vec<u16> {
         let has_changed = |quiet: &mut QuietPath| maps.tcp_stats(quiet.backend, quiet.rank) != quiet.counted;
         self.active.extend(self.quiet.extract_if(.., has_changed).map(|quiet| quiet.path));
         std::mem::take(&mut self.active)
     }
 
     /// Adds paths that were evaluated.
-    pub(crate) fn put_back<'a>(&mut self, paths: impl Iterator<Item = (u16, &'a Flows)>) {
+    pub(super) fn put_back<'a>(&mut self, paths: impl Iterator<Item = (u16, &'a PassiveCheck)>) {
         paths.for_each(|(path, flows)| self.add(path, flows));
     }
 }
 
 /// Returns the sampling rate for the next tick. `opened` is the number of sampled flows that opened in the last one.
-pub(crate) fn sampling_rate(sampling: u8, opened: u64) -> u8 {
+pub(super) fn sampling_rate(sampling: u8, opened: u64) -> u8 {
     match sampling {
         0 => 1,
         sampling if opened > MAX_SAMPLED_PER_SECOND => sampling.saturating_add(1).min(16),

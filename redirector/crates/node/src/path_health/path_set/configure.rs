@@ -1,0 +1,197 @@
+//! Keeps the paths, the timer's list and the path monitors in step with the configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use redirector_config::Config;
+use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, TrackedPath};
+use redirector_policy::backend::BackendId;
+use redirector_policy::backend::check_result::PathFault;
+use redirector_tables::desired::DesiredTables;
+use redirector_tables::paths::PathTables;
+use redirector_types::time::Time;
+
+use super::PathSet;
+use crate::heartbeats::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
+use crate::path_health::checked_path::CheckedPath;
+use crate::path_health::monitor_ids;
+use crate::path_health::monitor_plan::{MonitorTarget, PathMonitorPlan};
+use crate::path_health::passive_check::{PassiveCheck, PassiveSchedule, path_ranks};
+use crate::path_health::path_state::RecoveryPolicy;
+use crate::path_health::service_results::ServiceResults;
+use crate::path_health::shared_probe::SharedProbe;
+use crate::path_health::tracking::Tracking;
+
+/// Limit for the heartbeats of all path monitors together, per second. With more monitors, each interval gets longer.
+const MAX_HEARTBEATS_PER_SECOND: u64 = 50_000;
+
+/// The results of the checks that the caller runs, by path id.
+pub struct RunningChecks<P> {
+    /// Those of the L4 checks.
+    pub services: BTreeMap<u16, ServiceResults<P>>,
+    /// Those of the probes.
+    pub probes: BTreeMap<u16, Arc<P>>,
+}
+
+impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
+    /// Applies a configuration, and returns the plan for heartbeats. Paths that stay keep their states.
+    ///
+    /// # Errors
+    /// The timer has no room for a path, or a map cannot be written.
+    pub fn configure(
+        &mut self,
+        config: &Config,
+        desired: &DesiredTables,
+        checks: RunningChecks<P>,
+        now: Time,
+    ) -> Result<PathMonitorPlan> {
+        self.remove_unwatched(desired);
+        self.assign_monitor_ids(desired);
+        let ends = self.configure_monitors(desired);
+        self.configure_paths(desired, checks, now)?;
+        self.passive_schedule = PassiveSchedule::of(self.paths.iter().map(|(&id, path)| (id, &path.passive)));
+
+        let (key, key_id) = config.cluster.path_heartbeat_key.map_or(([0; 2], 0), |key| (key.words(), key.number()));
+        let rows = self.paths.values().map(|path| path.tracking.row as u32 + 1).max().unwrap_or(0);
+        let sampling = if self.passive_schedule.is_empty() { 0 } else { self.monitor_config.sampling.max(1) };
+        self.monitor_config = PathMonitorConfig { key, paths: rows, key_id, sampling, pad: [0; 2] };
+        self.maps.set_monitor_config(&self.monitor_config).context("paths")?;
+
+        self.needs_full_pass = true;
+        // Adopted paths that are out count before the first step.
+        self.classify_paths();
+        Ok(PathMonitorPlan {
+            node: config.node.id,
+            cluster: config.cluster.id,
+            boot_id: self.boot_id,
+            key: (key, key_id),
+            ends,
+        })
+    }
+
+    fn remove_unwatched(&mut self, desired: &DesiredTables) {
+        for (_, row) in self.inherited_rows.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
+            self.maps.set_tracked_path(row, TrackedPath::default());
+        }
+        for (_, path) in self.paths.extract_if(.., |id, _| !desired.watched.contains_key(id)) {
+            self.maps.set_tracked_path(path.tracking.row, TrackedPath::default());
+        }
+    }
+
+    /// Writes the timing of each path monitor, and returns their targets.
+    fn configure_monitors(&self, desired: &DesiredTables) -> Vec<MonitorTarget> {
+        let timings = monitor_ids::timings(desired.watched.values());
+        let min_interval = 1_000_000_000 * self.monitors.len() as u64 / MAX_HEARTBEATS_PER_SECOND;
+        let mut ends = Vec::new();
+        for (monitor, &number) in &self.monitors {
+            let Some(timing) = timings.get(monitor) else { continue };
+            let interface = desired.interfaces[usize::from(monitor.path.interface)];
+            let interval = (timing.interval.as_nanos() as u64).max(min_interval);
+            self.set_timing(number, interval, timing.multiplier);
+            ends.push(MonitorTarget {
+                number,
+                monitor: monitor.clone(),
+                interface: interface.ifindex,
+                mac: interface.mac,
+                interval,
+            });
+        }
+        ends.sort_by_key(|end| end.number);
+        ends
+    }
+
+    /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
+    fn set_timing(&self, monitor: u16, interval: u64, multiplier: u32) {
+        let tx = self.maps.monitor_tx(monitor);
+        let reply_timeout = Duration::from_nanos(interval / u64::from(REPLY_TIMEOUT_DIVISOR)).max(REPLY_TIMEOUT_MIN);
+        tx.interval.store(interval);
+        tx.reply_timeout_ns.store(reply_timeout.as_nanos() as u64);
+        tx.multiplier.store(multiplier.into());
+    }
+
+    /// Assigns ids to path monitors. A monitor of an earlier agent keeps its id, so that a target that has become
+    /// silent is detected. A new monitor starts without the replies to its id's last one.
+    fn assign_monitor_ids(&mut self, desired: &DesiredTables) {
+        let mut assigned = BTreeSet::new();
+        let inherited = self.inherited_rows.values().map(|row| self.maps.tracked_path(*row));
+        for previous in inherited.filter(|previous| usize::from(previous.monitor) < MONITORS) {
+            let monitor = desired.watched.get(&previous.path).and_then(|watched| watched.monitor.as_ref());
+            if let Some(monitor) = monitor.filter(|monitor| !self.monitors.contains_key(monitor))
+                && assigned.insert(previous.monitor)
+            {
+                self.monitors.insert(monitor.clone(), previous.monitor);
+            }
+        }
+        let used = desired.watched.values().filter_map(|watched| watched.monitor.as_ref());
+        let numbers = monitor_ids::numbers(&self.monitors, used);
+        numbers.new.into_iter().for_each(|number| self.maps.monitor_rx(number).answered.store(0));
+        self.monitors = numbers.of;
+        if numbers.without != 0 {
+            tracing::warn!(
+                next_hops_and_tunnels = numbers.without,
+                "no heartbeats for these next hops and tunnels, the limit is {MONITORS}: use [pool.probe] for their \
+                 pools"
+            );
+        }
+    }
+
+    fn configure_paths(&mut self, desired: &DesiredTables, mut checks: RunningChecks<P>, now: Time) -> Result<()> {
+        let ranks = path_ranks(desired);
+        let mut free_rows = (0..self.maps.rows()).filter(|row| self.maps.tracked_path(*row).path == 0);
+        for (&id, watched) in desired.watched.iter() {
+            let (Some(&rank), Some(entry)) = (ranks.get(&id), desired.registry.paths.get(&id)) else { continue };
+            let (backend, ..) = rank;
+            let passive = PassiveCheck::new(&self.maps, id, rank, watched.passive, now);
+            let monitor = watched.monitor.as_ref().and_then(|monitor| self.monitors.get(monitor).copied());
+            let mut path = if let Some(mut path) = self.paths.remove(&id) {
+                path.tracking.monitor = monitor;
+                path.passive.configure(passive);
+                path
+            } else {
+                let row = self.inherited_rows.remove(&id).or_else(|| free_rows.next());
+                let row = row.context("the table of tracked paths is full")?;
+                let tracking = Tracking { path: id, row, alive_epoch: 0, monitor, interface: entry.interface };
+                let mut path = CheckedPath::new(name(desired, backend, entry.interface), tracking, passive, now);
+                self.adopt(&mut path, now);
+                path
+            };
+
+            path.configure(id, BackendId(backend), desired);
+            path.services = checks.services.remove(&id).unwrap_or_default();
+            path.probed = checks.probes.remove(&id);
+            path.tracking.write(&self.maps, &self.without_carrier);
+            self.paths.insert(id, path);
+        }
+        Ok(())
+    }
+
+    /// Sets the state of a path that is new to this agent. If an earlier agent left it in the maps, its state is kept.
+    fn adopt(&self, CheckedPath { tracking, health, .. }: &mut CheckedPath<P>, now: Time) {
+        let latch = self.maps.latch(tracking.path);
+        let in_maps = self.maps.tracked_path(tracking.row);
+        if in_maps.path != tracking.path {
+            latch.why.store(0);
+            tracking.alive_epoch = self.maps.next_alive_epoch(tracking.path, 0);
+            return;
+        }
+
+        tracking.alive_epoch = in_maps.alive_epoch;
+        if !tracking.is_on(&self.maps) {
+            // The timer records no reason, and suspects only a path that has answered before.
+            let has_answered =
+                tracking.monitor.is_some_and(|monitor| self.maps.monitor_rx(monitor).answered.load() != 0);
+            let why = PathFault::from_number(latch.why.load()).or(has_answered.then_some(PathFault::Unreachable));
+            health.adopt_down(now, &RecoveryPolicy::STANDARD, why);
+        }
+    }
+}
+
+/// Returns a path's name, such as `web/b1 by eth0`.
+fn name(desired: &DesiredTables, backend: u16, interface: u8) -> String {
+    let backend = desired.registry.name(kind::BACKEND, backend.into()).unwrap_or("?");
+    let interface = desired.registry.name(kind::INTERFACE, u32::from(interface) + 1).unwrap_or("?");
+    format!("{backend} by {interface}")
+}

@@ -1,0 +1,50 @@
+//! What the paths of a backend say about it: why it fails, and when it last worked.
+
+use redirector_policy::backend::check_result::PathFault;
+use redirector_tables::paths::PathTables;
+use redirector_types::time::Time;
+
+use super::PathSet;
+use crate::path_health::checked_path::CheckedPath;
+use crate::path_health::path_state::PathState;
+use crate::path_health::shared_probe::SharedProbe;
+
+impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
+    /// Returns why a service fails on these paths, while others work.
+    pub fn why_closed(&self, paths: &[u16]) -> Option<String> {
+        let failure = self.with_ids(paths).find(|path| !path.closed.is_empty())?.services.failure()?;
+        Some(format!("only its other services use it: {failure}"))
+    }
+
+    /// Returns whether a check has found any of these paths alive.
+    pub fn have_answered(&self, paths: &[u16]) -> bool {
+        let mut watched = self.with_ids(paths);
+        watched.any(|path| path.health.state != PathState::Unchecked)
+    }
+
+    /// Returns why the first of these paths that is out is out.
+    pub fn why_down(&self, paths: &[u16]) -> Option<String> {
+        let down = self.with_ids(paths).find(|path| !path.health.admitted)?;
+        down.why().map(|why| format!("no path to it is alive; the first: {why}"))
+    }
+
+    /// Returns the monotonic time at which any of these paths last worked: for one service, or for any. That is the present
+    /// if one works. Downtime counts from then, and not from the end of the failed checks.
+    pub fn alive_at(&self, paths: &[u16], service: Option<u16>, now: Time) -> Time {
+        self.with_ids(paths).map(|path| self.failed_after(path, service).unwrap_or(now)).max().unwrap_or(now)
+    }
+
+    /// Returns the last success of the check that has failed first. `None` if the path works.
+    fn failed_after(&self, path: &CheckedPath<P>, service: Option<u16>) -> Option<Time> {
+        let is_timed_out = path.health.is_out_for(PathFault::Unreachable);
+        let heartbeat =
+            path.tracking.monitor.filter(|_| is_timed_out).map(|monitor| self.maps.monitor_rx(monitor).at.load());
+        let times = [
+            path.services.failed_after(service),
+            path.probed.as_ref().and_then(|probe| probe.failed_after()),
+            heartbeat.filter(|at| *at != 0).map(Time::from_nanos),
+            (!path.health.admitted).then_some(path.health.since),
+        ];
+        times.into_iter().flatten().min()
+    }
+}

@@ -1,0 +1,31 @@
+//! A path's row in the kernel timer's list.
+
+use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
+use redirector_tables::paths::PathTables;
+
+/// How the kernel timer tracks a path.
+pub(super) struct Tracking {
+    pub(super) path: u16,
+    pub(super) row: usize,
+    /// 0 while the agent does not mark the path alive.
+    pub(super) alive_epoch: u32,
+    pub(super) monitor: Option<u16>,
+    pub(super) interface: u8,
+}
+
+impl Tracking {
+    /// Returns whether the agent has marked the path alive, and the timer has not suspected it since.
+    pub(super) fn is_on(&self, maps: &impl PathTables) -> bool {
+        self.alive_epoch != 0 && maps.latch(self.path).alive_epoch.load() != u64::from(self.alive_epoch)
+    }
+
+    pub(super) fn write(&self, maps: &impl PathTables, interfaces_without_carrier: &[u8]) {
+        let entry = TrackedPath {
+            path: self.path,
+            monitor: self.monitor.unwrap_or(NO_MONITOR),
+            has_no_carrier: interfaces_without_carrier.contains(&self.interface),
+            alive_epoch: self.alive_epoch,
+        };
+        maps.set_tracked_path(self.row, entry);
+    }
+}
