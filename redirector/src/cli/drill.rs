@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::DrillOptions;
-use redirector_base::moment::Moment;
+use redirector_base::wall_clock::wall_clock_ms;
 use redirector_policy::state::DrillResult;
 use redirector_policy::state::MemberState;
 use redirector_types::node::NodeId;
@@ -61,7 +61,7 @@ impl Drill {
     /// Returns whether `--unless-within` applies, and says so.
     fn has_recent_drill(&self, agent: &NodeAgent) -> Result<bool> {
         let Some(within) = self.unless_within else { return Ok(false) };
-        let age_ms = agent.consensus()?.last_drill.map(|last| Moment::now().at_ms.saturating_sub(last.started_at_ms));
+        let age_ms = agent.consensus()?.last_drill.map(|last| wall_clock_ms().saturating_sub(last.started_at_ms));
         let recent_ms = age_ms.filter(|age_ms| Duration::from_millis(*age_ms) < within);
         Ok(recent_ms.inspect(|ms| eprintln!("nothing to do: the last drill began {} ago", duration(*ms))).is_some())
     }

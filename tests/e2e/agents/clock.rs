@@ -66,7 +66,7 @@ fn no_decision_reads_the_wall_clock() -> Result<()> {
     let for_users = [
         "crates/transport/src/pki/",
         "src/cli/",
-        "crates/base/src/moment.rs",
+        "crates/base/src/wall_clock.rs",
         "crates/standby/src/files/calls.rs",
         "crates/health/src/doctor/latency_check.rs",
         "crates/health/src/shedding/capacity.rs",

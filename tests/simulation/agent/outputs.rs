@@ -16,6 +16,7 @@ use redirector_node::heartbeats::controller::Host;
 use redirector_node::{
     CommittedState, Context, DueMeasurements, Input, Installed, Measurement, Output, RaftView, Timer,
 };
+use redirector_policy::event::EventKind;
 use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_types::time::Time;
 
@@ -136,7 +137,9 @@ impl Agent {
             Output::DrainCounts(counts) => self.outputs.push(AgentOutput::DrainCounts(counts)),
             Output::Resign => self.coordinator.with_node(|raft| raft.resign(&BTreeSet::new())),
             Output::Refetch(from) => self.coordinator.with_node(|raft| raft.refetch(from)),
-            Output::Mismatch(peer, what) => self.outputs.push(AgentOutput::Mismatch(peer, what)),
+            Output::Event(event) if event.kind() == Some(EventKind::Mismatch) => {
+                self.outputs.push(AgentOutput::Mismatch(event.peer(), event.to_string()));
+            }
 
             // Simulated hosts have fixed addresses and keys, maps that never fail or run out of ids, and no event log.
             Output::ApplyMembers(_)
@@ -147,7 +150,6 @@ impl Agent {
             | Output::StateApplied(_)
             | Output::PublishStates
             | Output::Event(_)
-            | Output::Repair(..)
             | Output::Timer(Timer::Tick) => {}
         }
         None

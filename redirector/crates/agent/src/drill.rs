@@ -11,12 +11,12 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::Kind;
-use redirector_base::moment::Moment;
+use redirector_base::wall_clock::wall_clock_ms;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::access::author;
 use redirector_policy::event::Event;
 use redirector_policy::state::{Command, Drill, DrillResult, LogIndex, MemberState};
+use redirector_policy::summary::summary;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
@@ -25,7 +25,6 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::change::error::ApplyError;
 use super::change::outcome::PendingChange;
-use super::change::summary::summary;
 use super::request::drill::{DrillOptions, DrillRequest, DrillResponse};
 use super::request::peer::{CallError, Caller, call};
 use super::request::{Changed, Rejection, Reply, send};
@@ -42,9 +41,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for another node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// How long after its drill a node still attributes a missing quorum to the drill.
-const RETURN_TIME: Duration = Duration::from_secs(10);
 
 /// Why a drill is refused.
 #[derive(Debug, thiserror::Error)]
@@ -70,15 +66,6 @@ pub(super) struct Drills {
     seen: (LogIndex, Time),
     /// Gets the length of the drill when this node must become unreachable.
     next: Option<oneshot::Receiver<Duration>>,
-    /// Until when this node's view of the others is an effect of its own drill.
-    away_until: Option<Time>,
-}
-
-impl Drills {
-    /// Returns whether this node is unreachable in a drill, or has not found the others again.
-    pub(super) fn is_away(&self) -> bool {
-        self.away_until.is_some()
-    }
 }
 
 /// Returns why no node may fail now. `None`: the cluster is redundant, and no node is on its way in or out.
@@ -180,10 +167,10 @@ impl Agent {
         }
         let index = self.drills.seen.0;
         let duration_ms = options.duration_ms;
-        let drill = Drill { node, index, started_at_ms: Moment::now().at_ms, duration_ms, result: None };
+        let drill = Drill { node, index, started_at_ms: wall_clock_ms(), duration_ms, result: None };
         let proposal = self.cluster.consensus()?.proposal(Some(Command::StartDrill(drill)));
         let (begin, next) = oneshot::channel();
-        let event_log = self.events.event_log.clone();
+        let event_log = self.event_log.clone();
         self.drills.next = Some(next);
         Ok(tokio::spawn(async move {
             match tokio::time::timeout(COMMIT_TIMEOUT, proposal.decide(std::future::ready(()))).await {
@@ -191,7 +178,7 @@ impl Agent {
                 Ok(Err(error)) => return Err(Rejection::permanent(format!("no drill: {error}"))),
                 Err(_) => return Err(Rejection::temporary("no drill: the cluster has not committed it in time")),
             }
-            event_log.note(Kind::Change, None, format!("{by} asked for: a drill of {}", name(node)));
+            event_log.record(Event::DrillRequested { by, name: name(node) });
             tokio::spawn(async move {
                 tokio::time::sleep(LEAD_TIME).await;
                 // The agent may have stopped.
@@ -251,18 +238,11 @@ impl Agent {
         }
         let until = Time::from_nanos(self.cluster.liveness.maps.local_status().drill_until.load());
         if until != Time::ZERO {
-            self.drills.away_until = Some(until + RETURN_TIME);
             self.cluster.messaging.iter().for_each(|peers| peers.transport().set_drill_until(until.as_nanos()));
             if Time::now() >= until {
                 self.log_end_of_drill(until);
             }
-        } else if self.drills.away_until.is_some_and(|end| Time::now() >= end || self.has_rejoined()) {
-            self.drills.away_until = None;
         }
-    }
-
-    fn has_rejoined(&self) -> bool {
-        self.events.quorum() == Some(true) && self.cluster.others_serve()
     }
 
     fn become_unreachable(&mut self, duration: Duration) {
@@ -271,17 +251,16 @@ impl Agent {
         // Otherwise the last dropped packet of an earlier drill would be logged for this one.
         local_status.last_loss.store(0);
         local_status.drill_until.store((Time::now() + duration).as_nanos());
-        self.events.publish(Event::DrillStarted { node: self.config.running.node.id, duration });
+        self.event_log.record(Event::DrillStarted { duration });
     }
 
     fn log_end_of_drill(&mut self, until: Time) {
         let local_status = self.cluster.liveness.maps.local_status();
         let last_loss = Time::from_nanos(local_status.last_loss.load());
-        let node = self.config.running.node.id;
         if last_loss != Time::ZERO {
-            self.events.publish(Event::DrillLoss { node, at: last_loss.min(until) });
+            self.event_log.record(Event::DrillLoss { at_ms: last_loss.min(until).as_millis() });
         }
-        self.events.publish(Event::DrillEnded { node, at: until });
+        self.event_log.record(Event::DrillEnded { at_ms: until.as_millis() });
         local_status.drill_until.store(0);
     }
 }

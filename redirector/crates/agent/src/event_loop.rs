@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::Kind;
 use redirector_base::memory;
-use redirector_base::netlink::Event;
+use redirector_base::netlink::Event as NetlinkEvent;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::{netlink, systemd};
 use redirector_config::{Config, XdpMode};
 use redirector_node::Input;
+use redirector_policy::event::Event;
 use redirector_transport::quic::Incoming;
 use redirector_types::time::Time;
 use tokio::sync::mpsc;
@@ -57,12 +57,12 @@ pub async fn run<S>(
     settle(&mut node).await;
     let mut peer_requests = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
     let mut liveness_changes = node.cluster.liveness.changes();
-    node.vips = Some(Vips::start(&node.config.running, &node.host.breakers, node.events.event_log.clone())?);
+    node.vips = Some(Vips::start(&node.config.running, &node.host.breakers, node.event_log.clone())?);
     node.cluster.handle(Input::Started);
     settle(&mut node).await;
     let (mut requests, mut requested) = Handle::new(node.snapshot.clone());
     requests.last_scan = node.data_plane.last_scan.clone();
-    let mut gate = Gate::new(node.config.running.cluster.id, node.events.event_log.clone());
+    let mut gate = Gate::new(node.config.running.cluster.id, node.event_log.clone());
     let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
     let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport }));
     node.start_signing(&requests);
@@ -70,7 +70,7 @@ pub async fn run<S>(
     let mut refresh = timer(REFRESH_INTERVAL);
     let mut verify = timer(next_hop_verifier::INTERVAL);
     tracing::info!(node = node.config.running.node.name, version = %node.config.saved.version, "agent started");
-    node.events.event_log.note(Kind::Agent, None, "the agent has started");
+    node.event_log.record(Event::AgentStarted);
     systemd::ready();
     memory::release_free_pages();
 
@@ -83,7 +83,7 @@ pub async fn run<S>(
         tokio::select! {
                     event = watch.next() => match event {
                         Some(event) => {
-                            if matches!(event, Event::AddressesChanged | Event::Link { .. } | Event::Missed) {
+                            if matches!(event, NetlinkEvent::AddressesChanged | NetlinkEvent::Link { .. } | NetlinkEvent::Missed) {
         node.host_repair.schedule_now();
                             }
                             handle_netlink_event(&mut node, event).await;
@@ -91,7 +91,7 @@ pub async fn run<S>(
                         None => {
                             tracing::warn!("the netlink socket failed, opening it again");
                             watch = netlink::watch()?;
-                            handle_netlink_event(&mut node, Event::Missed).await;
+                            handle_netlink_event(&mut node, NetlinkEvent::Missed).await;
                         }
                     },
                     Some(message) = requested.recv(), if is_settled => {
@@ -126,9 +126,9 @@ pub async fn run<S>(
     }
     // If this takes too long, peers detect the end of the connection themselves.
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.end()).await;
-    node.events.event_log.note(Kind::Agent, None, "the agent stops; the data plane keeps forwarding");
-    node.observer.end();
-    node.events.event_log.flush();
+    node.event_log.record(Event::AgentStopped);
+    node.history.end();
+    node.event_log.flush();
     tracing::info!("agent stopped; the data plane keeps forwarding");
     Ok(ending)
 }
@@ -157,29 +157,29 @@ async fn settle(node: &mut Agent) {
     }
 }
 
-async fn handle_netlink_event(node: &mut Agent, event: Event) {
+async fn handle_netlink_event(node: &mut Agent, event: NetlinkEvent) {
     // A node holds VIPs only while their interfaces have a carrier and an address.
-    if matches!(event, Event::AddressesChanged | Event::Missed)
-        || matches!(event, Event::Link { .. }) && node.has_floating_vips()
+    if matches!(event, NetlinkEvent::AddressesChanged | NetlinkEvent::Missed)
+        || matches!(event, NetlinkEvent::Link { .. }) && node.has_floating_vips()
     {
         node.cluster.handle(Input::AddressesStale);
     }
     match event {
-        Event::Neighbour(neighbour) => {
+        NetlinkEvent::Neighbour(neighbour) => {
             node.host.link_watch.handle_neighbour(&neighbour);
             node.data_plane.neighbour(&neighbour);
         }
-        Event::NeighbourGone { index, address } => node.data_plane.neighbour_gone(index, address),
-        Event::Link { index, carrier: false, .. } => node.interface_changed(index, false),
+        NetlinkEvent::NeighbourGone { index, address } => node.data_plane.neighbour_gone(index, address),
+        NetlinkEvent::Link { index, carrier: false, .. } => node.interface_changed(index, false),
         // The kernel deletes managed neighbour entries when the link goes down or the address is removed, and does not
         // restore them.
-        Event::Link { .. } | Event::AddressesChanged | Event::Missed => {
+        NetlinkEvent::Link { .. } | NetlinkEvent::AddressesChanged | NetlinkEvent::Missed => {
             match event {
-                Event::Link { index, .. } => {
+                NetlinkEvent::Link { index, .. } => {
                     node.interface_changed(index, true);
                     node.data_plane.restore_offloads(index).await;
                 }
-                Event::AddressesChanged => {}
+                NetlinkEvent::AddressesChanged => {}
                 _ => {
                     node.host.link_watch.forget_neighbours();
                     node.read_interfaces().await;
@@ -189,7 +189,7 @@ async fn handle_netlink_event(node: &mut Agent, event: Event) {
             node.cluster.handle(Input::InterfacesChanged);
             node.cluster.handle(Input::NextHopsStale);
         }
-        Event::LinkGone { index } => node.interface_gone(index),
+        NetlinkEvent::LinkGone { index } => node.interface_gone(index),
     }
 }
 

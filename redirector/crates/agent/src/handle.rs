@@ -3,19 +3,18 @@
 use std::net::IpAddr;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::Kind;
-use redirector_base::moment::Moment;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
+use redirector_policy::event::Event;
 use redirector_policy::lease::Force;
 use redirector_policy::state::backup::Backup;
+use redirector_policy::summary::summary;
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 
 use super::change::applied::Applied;
 use super::change::error::ApplyError;
 use super::change::outcome::{Change, PendingChange};
-use super::change::summary::summary;
 use super::change::warnings::Warnings;
 use super::member::connections::PeerMessaging;
 use super::rates::ServedRates;
@@ -27,6 +26,7 @@ use super::request::{
 use super::upgrade::Ending;
 use super::{Agent, credentials};
 use crate::backends::status::backend_statuses;
+use crate::moment;
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
@@ -66,10 +66,12 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
         Status::Services => StatusResponse::Services(ServicesStatus {
             down: node.cluster.node.backends().policy.summary().down_services.clone(),
         }),
-        Status::Failovers => StatusResponse::Failovers { times: node.events.failover_times.clone() },
+        Status::Failovers => StatusResponse::Failovers { times: node.history.failover_times.clone() },
         Status::Floating => StatusResponse::Floating { groups: node.floating_status() },
-        Status::History => StatusResponse::History { history: Box::new(node.history()) },
-        Status::Clock => StatusResponse::Clock { now: Moment::now() },
+        Status::History => StatusResponse::History {
+            history: Box::new(node.history.summary(&node.config.running, &node.cluster.node)),
+        },
+        Status::Clock => StatusResponse::Clock { now: moment::now() },
         Status::Backends => {
             let backends = backend_statuses(
                 node.cluster.node.backends(),
@@ -106,8 +108,8 @@ pub(crate) async fn respond(node: &mut Agent, message: Message) {
     match message {
         Message::Status(Status::History, reply) => {
             // The observed time must reach until now.
-            node.observe(false);
-            node.observer.respond_with_events(node.history(), reply);
+            node.update_history();
+            node.history.respond_with_events(node.history.summary(&node.config.running, &node.cluster.node), reply);
         }
         Message::Status(part, reply) => {
             if part == Status::Findings {
@@ -259,13 +261,13 @@ fn respond_when_done<E: std::error::Error + Send + Sync + 'static>(
 
 /// Responds when the cluster has decided.
 fn respond_when_committed(node: &Agent, pending: PendingChange, warnings: Warnings, by: String, reply: Reply<Changed>) {
-    let event_log = node.events.event_log.clone();
+    let event_log = node.event_log.clone();
     let node = node.config.running.node.name.clone();
     tokio::spawn(async move {
         let warnings = warnings.collect().await;
         match pending.decide().await {
             Ok(Applied { version, changes, durability, lagging }) => {
-                event_log.note(Kind::Change, None, format!("{by} asked for: {}; version {version}", summary(&changes)));
+                event_log.record(Event::ChangeRequested { by, changes: summary(&changes), version });
                 send(reply, Ok(Changed { node, version, changes, warnings, durable: durability, lagging }));
             }
             Err(error) => send(reply, Err(not_applied(error))),

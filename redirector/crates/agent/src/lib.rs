@@ -16,8 +16,8 @@ mod data_dir;
 mod diagnosis;
 mod dns;
 pub mod drill;
+pub mod event_log;
 mod event_loop;
-mod events;
 mod floating;
 mod handle;
 pub mod history;
@@ -27,6 +27,7 @@ mod join;
 mod link_watch;
 pub mod logging;
 pub mod member;
+mod moment;
 mod next_hop_verifier;
 mod outputs;
 mod periodic;
@@ -46,13 +47,13 @@ use change::active::ActiveConfig;
 pub use change::applied::{Applied, Durability, LaggingNode};
 use change::canary::LastAbort;
 pub use change::error::ApplyError;
-pub(crate) use change::summary::summary;
 use diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
 use dns::DnsWatch;
 use drill::Drills;
+use event_log::EventLog;
+use event_log::counters::CounterWatch;
 pub use event_loop::run;
-use events::EventRecorder;
-use history::{Observer, services_of_node};
+use history::HistoryRecorder;
 use host::HostHealth;
 use member::Cluster;
 pub use member::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
@@ -72,6 +73,8 @@ use redirector_node::Input;
 use redirector_node::addresses::liveness::ClusterLiveness;
 pub use redirector_node::path_health::passive_check::PassiveCheckStatus;
 pub use redirector_policy::backend::drain::DrainStatus;
+use redirector_policy::event::Event;
+use redirector_policy::summary::summary;
 use redirector_status::consensus::ConsensusStatus;
 use redirector_status::redundancy::MemberReport;
 use redirector_types::time::Time;
@@ -105,8 +108,9 @@ struct Agent {
     next_hop_verifier: NextHopVerifier,
     _route_ranges: RangeWatch,
     veths: VethWatch,
-    events: EventRecorder,
-    observer: Observer,
+    event_log: EventLog,
+    counters: CounterWatch,
+    history: HistoryRecorder,
     upgrade: Upgrade,
     /// `None` until the maps have the committed state that this node knows at its start.
     vips: Option<vip::Vips>,
@@ -201,21 +205,8 @@ impl Agent {
     /// Checks whether changed interfaces still run their XDP programs.
     async fn check_programs(&mut self) {
         if let Some(frames) = self.host.frames() {
-            self.data_plane.check_programs(&frames, &self.events.event_log).await;
+            self.data_plane.check_programs(&frames, &self.event_log).await;
         }
-    }
-
-    /// Writes changes to the event log, and logs errors of the BPF programs. `all` includes counters that need no check in
-    /// each tick.
-    fn log_events(&mut self, all: bool) {
-        self.data_plane.log.flush();
-        self.events.observe_states(self.cluster.node.controller(), &self.cluster.liveness, |node| {
-            services_of_node(&self.config.running, &self.cluster, node)
-        });
-        self.log_link_fault();
-        self.cluster.log_events(&mut self.events, all);
-        self.data_plane.log_events(&mut self.events, all);
-        self.observe(all);
     }
 
     /// Stops load shedding, consensus and the connections to peers.
@@ -224,5 +215,23 @@ impl Agent {
             tracing::error!("cannot reset the shed level, the kernel timer will do it: {}", with_causes(&error));
         }
         self.cluster.end().await;
+    }
+
+    /// Logs what XDP, consensus and the VIP thread have done by themselves.
+    fn log_events(&mut self) {
+        self.data_plane.log.flush();
+        self.data_plane.log_reroutes(&mut self.counters);
+        self.counters.observe_paused_rounds(self.cluster.liveness.maps.timer_state().frozen.load());
+        for event in self.cluster.consensus.iter_mut().flat_map(|consensus| consensus.events()) {
+            self.event_log.record(Event::Raft(event));
+        }
+        self.update_history();
+    }
+
+    fn update_history(&mut self) {
+        self.history.update(&self.config, &self.cluster.node, &self.data_plane.maps);
+        for change in self.vips.iter().flat_map(vip::Vips::changes) {
+            self.history.handle_holder_change(change, &self.config.running, &self.cluster);
+        }
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_base::event_log::Kind;
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_dataplane::maps::{Maps, install};
 use redirector_ebpf::reason::Reason;
@@ -13,6 +12,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::flow_sync::FlowSync;
 use redirector_node::{CommittedState, Context, DueMeasurements, Input, MapTypes, Measurement, Output};
+use redirector_policy::event::Event;
 use redirector_policy::state::ClusterState;
 use redirector_types::node::{self, NodeId};
 use redirector_types::time::Time;
@@ -98,9 +98,7 @@ impl Agent {
             }
             Output::Resign => consensus?.resign(),
             Output::Refetch(from) => consensus?.refetch(from),
-            Output::Event(event) => self.events.publish(event),
-            Output::Mismatch(node, what) => self.events.event_log.note(Kind::Mismatch, node, what),
-            Output::Repair(node, what) => self.events.event_log.note(Kind::Repair, node, what),
+            Output::Event(event) => self.publish(event),
             Output::Timer(timer) => self.run_periodic_tasks(timer).await,
         }
         None
@@ -214,12 +212,20 @@ impl Agent {
         }
     }
 
+    fn publish(&mut self, mut event: Event) {
+        // The cause may be a setting of this host, which the node does not know.
+        if let Event::LinkFaulty { cause } = &mut event {
+            *cause = self.facts().link_problem(&self.link_facts()).map(|problem| problem.cause);
+        }
+        self.history.publish(event);
+    }
+
     async fn publish_states(&mut self) {
         self.cluster.publish_unreachable_agents();
-        self.log_events(false);
+        self.log_events();
         if let Some(vips) = &mut self.vips {
             let down_services = &self.cluster.node.backends().policy.summary().down_services;
-            vips.update_withdrawn_routes(&self.config.running, down_services, &self.events.event_log).await;
+            vips.update_withdrawn_routes(&self.config.running, down_services, &self.event_log).await;
         }
     }
 

@@ -3,6 +3,7 @@
 use redirector_base::clock::TimeExt as _;
 use redirector_base::systemd;
 use redirector_node::{Input, Timer};
+use redirector_policy::event::Event;
 use redirector_policy::state::MigrationPhase;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
@@ -17,7 +18,7 @@ impl Agent {
             Timer::Tick => {
                 self.update_drill();
                 self.update_membership();
-                self.table_growth.update(&self.data_plane, &self.events.event_log);
+                self.table_growth.update(&self.data_plane, &self.event_log);
                 self.update_last_resorts();
                 self.host_repair.run(&mut self.data_plane, self.vips.as_mut()).await;
             }
@@ -44,7 +45,7 @@ impl Agent {
         if is_settled {
             self.check_canaries().await;
             self.update_dns().await;
-            if self.data_plane.check_routes(&self.events.event_log).await {
+            if self.data_plane.check_routes(&self.event_log).await {
                 self.cluster.handle(Input::InterfacesChanged);
             }
         }
@@ -64,11 +65,19 @@ impl Agent {
         self.check_programs().await;
         self.update_upgrade();
         self.cluster.check_refusal();
-        self.cluster.update_peer_versions(&self.config.running, &self.events.event_log);
+        self.cluster.update_peer_versions(&self.config.running, &self.event_log);
         if let Some(vips) = &mut self.vips {
             vips.set_reported_macs(self.cluster.reported_macs());
         }
-        self.log_events(true);
+        self.log_events();
+        self.cluster.log_counters(&mut self.counters);
+        self.data_plane.log_counters(&mut self.counters);
+        if self.history.awaits_redundancy(&self.cluster.node)
+            && self.consensus_status(&self.config_response()).is_some_and(|status| status.redundant)
+        {
+            self.history.publish(Event::Redundant);
+        }
+        self.history.save_if_due(&self.cluster.node);
 
         if is_settled {
             self.check_restart();

@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result, bail};
 use redirector_base::bpf::link::Mode;
 use redirector_base::breaker::{Breaker, Breakers};
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use redirector_config::{Config, XdpMode};
 use redirector_dataplane::host_addresses;
@@ -15,6 +14,7 @@ use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_dataplane::program;
 use redirector_health::doctor::latency_check;
+use redirector_policy::event::Event;
 use redirector_types::node::set_names;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
@@ -26,8 +26,7 @@ use super::data_dir::{self, DISK};
 use super::diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
 use super::dns::DnsWatch;
 use super::drill::Drills;
-use super::events::EventRecorder;
-use super::history::{Observer, record_off_time};
+use super::history::{HistoryRecorder, record_off_time};
 use super::host::HostHealth;
 use super::member::{Cluster, connections};
 use super::next_hop_verifier::NextHopVerifier;
@@ -38,6 +37,8 @@ use super::request::Snapshot;
 use super::unsent_replies::ReplySender;
 use super::upgrade::Upgrade;
 use super::{Agent, Handle, credentials, join};
+use crate::event_log::EventLog;
+use crate::event_log::counters::CounterWatch;
 use crate::reconcile::table_growth::TableGrowth;
 
 impl Agent {
@@ -56,7 +57,7 @@ impl Agent {
         let route_ranges = RangeWatch::start(&data_plane.directory)?;
         let host = HostHealth::start(&config.running, breakers, disk)?;
         let cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
-        let observer = Observer::start(&config.running, &host.breakers, &event_log)?;
+        let history = HistoryRecorder::start(&config.running, &host.breakers, &event_log)?;
         let upgrade = Upgrade::start(node_file, &config.running.node, &event_log);
         Ok(Self {
             config,
@@ -75,8 +76,9 @@ impl Agent {
             next_hop_verifier,
             _route_ranges: route_ranges,
             veths: VethWatch::default(),
-            events: EventRecorder::new(event_log),
-            observer,
+            counters: CounterWatch::new(event_log.clone()),
+            event_log,
+            history,
             upgrade,
             vips: None,
             host_repair: HostRepair::default(),
@@ -96,16 +98,14 @@ impl Agent {
         let Some(messaging) = &self.cluster.messaging else { return };
         let config = &self.config.running;
         let transport = messaging.transport();
-        let event_log = &self.events.event_log;
+        let event_log = &self.event_log;
         let Some(consensus) = &self.cluster.consensus else { return };
         credentials::start(config, transport, consensus.handle(), event_log);
         if config.accepts_joins()
             && let Err(error) = join::start(config, transport, consensus.handle(), requests, event_log)
         {
             // Forwarding does not depend on it.
-            let what = format!("no host can join through this node: {error:#}");
-            tracing::error!("{what}");
-            event_log.note(Kind::Agent, None, what);
+            event_log.record(Event::JoinUnavailable { error: format!("{error:#}") });
         }
     }
 }

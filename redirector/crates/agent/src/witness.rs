@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::breaker::Breakers;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::systemd;
 use redirector_cluster::groups::Groups;
@@ -20,6 +19,7 @@ use redirector_cluster::raft::driver;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusSettings, Handle};
 use redirector_config::{Config, ConfigVersion};
+use redirector_policy::event::Event;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{ClusterState, SharedConfig};
@@ -37,7 +37,6 @@ use super::change::writer::ConfigWriter;
 use super::credentials;
 use super::data_dir::{self, DISK};
 use super::diagnosis::add_transport;
-use super::events::EventRecorder;
 use super::member::connections::members;
 use super::member::status::consensus_status;
 use super::request::peer::{Gate, PeerRequest};
@@ -45,6 +44,8 @@ use super::request::{
     self, Changed, Message, NodesStatus, Operation, Rejection, Snapshot, Status, StatusResponse, send,
 };
 use super::upgrade::{Condition, Ending, Upgrade};
+use crate::event_log::EventLog;
+use crate::event_log::counters::CounterWatch;
 
 /// Interval of checks for new events.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -90,16 +91,17 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     let (handle, mut messages) = request::Handle::new(Snapshot::default());
     let _server = serve(&config, handle.clone())?;
     let breakers = Breakers::default();
-    let mut recorder = EventRecorder::new(EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK)));
-    let mut upgrade = Upgrade::start(path, &config.node, &recorder.event_log);
+    let event_log = EventLog::start(&config.node.data_dir, breakers.breaker("event log", DISK));
+    let mut counters = CounterWatch::new(event_log.clone());
+    let mut upgrade = Upgrade::start(path, &config.node, &event_log);
     let (mut witness, mut peer_requests) = Witness::start(config, identity, breakers)?;
-    credentials::start(&witness.config, &witness.transport, &witness.handle, &recorder.event_log);
-    let mut gate = Gate::new(witness.config.cluster.id, recorder.event_log.clone());
+    credentials::start(&witness.config, &witness.transport, &witness.handle, &event_log);
+    let mut gate = Gate::new(witness.config.cluster.id, event_log.clone());
     let mut events = witness.handle.events();
     let mut decisions = witness.handle.state();
     let mut checks = interval(CHECK_INTERVAL);
     tracing::info!(witness = witness.config.node.name, "witness started");
-    recorder.event_log.note(Kind::Agent, None, "the witness votes");
+    event_log.record(Event::WitnessStarted);
     systemd::ready();
     let ending = loop {
         tokio::select! {
@@ -111,12 +113,12 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
                 }
             }
             Ok(()) = decisions.changed() => witness.apply_members(),
-            Ok(event) = events.recv() => recorder.consensus_event(&event),
+            Ok(event) = events.recv() => event_log.record(Event::Raft(event)),
             _ = checks.tick() => {
                 systemd::watchdog();
                 witness.breakers.check_timeouts();
-                recorder.consensus(&witness.handle.overview().borrow());
-                recorder.transport(&witness.transport.counters());
+                counters.consensus(&witness.handle.overview().borrow());
+                counters.transport(&witness.transport.counters());
                 witness.update_upgrade(&mut upgrade);
                 if let Some(guard) = upgrade.restart() {
                     break guard;
@@ -133,8 +135,8 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     };
     // If this takes too long, peers detect the end of the connection themselves.
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, witness.end()).await;
-    recorder.event_log.note(Kind::Agent, None, "the witness stops");
-    recorder.event_log.flush();
+    event_log.record(Event::WitnessStopped);
+    event_log.flush();
     tracing::info!("witness stopped");
     Ok(ending)
 }

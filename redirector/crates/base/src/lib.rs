@@ -11,11 +11,9 @@ pub mod bpf;
 pub mod breaker;
 pub mod clock;
 pub mod error;
-pub mod event_log;
 pub mod file;
 pub mod kill_timer;
 pub mod memory;
-pub mod moment;
 pub mod namespace;
 pub mod net;
 pub mod netlink;
@@ -26,6 +24,7 @@ pub mod sandbox;
 pub mod signals;
 pub mod systemd;
 pub mod waker;
+pub mod wall_clock;
 pub mod worker;
 
 /// Returns the error of a call to the C library that has returned a negative number.

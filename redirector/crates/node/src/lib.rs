@@ -32,6 +32,7 @@ pub mod shedding;
 
 pub use machine::Node;
 pub use machine::context::{Context, MapTypes, RaftView};
+pub use machine::events::{Published, SETTLING_TIME};
 pub use machine::input::{CommittedState, Input, Installed, Measurement};
 pub use machine::output::{DueMeasurements, Output};
 pub use machine::timers::{TICK_INTERVAL, Timer};

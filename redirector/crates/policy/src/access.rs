@@ -20,7 +20,7 @@ pub enum PeerRole {
 }
 
 /// What a message asks of its receiver. Raft itself is open to all roles.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Permission {
     /// Sign a new certificate for the sender's present key.
     RenewCertificate,

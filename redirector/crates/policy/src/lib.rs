@@ -27,5 +27,6 @@ pub mod planner;
 pub mod raft_status;
 pub mod slots;
 pub mod state;
+pub mod summary;
 pub mod version;
 pub mod vip_plan;

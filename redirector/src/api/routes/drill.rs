@@ -8,7 +8,7 @@ use redirector_agent::DrillOptions;
 use redirector_agent::drill::{LEAD_TIME, rejection_reason};
 use redirector_agent::request::{NodesStatus, Operation};
 use redirector_base::clock::TimeExt as _;
-use redirector_base::moment::Moment;
+use redirector_base::wall_clock::wall_clock_ms;
 use redirector_policy::state::DrillResult;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -45,7 +45,7 @@ async fn drill(
 }
 
 async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Result<DrillReport, Problem> {
-    let asked_at_ms = Moment::now().at_ms;
+    let asked_at_ms = wall_clock_ms();
     let started = node.agent.execute(Operation::Drill { node: id, options }, user.clone()).await?;
     let mut report = DrillReport { node: started.node, warnings: started.warnings, result: None, incident: None };
     if options.only_check {

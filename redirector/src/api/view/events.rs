@@ -1,18 +1,13 @@
 //! The event log on a node's disk.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use redirector_base::event_log::{Entry, Follower};
+use redirector_agent::event_log::{Entry, Follower};
 use redirector_config::NodeConfig;
-use redirector_dataplane::maps::Maps;
-use redirector_dataplane::program::load;
-use redirector_tables::desired::ids::Registry;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::Names;
 use crate::api::Problem;
 
 /// How often to look for new events.
@@ -24,17 +19,15 @@ pub struct Event {
     /// The event, or what is wrong with the line.
     #[serde(flatten)]
     pub entry: Entry,
-    /// Name of the node that the event is about, unless it is this node.
-    pub node_name: Option<String>,
 }
 
 impl Event {
     /// Removes what only root may see.
     pub(in crate::api) fn hide_values(&mut self) {
         if let Entry::Event(event) = &mut self.entry
-            && event.public_message() != event.message
+            && event.redact()
         {
-            event.message = format!("{}: (only root sees the details)", event.public_message());
+            event.message.push_str(": (only root sees the details)");
         }
     }
 }
@@ -56,7 +49,6 @@ pub(crate) struct EventOptions {
 /// Reads new events.
 pub(crate) struct EventReader {
     follower: Follower,
-    pins: PathBuf,
 }
 
 impl EventReader {
@@ -65,28 +57,12 @@ impl EventReader {
         let (follower, mut entries) = Follower::start(&node.data_dir)
             .with_context(|| format!("cannot read the event log in {}", node.data_dir.display()))?;
         entries.drain(..last.map_or(0, |last| entries.len().saturating_sub(last)));
-        let reader = Self { follower, pins: load::directory(&node.pin_dir) };
-        let events = reader.named(entries);
-        Ok((reader, events))
+        Ok((Self { follower }, entries.into_iter().map(|entry| Event { entry }).collect()))
     }
 
     /// Returns the events since the last call.
     pub(crate) fn news(&mut self) -> Result<Vec<Event>, Problem> {
         let entries = self.follower.news().context("cannot read the event log")?;
-        Ok(if entries.is_empty() { Vec::new() } else { self.named(entries) })
-    }
-
-    fn named(&self, entries: Vec<Entry>) -> Vec<Event> {
-        // The maps have the names of nodes. A witness has no maps.
-        let names = Maps::open(&self.pins).and_then(|maps| Names::read(&maps));
-        let names = names.unwrap_or_else(|_| Names::new(Registry::default()));
-        let named = |entry| {
-            let node_name = match &entry {
-                Entry::Event(event) => event.node.map(|id| names.node(id)),
-                Entry::Damaged { .. } => None,
-            };
-            Event { entry, node_name }
-        };
-        entries.into_iter().map(named).collect()
+        Ok(entries.into_iter().map(|entry| Event { entry }).collect())
     }
 }

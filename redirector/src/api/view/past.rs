@@ -2,7 +2,7 @@
 
 use redirector_agent::history::NodeHistory;
 use redirector_agent::request::Rejection;
-use redirector_base::moment::Moment;
+use redirector_policy::event::Moment;
 
 use super::Source;
 use crate::api::Problem;

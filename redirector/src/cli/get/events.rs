@@ -3,7 +3,7 @@
 use std::{fs, io, thread};
 
 use anyhow::{Result, bail};
-use redirector_base::event_log::Entry;
+use redirector_agent::event_log::Entry;
 use redirector_config::NodeConfig;
 
 use crate::api::Client;
@@ -29,7 +29,7 @@ impl Row for Event {
         match &self.entry {
             Entry::Event(event) => {
                 let message = event.message.replace(['\n', '\r'], " ");
-                vec![time(event.at_ms), event.kind.to_string(), cell(self.node_name.as_ref()), message]
+                vec![time(event.at.at_ms), event.kind.to_string(), cell(event.node_name.as_ref()), message]
             }
             Entry::Damaged { file, line, damage } => {
                 let what = format!("{}, line {line}: {damage}", file.display());

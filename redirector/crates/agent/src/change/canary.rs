@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_base::event_log::Kind;
 use redirector_config::{ConfigVersion, EditAction, ObjectEdit, ObjectKind};
+use redirector_policy::event::Event;
 use redirector_policy::raft_status::Role;
 use redirector_types::time::Time;
 
@@ -33,7 +33,7 @@ impl Agent {
         let action = EditAction::Set(vec!["canary=".to_owned()]);
         let edits = [ObjectEdit { kind: ObjectKind::Service, name: service.clone(), action }];
         let change = self.edit(&edits, Some(version), true, &format!("failed check of {failed}")).await;
-        let event_log = self.events.event_log.clone();
+        let event_log = self.event_log.clone();
         tokio::spawn(async move {
             let decided = match change {
                 Ok((Change::Asked(pending), _)) => pending.decide().await,
@@ -41,11 +41,7 @@ impl Agent {
                 Err(error) => Err(error),
             };
             match decided {
-                Ok(_) => {
-                    let what = format!("the canary of {service} is aborted: {failed} fails its checks");
-                    tracing::warn!("{what}");
-                    event_log.note(Kind::Service, None, what);
-                }
+                Ok(_) => event_log.record(Event::CanaryAborted { service, backend: failed.to_string() }),
                 Err(error) => {
                     tracing::error!(service, "cannot abort the canary, will retry: {}", with_causes(&error));
                 }

@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::{Change, Config, ConfigFiles, Kind, NamedText, What, diff, text};
+use redirector_policy::summary::summary;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 use super::active::ActiveConfig;
 use super::error::ApplyError;
 use super::operator_files::Note;
 use super::rules;
-use super::summary::summary;
 
 /// The edits of a file that are not applied. They undo nothing.
 pub(super) struct Edits {

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use redirector_base::event_log::EventLog;
 use redirector_config::ConfigVersion;
 use redirector_golden::{Golden, samples};
 use redirector_policy::access::KeyHash;
@@ -13,6 +12,7 @@ use redirector_types::node::NodeId;
 
 use super::store::{self, SavedConfig};
 use crate::DrillOptions;
+use crate::event_log::EventLog;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::{CaKeyRequest, DrillRequest, MemberKeysRequest, PeerReply, PeerRequest, SigningRequest};
 

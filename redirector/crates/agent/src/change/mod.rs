@@ -17,7 +17,6 @@ pub(crate) mod rollback;
 mod rules;
 pub(crate) mod startup;
 pub mod store;
-pub(crate) mod summary;
 mod traffic;
 pub(crate) mod warnings;
 pub(crate) mod writer;

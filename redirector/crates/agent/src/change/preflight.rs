@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log;
-use redirector_base::event_log::EventLog;
 use redirector_cluster::raft::driver;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::ConfigVersion;
+use redirector_policy::event::Event;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic::{RequestError, Transport};
 use redirector_types::node::NodeId;
@@ -20,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::applied::LaggingNode;
+use crate::event_log::EventLog;
 use crate::rates::PeerRates;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::{CallError, call};
@@ -274,14 +274,14 @@ impl PeerVersions {
             responses => responses.unwrap_or_default(),
         };
         self.waiting = None;
-        for (node, response) in &responses {
-            let had_problem = self.of(*node).is_some_and(|before| before.report.problem.is_some());
-            let what = match &response.report.problem {
-                Some(problem) if !had_problem => format!("it stays at version {}: {problem}", response.report.version),
-                None if had_problem => format!("it uses version {} now", response.report.version),
-                _ => continue,
-            };
-            event_log.note(event_log::Kind::Change, Some(*node), what);
+        for (&node, response) in &responses {
+            let version = response.report.version;
+            let had_problem = self.of(node).is_some_and(|before| before.report.problem.is_some());
+            match response.report.problem.clone() {
+                Some(problem) if !had_problem => event_log.record(Event::PeerLagging { node, version, problem }),
+                None if had_problem => event_log.record(Event::PeerCaughtUp { node, version }),
+                _ => {}
+            }
         }
         let latest = responses.iter().map(|(node, response)| (*node, response.rates.as_slice()));
         self.rates.update(&latest.collect(), Time::now());

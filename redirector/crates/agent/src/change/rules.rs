@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use redirector_config::{Advertise, Config, MemberConfig, Mode, ServiceConfig};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::state::{ClusterState, MemberState};
+use redirector_policy::summary::summary;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::net::interface::Interface;
 use redirector_types::node::name;
 
 use super::error::ApplyError;
-use super::summary::summary;
 
 /// What the operator has allowed a change to remove.
 #[derive(Clone, Copy, Debug, Default)]

@@ -12,13 +12,15 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file;
 use redirector_config::{Config, ConfigVersion, ManagedObjects, ResolvedBackends};
 use redirector_node::heartbeats::incarnation::{Incarnation, IncarnationHistory};
 use redirector_policy::codec;
+use redirector_policy::event::Event;
 use redirector_policy::state::{ClusterState, Content, HeartbeatKeys, History};
 use serde::{Deserialize, Serialize};
+
+use crate::event_log::EventLog;
 
 /// The running configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -223,7 +225,7 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
         None => {
             let aside = path.with_extension("damaged");
             tracing::error!(file = %path.display(), moved_to = %aside.display(), "the saved configuration is damaged");
-            event_log.note(Kind::Damage, None, "the saved configuration is damaged and was moved aside");
+            event_log.record(Event::SavedConfigDamaged);
             fs::rename(&path, aside)?;
             // Else the next record of this version would use the damaged file.
             contents(data)?.into_iter().try_for_each(|file| fs::rename(file, path.with_extension("damaged.bin")))?;
@@ -297,9 +299,8 @@ pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<
     let parse = |bytes: &[u8]| str::from_utf8(content(bytes)?).ok()?.trim().parse().ok();
     let mut history = match fs::read(&path) {
         Ok(bytes) => parse(&bytes).unwrap_or_else(|| {
-            let what = "the stored incarnation is damaged: deriving the next one from the clock";
-            tracing::error!(file = %path.display(), "{what}");
-            event_log.note(Kind::Damage, None, what);
+            tracing::error!(file = %path.display(), "{}", Event::IncarnationDamaged);
+            event_log.record(Event::IncarnationDamaged);
             IncarnationHistory::default()
         }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => IncarnationHistory::default(),

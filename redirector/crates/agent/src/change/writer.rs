@@ -119,7 +119,7 @@ mod tests {
     use std::fs::{self, File};
     use std::process::Command;
 
-    use redirector_base::event_log::EventLog;
+    use crate::event_log::EventLog;
     use redirector_config::ConfigVersion;
     use redirector_policy::state::Content;
 

@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_base::event_log::Kind;
 use redirector_config::{ClusterConfig, IdentityFiles};
 use redirector_policy::access::KeyHash;
+use redirector_policy::event::Event;
 use redirector_policy::state::{CaRotation, CaStep, ClusterState, LogIndex};
 use redirector_transport::pki::CaKeys;
 use tokio::task::spawn_blocking;
@@ -64,11 +64,7 @@ impl Credentials {
                 return self.replace_key().await.and(Err(error));
             }
             tracing::info!("CA replaced");
-            self.event_log.note(
-                Kind::Agent,
-                None,
-                "the CA is replaced: its certificates, the old keys and join tokens are void",
-            );
+            self.event_log.record(Event::CaReplaced);
         }
         Ok(())
     }

@@ -18,16 +18,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 pub(super) use ca_rotation::serve_ca_key;
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::file::{self, PUBLIC};
 use redirector_cluster::raft::driver;
 use redirector_config::{ClusterConfig, Config, IdentityFiles};
+use redirector_policy::event::Event;
 use redirector_policy::state::LogIndex;
 use redirector_transport::quic::{Identity, Transport};
 use redirector_types::time::Time;
 pub(super) use renewal::serve_signing_request;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+
+use crate::event_log::EventLog;
 
 /// Time between two checks for work, and between two attempts.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -83,8 +85,7 @@ impl Credentials {
     fn log_new_error(&self, result: Result<()>, last: &mut Option<String>) {
         let error = result.err().map(|error| format!("{error:#}"));
         if let Some(what) = error.as_ref().filter(|_| error != *last) {
-            tracing::warn!("{what}");
-            self.event_log.note(Kind::Agent, None, what.clone());
+            self.event_log.record(Event::RenewalFailed { error: what.clone() });
         }
         *last = error;
     }

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use redirector_base::event_log::Kind;
 use redirector_config::{ClusterConfig, IdentityFiles};
+use redirector_policy::event::Event;
 use redirector_transport::pki;
 use redirector_transport::pki::{Authority, NodeName};
 use redirector_transport::quic::Transport;
@@ -118,7 +118,7 @@ impl Credentials {
         })?;
         let until = humantime::format_rfc3339_seconds(self.transport.validity().1);
         tracing::info!(%until, "certificate renewed");
-        self.event_log.note(Kind::Agent, None, format!("the certificate is renewed, and valid until {until}"));
+        self.event_log.record(Event::CertificateRenewed { until: until.to_string() });
         Ok(())
     }
 }

@@ -15,7 +15,6 @@ use std::net::IpAddr;
 pub(super) use drops::DropWatch;
 pub(super) use host_policy::PolicyWatch;
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log;
 use redirector_cluster::groups::Groups;
 use redirector_config::{DnsName, PoolConfig};
 use redirector_ebpf::tables::path::RESOLVED;
@@ -97,7 +96,7 @@ impl Agent {
         })
     }
 
-    fn link_facts(&self) -> LinkFacts {
+    pub(crate) fn link_facts(&self) -> LinkFacts {
         let watch = &self.host.link_watch;
         let pinged = self.cluster.node.links().findings(Time::now()).into_iter().map(|finding| finding.address);
         LinkFacts {
@@ -105,20 +104,6 @@ impl Agent {
             host_fault: watch.host_fault(),
             without_route: pinged.filter(|address| watch.lacks_route_by(*address)).collect(),
         }
-    }
-
-    /// Logs when this node gives its traffic up because of its links, and when that ends.
-    pub(crate) fn log_link_fault(&mut self) {
-        let is_out = self.cluster.node.record().verdict.is_link_fault();
-        if std::mem::replace(&mut self.events.has_link_fault, is_out) == is_out {
-            return;
-        }
-        let what = match self.facts().link_problem(&self.link_facts()).filter(|_| is_out) {
-            Some(problem) => format!("this node has a faulty link: {}", problem.cause),
-            None => "this node accepts traffic again: no peer has a better link".to_owned(),
-        };
-        tracing::warn!("{what}");
-        self.events.event_log.note(event_log::Kind::Own, None, what);
     }
 
     /// Returns a problem of this node. `command` must run on it.

@@ -2,12 +2,13 @@
 
 use std::fs;
 
-use redirector_base::event_log::{EventLog, Fact, FactKind, Kind as EventKind};
-use redirector_base::moment::Moment;
 use redirector_golden::Golden;
 use redirector_policy::codec::Kind;
+use redirector_policy::event::Moment;
+use redirector_policy::event::{Event, LoggedEvent};
 
-use super::{NodeHistory, OutageLog, PastEvent, store};
+use super::{NodeHistory, OutageLog, store};
+use crate::event_log::EventLog;
 use crate::request::peer::{PeerReply, PeerRequest};
 use crate::request::{Status, StatusResponse};
 
@@ -29,8 +30,8 @@ fn outage_log_and_history_keep_their_format() {
     fs::write(&file, text.replace("7000", "7001")).unwrap();
     assert_eq!(store::read(data.path(), &EventLog::none()), OutageLog::default(), "a damaged file is not used");
 
-    let fact = Some(Fact::new(FactKind::ServiceDown, ["web".to_owned()]));
-    let events = vec![PastEvent { at: now, kind: EventKind::Service, message: "text".to_owned(), fact }];
+    let event = Event::ServicesDown { services: [("web".to_owned(), 7000)].into(), is_local: false };
+    let events = vec![LoggedEvent::new(event, now).unwrap()];
     let failing = ["web".to_owned()].into();
     let history = NodeHistory { node: "n1".to_owned(), now, events, failing, has_quorum: true, outage_log };
     golden.message(Kind::PeerRequest, &PeerRequest::Status(Status::History));

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use redirector_base::event_log::{Fact, Kind};
-use redirector_base::moment::Moment;
+use redirector_policy::event::LoggedEvent;
+use redirector_policy::event::Moment;
 use serde::{Deserialize, Serialize};
 
 use super::outage_log::OutageLog;
@@ -16,21 +16,11 @@ pub struct NodeHistory {
     /// Its clocks when it responded.
     pub now: Moment,
     /// Its events that are about faults or may explain them, the oldest first.
-    pub events: Vec<PastEvent>,
+    pub events: Vec<LoggedEvent>,
     /// Names of the nodes, backends, services and VIPs that it finds failed now.
     pub failing: BTreeSet<String>,
     /// Whether it reaches a quorum now.
     pub has_quorum: bool,
     /// Its outage log: when it observed the services, and when they were down.
     pub outage_log: OutageLog,
-}
-
-/// An event, as other nodes get it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "as in the event log")]
-pub struct PastEvent {
-    pub at: Moment,
-    pub kind: Kind,
-    pub message: String,
-    pub fact: Option<Fact>,
 }

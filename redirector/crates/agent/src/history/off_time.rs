@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
-use redirector_base::event_log::EventLog;
 use redirector_base::file::SECRET;
-use redirector_base::moment::Moment;
 use redirector_base::worker;
 use redirector_config::Config;
+use redirector_policy::event::Moment;
 
 use super::{OffTime, store};
+use crate::event_log::EventLog;
+use crate::moment;
 
 const FILE: &str = "availability.seen";
 
@@ -31,7 +32,7 @@ const WRITES_PER_SYNC: usize = 5;
 
 fn write(data: &Path) -> io::Result<File> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(SECRET).open(data.join(FILE))?;
-    file.write_all(format!("{:FILE_BYTES$}", serde_json::to_string(&Moment::now())?).as_bytes())?;
+    file.write_all(format!("{:FILE_BYTES$}", serde_json::to_string(&moment::now())?).as_bytes())?;
     Ok(file)
 }
 
@@ -47,7 +48,7 @@ pub(crate) fn record_off_time(config: &Config, event_log: &EventLog) {
     let data = &config.node.data_dir;
     let seen = fs::read(data.join(FILE)).ok().and_then(|bytes| serde_json::from_slice::<Moment>(&bytes).ok());
     let Some(start) = seen else { return };
-    let now = Moment::now();
+    let now = moment::now();
     let node = config.node.id;
     let peers = config.members.iter().map(|member| member.id).filter(|id| *id != node).collect();
     let length_ms = now.at_ms.saturating_sub(start.corrected(now).at_ms);

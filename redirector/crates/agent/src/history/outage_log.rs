@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_base::moment::Moment;
+use redirector_policy::event::Moment;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 

@@ -4,19 +4,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crossbeam::channel::{Sender, bounded};
-use redirector_base::event_log::{self, Entry, Kind, LoggedEvent};
 use redirector_base::worker;
-use redirector_types::node::name;
+use redirector_policy::event::{Event, EventKind, LoggedEvent};
 
-use super::{NodeHistory, PastEvent};
+use super::NodeHistory;
+use crate::event_log::{self, Entry};
 use crate::request::{Rejection, StatusReply, StatusResponse};
 
 /// Most requests that wait. Each node of a large cluster may ask at once.
 const REQUESTS_MAX: usize = 64;
-
-/// Kinds of events that may explain a fault.
-const CONTEXT: [Kind; 7] =
-    [Kind::Agent, Kind::Peer, Kind::Own, Kind::Role, Kind::Consensus, Kind::DetectionPaused, Kind::Disk];
 
 /// Passes requests to the thread.
 pub(super) struct EventReader(Sender<(NodeHistory, StatusReply)>);
@@ -46,22 +42,26 @@ impl EventReader {
     }
 }
 
-fn read_events(data: &Path) -> io::Result<Vec<PastEvent>> {
-    let events = event_log::read(data)?.into_iter().filter_map(|entry| match entry {
-        Entry::Event(event) if is_wanted(&event) => Some(past(event)),
-        _ => None,
-    });
-    Ok(events.collect())
+fn read_events(data: &Path) -> io::Result<Vec<LoggedEvent>> {
+    let mut events = Vec::new();
+    for entry in event_log::read(data)? {
+        if let Entry::Event(mut logged) = entry
+            && is_for_incidents(&logged)
+        {
+            logged.redact();
+            events.push(logged);
+        }
+    }
+    Ok(events)
 }
 
-fn is_wanted(event: &LoggedEvent) -> bool {
-    // Other changes name users, and the HTTP listener shows incidents to anybody.
-    let is_new_version = event.kind == Kind::Change && event.message.starts_with("version ");
-    event.fact.is_some() || is_new_version || CONTEXT.contains(&event.kind)
-}
-
-fn past(event: LoggedEvent) -> PastEvent {
-    let text = event.public_message();
-    let message = event.node.map_or_else(|| text.to_owned(), |node| format!("{}: {text}", name(node)));
-    PastEvent { at: event.moment(), kind: event.kind, message, fact: event.fact }
+/// Returns whether an event is about a fault, or may explain one.
+fn is_for_incidents(logged: &LoggedEvent) -> bool {
+    use EventKind::*;
+    match logged.kind {
+        Agent | Peer | Own | Role | Consensus | DetectionPaused | Disk | Takeover | Backend | Service => true,
+        // Other changes name users, and the HTTP listener shows incidents to anybody.
+        Change => matches!(logged.event, Some(Event::VersionApplied { .. })),
+        Mismatch | Repair | Damage | InvalidInput | Conflict | Hook | Lost => false,
+    }
 }

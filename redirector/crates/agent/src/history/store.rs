@@ -7,10 +7,11 @@ use std::{fs, io, thread};
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use redirector_base::breaker::Breaker;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::{file, worker};
+use redirector_policy::event::Event;
 
 use super::outage_log::OutageLog;
+use crate::event_log::EventLog;
 
 pub(super) const FILE: &str = "availability.json";
 const FORMAT: &str = "1";
@@ -29,11 +30,7 @@ pub(super) fn read(data: &Path, event_log: &EventLog) -> OutageLog {
         Ok(None) => "it is damaged".to_owned(),
         Err(error) => error.to_string(),
     };
-    event_log.note(
-        Kind::Damage,
-        None,
-        format!("cannot read {FILE}, so this node's earlier downtime is unknown: {why}"),
-    );
+    event_log.record(Event::OutageLogUnreadable { file: FILE.to_owned(), error: why });
     OutageLog::default()
 }
 

@@ -3,17 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use redirector_base::moment::Moment;
 use redirector_config::{Config, Prefix};
 use redirector_node::addresses::watch::UNREACHABLE_AFTER;
+use redirector_node::heartbeats::controller::ContactLoss;
+use redirector_policy::event::Moment;
 use redirector_policy::event::{Detection, Event};
 use redirector_types::node::NodeId;
-use redirector_types::time::Time;
 
+use super::FailoverTimes;
 use super::outage_log::{OutageCause, RecordedOutage};
-use crate::events::EventRecorder;
 use crate::member::Cluster;
-use crate::member::heartbeats::ContactLoss;
 use crate::vip::HolderChange;
 
 /// A takeover later than this after the holder's last heartbeat has another cause, in ms.
@@ -31,35 +30,30 @@ pub(super) struct Takeovers {
 }
 
 impl Takeovers {
-    /// Notes the outage that a change has ended, if there was one. A planned handover has none.
+    /// Notes the outage that a change has ended, if there was one. A planned handover has none. Returns the event
+    /// if this node begins or ends to be a temporary holder.
     pub(super) fn observe(
         &mut self,
         change: HolderChange,
         now: Moment,
         config: &Config,
         cluster: &Cluster,
-        events: &mut EventRecorder,
-    ) {
+        times: &mut FailoverTimes,
+    ) -> Option<Event> {
         let HolderChange { vip, is_held, is_temporary_holder, at_ms, .. } = change;
         if !is_held {
-            if self.held_temporarily.remove(&vip) {
-                events.publish(Event::VipHandedBack(vip));
-            }
-            return;
+            return self.held_temporarily.remove(&vip).then_some(Event::VipHandedBack(vip));
         }
         let unanswered = ContactLoss {
             last_heartbeat_ms: at_ms.saturating_sub(UNREACHABLE_AFTER.as_millis() as u64),
             suspected_at_ms: at_ms,
         };
-        let Some(contact_loss) =
-            contact_loss_of_holder(&change, config, cluster).or(is_temporary_holder.then_some(unanswered))
-        else {
-            return;
-        };
+        let contact_loss =
+            contact_loss_of_holder(&change, config, cluster).or(is_temporary_holder.then_some(unanswered))?;
         let services = config.services.iter().filter(|service| service.vip == Prefix::from(vip));
         let services: Vec<String> = services.map(|service| service.name.clone()).collect();
         let length_ms = at_ms - contact_loss.last_heartbeat_ms;
-        events.failover_times.vip_acquired.record(length_ms);
+        times.vip_acquired.record(length_ms);
         self.in_doubt.push(RecordedOutage {
             start: now.at_uptime(contact_loss.last_heartbeat_ms),
             length_ms,
@@ -68,14 +62,14 @@ impl Takeovers {
             cause: OutageCause::NoHolder,
             services: services.iter().cloned().collect(),
         });
-        if is_temporary_holder {
-            self.held_temporarily.insert(vip);
-            // The suspicion comes before the takeover in a timeline.
-            let detected_at = Time::from_millis(at_ms.saturating_sub(1));
-            let fault =
-                Detection { last_seen: Time::from_millis(contact_loss.last_heartbeat_ms), detected_at, services };
-            events.publish(Event::VipUnreachable { vip, fault });
+        if !is_temporary_holder {
+            return None;
         }
+        self.held_temporarily.insert(vip);
+        // The suspicion comes before the takeover in a timeline.
+        let detected_at_ms = at_ms.saturating_sub(1);
+        let fault = Detection { last_seen_ms: contact_loss.last_heartbeat_ms, detected_at_ms, services };
+        Some(Event::VipUnreachable { vip, fault })
     }
 
     /// Returns the outages that are sure now. If this node has reached no backend since, the fault was its own, and the

@@ -2,7 +2,7 @@
 //! for it.
 //!
 //! ```text
-//! observer ─► outbox of each hook ─► task ─► circuit breaker ─► program, or POST
+//! event ─► outbox of each hook ─► task ─► circuit breaker ─► program, or POST
 //! ```
 //!
 //! A notice is a *change* or a *repeat*. A repeat carries the present state of an object. A hook gets repeats when the
@@ -18,8 +18,7 @@ use std::time::Duration;
 use outbox::Outbox;
 use parking_lot::Mutex;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
-use redirector_base::event_log::{EventLog, Kind};
-use redirector_base::moment::Moment;
+use redirector_base::wall_clock::wall_clock_ms;
 use redirector_base::worker;
 use redirector_config::{Config, HookConfig, HookEvent};
 use redirector_policy::event::Event;
@@ -28,6 +27,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+
+use crate::event_log::EventLog;
 
 /// Pause before the first retry. It doubles with each further one, up to 16 s.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -99,7 +100,7 @@ impl Hooks {
             Event::VipReleased(vip) => self.notify(HookEvent::VipReleased, [vip.to_string()]),
             Event::BackendDown(backend) => self.notify(HookEvent::BackendDown, [backend.clone()]),
             Event::BackendUp { backend, .. } => self.notify(HookEvent::BackendUp, [backend.clone()]),
-            Event::ServicesDown(services) => self.notify(HookEvent::ServiceDown, services.keys().cloned()),
+            Event::ServicesDown { services, .. } => self.notify(HookEvent::ServiceDown, services.keys().cloned()),
             Event::ServicesBack { up, .. } => self.notify(HookEvent::ServiceUp, up.iter().cloned()),
             _ => {}
         }
@@ -132,7 +133,7 @@ impl Hooks {
     }
 
     fn notice(&self, event: HookEvent, subject: String) -> Notice {
-        Notice { event, subject, node: self.node.clone(), at_ms: Moment::now().at_ms, is_repeat: false }
+        Notice { event, subject, node: self.node.clone(), at_ms: wall_clock_ms(), is_repeat: false }
     }
 }
 
@@ -161,9 +162,7 @@ impl Hook {
             if let Err(why) = self.deliver(&notice).await {
                 self.outbox.lock().note_missed(&notice);
                 if !std::mem::replace(&mut is_failing, true) {
-                    let what = format!("hook {} failed, will resend the current state: {why}", self.config.name);
-                    tracing::warn!("{what}");
-                    self.event_log.note(Kind::Hook, None, what);
+                    self.event_log.record(Event::HookFailed { hook: self.config.name.clone(), error: why });
                 }
             }
         }

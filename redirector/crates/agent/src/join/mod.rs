@@ -18,11 +18,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use parking_lot::Mutex;
 use place::Place;
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::worker;
 use redirector_cluster::raft::driver;
 use redirector_config::{Config, ConfigVersion, ObjectEdit};
 use redirector_policy::access::KeyHash;
+use redirector_policy::event::Event;
 use redirector_policy::state::{ClusterState, Command};
 use redirector_transport::join;
 use redirector_transport::join::{JoinRequest, JoinResponse, NodeWelcome, REQUEST_BYTES_MAX, Welcome};
@@ -38,6 +38,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::request::{Configuration, Handle, Operation, Rejection};
+use crate::event_log::EventLog;
 
 /// Most connections at a time. It exceeds what [`ACCEPT_PAUSE`] lets in during [`REQUEST_TIMEOUT`], so idle connections
 /// cannot take all places.
@@ -148,10 +149,7 @@ impl Server {
                 Ok(listener) => return listener,
                 Err(_) if is_logged => {}
                 Err(error) => {
-                    let what =
-                        format!("no host can join through this node until it can listen on TCP port {port}: {error}");
-                    tracing::error!("{what}");
-                    self.event_log.note(Kind::Agent, None, what);
+                    self.event_log.record(Event::JoinPortUnavailable { port, error: error.to_string() });
                     is_logged = true;
                 }
             }
@@ -210,10 +208,9 @@ impl Server {
         let response: JoinResponse =
             self.respond(&authority, source, &request).await.map_err(|error| format!("{error:#}"));
         match &response {
-            Ok(Welcome { id, name, .. }) => {
-                let what = format!("certificate of {} {name} issued to the host at {source}", request.role);
-                tracing::info!("{what}");
-                self.event_log.note(Kind::Agent, Some(*id), what);
+            Ok(Welcome { name, .. }) => {
+                let role = request.role.to_string();
+                self.event_log.record(Event::CertificateIssued { role, name: name.clone(), host: source });
             }
             // Further lines may quote the configuration, which not all readers of events may see.
             Err(why) => self.note_refusal(source, why.lines().next().unwrap_or_default()),
@@ -224,7 +221,7 @@ impl Server {
     fn note_refusal(&self, source: IpAddr, why: &str) {
         if self.refusals.lock().record(source, Time::now()) {
             tracing::warn!(%source, why, "join refused");
-            self.event_log.note(Kind::InvalidInput, None, format!("the host at {source} may not join: {why}"));
+            self.event_log.record(Event::JoinRejected { host: source, reason: why.to_owned() });
         }
     }
 

@@ -6,7 +6,6 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use redirector_base::boot::boot_id;
 use redirector_base::clock::{TimeExt as _, now};
-use redirector_base::event_log::EventLog;
 use redirector_config::{Config, Key};
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_health::backend::checker::Paths;
@@ -15,7 +14,7 @@ use redirector_health::heartbeat::{HeartbeatSender, LatencyBuckets, LatencySumma
 use redirector_node::Node;
 use redirector_node::addresses::liveness::ClusterLiveness;
 use redirector_node::heartbeats::controller;
-use redirector_node::heartbeats::controller::{Host, LivenessController};
+use redirector_node::heartbeats::controller::{ContactLoss, Host, LivenessController};
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::heartbeats::incarnation::Incarnation;
 use redirector_policy::state::LogIndex;
@@ -28,6 +27,7 @@ use tokio::sync::watch;
 use super::Cluster;
 use super::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 use crate::change::store;
+use crate::event_log::EventLog;
 use crate::vip;
 
 /// Liveness of peers and paths.
@@ -41,20 +41,6 @@ pub(crate) struct Liveness {
     started: Time,
     /// Why the checks of backends did not start. The node serves nevertheless, and tries again.
     pub(crate) start_error: Option<anyhow::Error>,
-}
-
-/// How a peer became unreachable, by the monotonic clock.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ContactLoss {
-    pub(crate) last_heartbeat_ms: u64,
-    pub(crate) suspected_at_ms: u64,
-}
-
-impl ContactLoss {
-    /// Returns the time from the last heartbeat to the suspicion.
-    pub(crate) fn detect_ms(self) -> u64 {
-        self.suspected_at_ms.saturating_sub(self.last_heartbeat_ms)
-    }
 }
 
 impl Liveness {
@@ -120,16 +106,6 @@ impl Liveness {
     /// Returns a receiver that changes with the alive bits and with the peers' view of them.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.sender.changes()
-    }
-
-    /// Returns when a suspect peer was last heard, and when the timer suspected it.
-    pub(crate) fn contact_loss(&self, controller: &LivenessController, node: NodeId) -> ContactLoss {
-        let links = controller.links().iter().filter(|(peer, _)| *peer == node);
-        let heard_at = links.map(|(_, interface)| self.maps.link_rx(node, *interface).at.load()).max().unwrap_or(0);
-        // The timer does not suspect a peer that becomes unreachable while it syncs. Its latch is older then.
-        let suspected_at = Some(self.maps.latch(node).at.load()).filter(|at| *at >= heard_at).unwrap_or_else(now);
-        let heard_at = if heard_at == 0 { suspected_at } else { heard_at };
-        ContactLoss { last_heartbeat_ms: heard_at / 1_000_000, suspected_at_ms: suspected_at / 1_000_000 }
     }
 
     /// Returns the paths for `get backends`.
@@ -206,9 +182,9 @@ impl Cluster {
         self.node.controller().set_carrier(&self.liveness.maps, interface, carrier);
     }
 
-    /// See [`Liveness::contact_loss`].
+    /// See [`LivenessController::contact_loss`].
     pub(crate) fn contact_loss(&self, peer: NodeId) -> ContactLoss {
-        self.liveness.contact_loss(self.node.controller(), peer)
+        self.node.controller().contact_loss(&self.liveness.maps, peer, Time::now())
     }
 
     /// Tells the tasks that wait for responses which peers have no active agent.

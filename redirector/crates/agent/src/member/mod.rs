@@ -16,7 +16,6 @@ use connections::PeerMessaging;
 use heartbeats::Liveness;
 use raft_client::ConsensusClient;
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::EventLog;
 use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{Config, ConfigVersion};
 use redirector_node::addresses::liveness::ClusterLiveness;
@@ -41,11 +40,12 @@ use super::change::active::ActiveConfig;
 use super::change::error::ApplyError;
 use super::change::outcome::PendingChange;
 use super::change::preflight::{ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
-use super::events::EventRecorder;
 use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
 use super::request::config::ConfigResponse;
 use super::vip::ReportedMacs;
+use crate::event_log::EventLog;
+use crate::event_log::counters::CounterWatch;
 
 /// The states of a peer whose data plane answers heartbeats.
 pub(crate) const RESPONDING: [PeerState; 3] = [PeerState::Syncing, PeerState::Alive, PeerState::AgentUnreachable];
@@ -391,20 +391,16 @@ impl Cluster {
         Some(status)
     }
 
-    /// Writes changes to the event log. `all` includes counters that need no check in each tick.
-    pub(super) fn log_events(&mut self, events: &mut EventRecorder, all: bool) {
-        events.observe_paused_rounds(self.liveness.maps.timer_state().frozen.load());
-        if let Some(consensus) = &mut self.consensus {
-            consensus.events().iter().for_each(|event| events.consensus_event(event));
-            if all {
-                events.consensus(&consensus.overview());
-                events.transport(&consensus.transport());
-                if let Some(groups) = &consensus.groups {
-                    events.observe_group_repairs(groups.own_repairs());
-                }
+    /// Logs the errors that consensus, the transport and flow sync have counted.
+    pub(super) fn log_counters(&self, events: &mut CounterWatch) {
+        if let Some(consensus) = &self.consensus {
+            events.consensus(&consensus.overview());
+            events.transport(&consensus.transport());
+            if let Some(groups) = &consensus.groups {
+                events.observe_group_repairs(groups.own_repairs());
             }
         }
-        if all && let Some(received) = self.messaging.as_ref().and_then(PeerMessaging::received_flows) {
+        if let Some(received) = self.messaging.as_ref().and_then(PeerMessaging::received_flows) {
             events.observe_received_flows(&received);
         }
     }

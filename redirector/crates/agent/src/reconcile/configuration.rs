@@ -11,14 +11,15 @@ use std::time::Duration;
 use anyhow::Result;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_base::event_log::Kind;
 use redirector_base::netlink;
 use redirector_cluster::raft::commands;
 use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::Config;
 use redirector_dataplane::host_addresses;
 use redirector_node::{Input, Installed};
+use redirector_policy::event::Event;
 use redirector_policy::state::ClusterState;
+use redirector_policy::summary::summary;
 use redirector_tables::desired::{DesiredTables, NextHop};
 use redirector_types::time::Time;
 use tokio::task::JoinError;
@@ -26,9 +27,9 @@ use tokio::time::timeout;
 
 use super::next_hops;
 use crate::Agent;
+use crate::change::active::ActiveConfig;
 use crate::change::error::ApplyError;
 use crate::change::store::SavedConfig;
-use crate::change::summary::summary;
 
 /// How long the agent waits for the first write to the Raft log.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,13 +83,11 @@ impl Agent {
         let next = next.clone();
         let text = saved.content.text.clone();
         let version = saved.version;
-        let event_log = self.events.event_log.clone();
+        let event_log = self.event_log.clone();
         // A large text takes a second to parse.
         tokio::task::spawn_blocking(move || {
             if let Some(hidden) = changes_missing_from_text(&text, &next) {
-                let what = format!("version {version} differs from the text that `get config` shows: {hidden}");
-                tracing::error!("{what}");
-                event_log.note(Kind::InvalidInput, None, what);
+                event_log.record(Event::TextDiffers { version, changes: hidden });
             }
         });
     }
@@ -126,19 +125,11 @@ impl Agent {
         };
         let (next, mut desired) = self.current_tables(compiled, &saved).await?;
         self.cluster.node.reconciler().add_committed(state, &self.data_plane.desired, &mut desired);
-        let (changes, cause) = if self.config.saved.differs_by_additions_only(&saved) {
-            let changes = redirector_config::diff(&self.config.with_resolved(), &saved.with_additions(&next));
-            let is_by_dns = saved.managed == self.config.saved.managed;
-            let cause = if is_by_dns { "backends have changed in DNS" } else { "a controller has changed its objects" };
-            (changes.iter().map(ToString::to_string).collect(), cause.to_owned())
-        } else {
-            (self.config.changes_to(&next), format!("version {version} is applied"))
-        };
+        let event = change_event(&self.config, &next, &saved);
         self.compare_with_text(&next, &saved);
         self.activate_config(next, desired, saved, refreshed).await?;
-        tracing::info!(%version, changes = changes.len(), "committed configuration applied");
-        let message = format!("{cause}: {}", summary(&changes));
-        self.events.event_log.note(Kind::Change, None, message);
+        tracing::info!(%version, "committed configuration applied");
+        self.event_log.record(event);
         self.config.is_provisional = false;
         self.config.check_files();
         self.config.note_members();
@@ -168,8 +159,7 @@ impl Agent {
         self.activate_config(next, desired, saved, refreshed).await?;
         self.cluster.handle(Input::TablesChanged);
         self.cluster.handle(Input::AddressesStale);
-        let message = "isolated by an unconfirmed version: this node uses the one before it";
-        self.events.event_log.note(Kind::Change, None, message);
+        self.event_log.record(Event::RevertedLocally);
         Ok(())
     }
 
@@ -288,7 +278,7 @@ impl Agent {
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
         let refreshed = next_hops::add_managed(hops.iter()).await;
         self.activate_config(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await?;
-        if self.data_plane.attach_new_interfaces(&self.events.event_log).await? {
+        if self.data_plane.attach_new_interfaces(&self.event_log).await? {
             // Their carriers were reported before the tables had their indices.
             self.read_interfaces().await;
         }
@@ -328,6 +318,19 @@ fn changes_missing_from_text(text: &str, config: &Config) -> Option<String> {
     (!changes.is_empty()).then(|| summary(&changes))
 }
 
+/// Describes the change from the running configuration to `next`, whose record is `saved`.
+fn change_event(config: &ActiveConfig, next: &Config, saved: &SavedConfig) -> Event {
+    if !config.saved.differs_by_additions_only(saved) {
+        return Event::VersionApplied { version: saved.version, changes: summary(&config.changes_to(next)) };
+    }
+    let changes = redirector_config::diff(&config.with_resolved(), &saved.with_additions(next));
+    let changes = summary(&changes.iter().map(ToString::to_string).collect::<Vec<_>>());
+    if saved.managed == config.saved.managed {
+        Event::DnsChanged { changes }
+    } else {
+        Event::ManagedObjectsChanged { changes }
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use redirector_base::bpf::link::Mode;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::netlink;
 use redirector_base::netlink::Neighbour;
 use redirector_config::{Config, Prefix, XdpMode};
@@ -32,6 +31,7 @@ use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::tickle::Tickler;
 use redirector_node::ownership::reconciler;
 use redirector_policy::backend::overlay::Overlay;
+use redirector_policy::event::Event;
 use redirector_tables::desired;
 use redirector_tables::desired::local_clients::{CLIENT_END, XDP_END};
 use redirector_tables::desired::routes::RouteError;
@@ -50,7 +50,8 @@ use super::routes::{RouteWatch, Routed};
 use super::saved_sources::SavedSources;
 use super::{next_hops, routes};
 use crate::change::error::ApplyError;
-use crate::events::EventRecorder;
+use crate::event_log::EventLog;
+use crate::event_log::counters::CounterWatch;
 use crate::vip;
 
 /// The data plane of this host. It continues without this value.
@@ -560,19 +561,14 @@ impl DataPlane {
         for interface in lost.into_iter().filter_map(find) {
             let name = &interface.name;
             match attach::reattach(&self.directory, interface, self.attachments.mode) {
-                Ok(()) => {
-                    let what = format!("{name}: the driver dropped the XDP program, reattached it");
-                    tracing::warn!("{what}");
-                    event_log.note(Kind::Repair, None, what);
-                }
+                Ok(()) => event_log.record(Event::ProgramDropped { interface: name.clone() }),
                 Err(error) => tracing::error!("{name}: the driver no longer runs the XDP program: {error}"),
             }
         }
     }
 
-    /// Writes changes to the event log: when packets to a peer use another of its links, and with `all`, when heartbeats
-    /// of an unknown version were dropped.
-    pub(crate) fn log_events(&self, events: &mut EventRecorder, all: bool) {
+    /// Logs when XDP selects another interface for a peer.
+    pub(crate) fn log_reroutes(&self, events: &mut CounterWatch) {
         for (&node, first) in &self.desired.peers {
             if self.desired.peer_paths.range((node, 0)..=(node, u8::MAX)).nth(1).is_none() {
                 continue;
@@ -582,7 +578,11 @@ impl DataPlane {
             let name = self.desired.registry.name(kind::INTERFACE, selected as u32 + 1).unwrap_or("another interface");
             events.observe_peer_interface(node, name, selected == u64::from(first.interface));
         }
-        if all && let Ok(unknown) = self.maps.reasons.get(&(Reason::HeartbeatBadVersion as u32), 0) {
+    }
+
+    /// Logs the errors that XDP has counted.
+    pub(crate) fn log_counters(&self, events: &mut CounterWatch) {
+        if let Ok(unknown) = self.maps.reasons.get(&(Reason::HeartbeatBadVersion as u32), 0) {
             events.observe_unknown_heartbeats(unknown.iter().sum());
         }
     }

@@ -11,16 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::too_big::{TooBig, TooBigListener};
 use redirector_config::{Config, Mode};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::kind;
+use redirector_policy::event::Event;
 use redirector_tables::address::ip;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::net::interface::Interface;
 use redirector_types::time::Time;
+
+use crate::event_log::EventLog;
 
 /// Time after which a path tries its full MTU again (RFC 1191, section 6.3).
 const LIFETIME: Duration = Duration::from_secs(600);
@@ -47,10 +49,8 @@ impl PathMtus {
         let errors = self.listener.as_ref().map(TooBigListener::take).unwrap_or_default();
         let learnt = self.learn(&errors, desired, Time::now());
         let has_expired = self.expire(Time::now());
-        for TooBig { router, target, mtu, .. } in &learnt {
-            let what = format!("the router {router} reports an MTU of {mtu} towards {target}");
-            tracing::warn!("{what}");
-            event_log.note(Kind::Backend, None, what);
+        for &TooBig { router, target, mtu, .. } in &learnt {
+            event_log.record(Event::PathMtuLearned { router, target, mtu });
         }
         has_expired || !learnt.is_empty()
     }

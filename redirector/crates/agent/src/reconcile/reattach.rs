@@ -18,9 +18,11 @@ use std::path::Path;
 
 use aya::sys::{Stats, enable_stats};
 use redirector_base::bpf::link::Mode;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_dataplane::program::attach;
+use redirector_policy::event::Event;
 use redirector_types::net::interface::Interface;
+
+use crate::event_log::EventLog;
 
 /// Frames without a run of the program after which it counts as lost.
 const FRAMES_MIN: u64 = 8;
@@ -162,9 +164,7 @@ impl Attachments {
                 continue;
             }
             self.indices.insert(name.clone(), Some(interface.index));
-            let what = format!("{name} was recreated: XDP program reattached");
-            tracing::warn!("{what}");
-            event_log.note(Kind::Repair, None, what);
+            event_log.record(Event::InterfaceRecreated { interface: name.clone() });
         }
         !new.is_empty()
     }

@@ -6,13 +6,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::FutureExt as _;
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::memory;
 use redirector_dataplane::flows::FlowTables;
+use redirector_policy::event::Event;
 use redirector_types::time::Time;
 use tokio::task::{self, JoinHandle};
 
 use super::installer::DataPlane;
+use crate::event_log::EventLog;
 
 /// Time between two attempts for one table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -137,11 +138,11 @@ fn report(result: Result<u32>, v6: bool, event_log: &EventLog) {
     match result {
         Ok(flows) => {
             tracing::info!(family, flows, "flow table enlarged");
-            event_log.note(Kind::Agent, None, format!("the {family} flow table has grown to {flows} flows"));
+            event_log.record(Event::FlowTableGrown { family: family.to_owned(), flows });
         }
         Err(error) => {
             tracing::warn!(family, "cannot enlarge the flow table, will retry: {error:#}");
-            event_log.note(Kind::Agent, None, format!("the {family} flow table cannot grow: {error:#}"));
+            event_log.record(Event::FlowTableGrowthFailed { family: family.to_owned(), error: format!("{error:#}") });
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_base::moment::Moment;
 use redirector_dataplane::flows::scan_thread::LastScan;
 use redirector_policy::state::backup::Backup;
 use redirector_types::node::NodeId;
@@ -15,6 +14,7 @@ use super::{
     Changed, Operation, RatesStatus, Rejection, Reply, Snapshot, Status, StatusPart, StatusReply, StatusResponse,
 };
 use crate::change::managed::{ManagedRevision, ManagedView};
+use crate::moment;
 use crate::rates::{RateMeter, ServedRates};
 
 /// Most requests that wait for the agent.
@@ -195,7 +195,7 @@ impl Handle {
         let responder = caller.responder(&status);
         if status == Status::Clock {
             // Each further step would blur the time.
-            return responder.send(&StatusResponse::Clock { now: Moment::now() });
+            return responder.send(&StatusResponse::Clock { now: moment::now() });
         }
         let agent = self.clone();
         tokio::spawn(async move {

@@ -9,9 +9,9 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_base::event_log::{self, EventLog};
 use redirector_policy::access::{KeyHash, MemberKeys, PeerRole, Permission};
 use redirector_policy::codec::{self, FrameError, Kind};
+use redirector_policy::event::Event;
 use redirector_transport::quic::{Channel, Incoming, RequestError, Transport};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 pub use super::config::{ConfigRequest, ConfigResponse};
 pub use super::drill::{DrillRequest, DrillResponse};
 use super::{Status, StatusResponse};
+use crate::event_log::EventLog;
 
 /// Least time between two events about one peer. A flood of requests would push all other events out of the log.
 const EVENT_INTERVAL: Duration = Duration::from_secs(60);
@@ -215,8 +216,7 @@ impl Gate {
         }
         self.logged_at.insert(from, Time::now());
         tracing::warn!(from = name(from), ?permission, "request denied");
-        let what = format!("its request was denied: its role lacks the permission {permission:?}");
-        self.event_log.note(event_log::Kind::InvalidInput, Some(from), what);
+        self.event_log.record(Event::RequestDenied { node: from, permission });
     }
 }
 

@@ -35,7 +35,6 @@ pub use check::check_own_binary;
 pub use guard::launch;
 pub use process::Ending;
 use process::Role;
-use redirector_base::event_log::EventLog;
 use redirector_config::NodeConfig;
 use redirector_health::backend::test_packets::PacketTest;
 use redirector_policy::planner::TurnReport;
@@ -44,6 +43,8 @@ use redirector_types::node::NodeId;
 use store::Store;
 use trial::OnTrial;
 use turn::OwnTurn;
+
+use crate::event_log::EventLog;
 
 const NO_QUORUM: &str = "it has no quorum";
 

@@ -5,6 +5,7 @@ use redirector_ebpf::reason::Reason;
 use redirector_health::backend::test_packets::PacketTest;
 use redirector_node::shedding::levels::LEVELS;
 use redirector_policy::state::{ClusterState, Command, RolloutRequest};
+use redirector_policy::summary::summary;
 use redirector_policy::version::ClusterVersion;
 use redirector_types::node::name;
 
@@ -12,7 +13,6 @@ use super::{Condition, NO_QUORUM, PacketCounts};
 use crate::Agent;
 use crate::change::error::ApplyError;
 use crate::change::outcome::PendingChange;
-use crate::change::summary::summary;
 
 /// The reasons that count a packet as forwarded.
 const FORWARDED: [Reason; 5] =

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_ebpf::abi::ABI_VERSION;
+use redirector_policy::event::Event;
 use redirector_policy::planner::{TurnOutcome, TurnReport};
 use redirector_policy::state::{ClusterState, LogIndex, RolloutOptions, Step, Turn};
 use tokio::sync::oneshot::error::TryRecvError;
@@ -16,6 +16,7 @@ use tokio::task::spawn_blocking;
 use super::check::{Build, Check, Checked};
 use super::store::{OWN_BINARY, Store, Trial, Verdict};
 use super::{Condition, process};
+use crate::event_log::EventLog;
 
 const INTERRUPTED: &str = "its agent or its host was restarted before the new binary was kept";
 
@@ -119,9 +120,9 @@ impl OwnTurn {
         let asked_at = trial.as_ref().map_or(LogIndex::NONE, |trial| trial.asked_at);
         let verdict = trial.map(|trial| trial.verdict.unwrap_or_else(|| Verdict::RolledBack(INTERRUPTED.to_owned())));
         match &verdict {
-            Some(Verdict::Kept) => event_log.note(Kind::Agent, None, "upgrade: the new binary stays"),
+            Some(Verdict::Kept) => event_log.record(Event::UpgradeKept),
             Some(Verdict::RolledBack(reason)) => {
-                event_log.note(Kind::Agent, None, format!("upgrade: the old binary runs again: {reason}"));
+                event_log.record(Event::UpgradeRolledBack { reason: reason.clone() });
             }
             None => {}
         }
@@ -202,7 +203,7 @@ impl OwnTurn {
     /// Copies the running binary, and stores the trial. From then on, a reboot returns to that copy.
     fn prepare(&mut self, state: &ClusterState, turn: Turn, options: &RolloutOptions, condition: &Condition) {
         let Attempt::Checked(Checked { digest: new, build, reaches }) = self.attempt.clone() else { return };
-        self.event_log.note(Kind::Agent, None, format!("upgrade: the agent restarts with release {}", build.release));
+        self.event_log.record(Event::UpgradeStarted { release: build.release.clone() });
         let store = self.store.clone();
         let asked_at = state.index;
         let changes_layout = changes_layout(&build, condition);

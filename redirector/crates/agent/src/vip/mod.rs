@@ -45,16 +45,18 @@ pub use held_vips::held;
 pub(crate) use held_vips::note_restart;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
 use redirector_base::error::with_causes;
-use redirector_base::event_log::{EventLog, Kind};
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_base::{net, netlink};
 use redirector_config::{Config, Prefix, XdpMode};
 use redirector_dataplane::host_addresses;
 use redirector_dataplane::program::host_setup;
 use redirector_node::addresses::liveness::{ClusterLiveness, Eligibility};
+use redirector_policy::event::Event;
 use redirector_policy::state::ClusterState;
 use redirector_tables::desired;
 use redirector_types::net::interface::AttachedMode;
+
+use crate::event_log::EventLog;
 pub use thread::{Handle, HolderChange, VipSettings};
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
@@ -164,10 +166,12 @@ impl Vips {
         if withdrawn == self.withdrawn {
             return;
         }
-        for vip in withdrawn.symmetric_difference(&self.withdrawn) {
-            let what =
-                if withdrawn.contains(vip) { "withdrawn: all its services are down" } else { "no longer withdrawn" };
-            event_log.note(Kind::Takeover, None, format!("route to VIP {vip} {what}"));
+        for &vip in withdrawn.symmetric_difference(&self.withdrawn) {
+            event_log.record(if withdrawn.contains(&vip) {
+                Event::RouteWithdrawn(vip)
+            } else {
+                Event::RouteRestored(vip)
+            });
         }
         self.withdrawn = withdrawn;
         self.update_routes().await;

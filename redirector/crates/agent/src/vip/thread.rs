@@ -15,7 +15,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redirector_base::clock::{TimeExt as _, timespec};
 use redirector_base::error::with_causes;
-use redirector_base::event_log::EventLog;
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_base::net::arp_nd::socket::{AddressClaim, Segment};
 use redirector_base::real_time::be_real_time;
@@ -41,7 +40,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::floating::{self, FloatingSettings, LocalGroup};
 use super::foreign::ReportedMacs;
 use super::{foreign, held_vips};
-use crate::history::log;
+use crate::event_log::EventLog;
 
 /// Least time between two new sockets of a failing interface. Closing a packet socket takes many milliseconds.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
@@ -316,13 +315,13 @@ impl VipThread {
                 AddressOutput::SetUpHost => self.set_up_host(),
                 AddressOutput::Hold(vip) => {
                     tracing::info!(%vip, "VIP acquired");
-                    log::record(&self.event_log, &Event::VipAcquired(vip));
+                    self.event_log.record(Event::VipAcquired(vip));
                     self.apply("hold", vip, Self::hold);
                     self.report(vip, true);
                 }
                 AddressOutput::Release(vip) => {
                     tracing::info!(%vip, "VIP released");
-                    log::record(&self.event_log, &Event::VipReleased(vip));
+                    self.event_log.record(Event::VipReleased(vip));
                     self.apply("release", vip, Self::release);
                     self.report(vip, false);
                 }

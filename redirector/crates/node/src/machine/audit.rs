@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
+use redirector_policy::event::Event;
 use redirector_policy::state::LogIndex;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::{NodeId, name};
@@ -56,16 +57,12 @@ impl Node {
         }
         for what in wrong {
             tracing::error!(what, "tables differ from the committed state, rewriting them");
-            self.outputs.push_back(Output::Mismatch(None, format!("the maps are wrong: {what}")));
+            self.outputs.push_back(Output::Event(Event::MapsWrong { difference: what }));
         }
 
         self.audit.repair(&self.reconciler, context.desired, context.tables).context("cannot repair the tables")?;
-        let outcome = if self.read_maps(context)?.is_empty() {
-            Output::Repair(None, "the maps were rewritten from the committed state")
-        } else {
-            Output::Mismatch(None, "the maps still differ from the committed state, will retry".to_owned())
-        };
-        self.outputs.push_back(outcome);
+        let outcome = if self.read_maps(context)?.is_empty() { Event::MapsRewritten } else { Event::MapsStillWrong };
+        self.outputs.push_back(Output::Event(outcome));
         Ok(())
     }
 
@@ -95,14 +92,10 @@ impl Node {
 
         for finding in self.audit.compare(own, leader, self.controller.me(), &peers, now) {
             match finding {
-                Finding::Agrees { node } => {
-                    self.outputs
-                        .push_back(Output::Repair(Some(node), "its tables have the same digests as this node's again"));
-                }
+                Finding::Agrees { node } => self.outputs.push_back(Output::Event(Event::DigestsAgree(node))),
                 Finding::Differs { node, applied, is_mine } => {
                     tracing::error!(node = name(node), %applied, is_mine, "table digests differ from a peer's");
-                    let what = format!("its tables differ from this node's at log index {applied}");
-                    self.outputs.push_back(Output::Mismatch(Some(node), what));
+                    self.outputs.push_back(Output::Event(Event::DigestsDiffer { node, index: applied }));
                     if is_mine && let Some(leader) = leader {
                         self.replace_own_state(leader);
                     }
@@ -113,11 +106,9 @@ impl Node {
 
     fn replace_own_state(&mut self, leader: NodeId) {
         if leader == self.controller.me() {
-            let what = "this node's tables differ from the majority's: giving up leadership";
-            self.outputs.extend([Output::Repair(None, what), Output::Resign]);
+            self.outputs.extend([Output::Event(Event::LeaderDiverged), Output::Resign]);
         } else {
-            let what = "fetching the committed state from it again";
-            self.outputs.extend([Output::Repair(Some(leader), what), Output::Refetch(leader)]);
+            self.outputs.extend([Output::Event(Event::Refetching(leader)), Output::Refetch(leader)]);
         }
     }
 }

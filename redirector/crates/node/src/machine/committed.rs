@@ -1,6 +1,7 @@
 //! Applies a committed state: members, configuration, checks and slots, in this order.
 
 use anyhow::{Context as _, Result, anyhow};
+use redirector_policy::event::Event;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
@@ -96,7 +97,7 @@ impl Node {
     pub(super) fn update_membership(&mut self) {
         let is_removed = self.is_unlisted || self.is_refused;
         if is_removed && !self.record().is_removed {
-            tracing::warn!("this node is no longer a cluster member: stop its agent, and run `redirector unload`");
+            self.outputs.push_back(Output::Event(Event::Removed));
         }
         self.controller.set_removed(is_removed);
         if is_removed {

@@ -9,6 +9,7 @@ mod audit;
 mod backends;
 mod committed;
 pub(crate) mod context;
+pub(crate) mod events;
 pub(crate) mod input;
 mod measurements;
 pub(crate) mod output;
@@ -28,6 +29,7 @@ use redirector_types::time::Time;
 
 use self::audit::AuditSchedule;
 use self::context::{Context, MapTypes};
+use self::events::Published;
 use self::input::{CommittedState, Input, Measurement};
 use self::measurements::MeasurementSchedule;
 use self::output::Output;
@@ -92,6 +94,7 @@ pub struct Node {
     view: ClusterLiveness,
     unserved: BTreeSet<Prefix>,
     rejoin: Rejoin,
+    published: Published,
 }
 
 impl Node {
@@ -126,6 +129,7 @@ impl Node {
             view: ClusterLiveness::default(),
             unserved: BTreeSet::new(),
             rejoin: Rejoin::default(),
+            published: Published::new(now),
         }
     }
 
@@ -237,6 +241,8 @@ impl Node {
             match timer {
                 Timer::Tick => self.steps.schedule(Step::Measure),
                 Timer::Check => {
+                    self.steps.schedule(Step::Quorum);
+                    self.steps.schedule(Step::Events);
                     self.steps.schedule(Step::Audit);
                     self.steps.schedule(Step::Drains);
                     self.steps.schedule(Step::Confirmation);
@@ -272,6 +278,8 @@ impl Node {
             Step::Tick => self.tick(context, now),
             Step::Unserved => self.update_unserved(context.config),
             Step::View => self.update_view(context, now),
+            Step::Quorum => self.sample_quorum(context, now),
+            Step::Events => self.emit_events(context, now),
             Step::Audit => self.audit(context, now),
             Step::Drains => self.update_drains(context, now),
             Step::Confirmation => self.check_confirmation(context, now),

@@ -72,10 +72,6 @@ pub enum Output {
     Refetch(NodeId),
     /// Publish an event.
     Event(Event),
-    /// Log a difference that the audit has found, in the maps or with a peer.
-    Mismatch(Option<NodeId>, String),
-    /// Log how the audit repairs it.
-    Repair(Option<NodeId>, &'static str),
     /// Run the caller's own periodic tasks. Sharing the node's timers saves wake-ups.
     Timer(Timer),
 }

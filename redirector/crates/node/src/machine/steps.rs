@@ -37,6 +37,10 @@ pub(super) enum Step {
     Unserved,
     /// Tells the holder of addresses which nodes are alive.
     View,
+    /// Samples whether this node has a quorum. Most elections end between two samples.
+    Quorum,
+    /// Emits the events of the steps before.
+    Events,
     Audit,
     Drains,
     /// Reverts a configuration that was not confirmed in time.
@@ -50,7 +54,10 @@ impl Step {
     fn runs_while_busy(self) -> bool {
         let is_for_failover =
             matches!(self, Self::Checks | Self::Evaluate | Self::Measure | Self::Tick | Self::Unserved | Self::View);
-        is_for_failover || matches!(self, Self::FlowScan | Self::Drains | Self::Timer(Timer::Tick | Timer::Check))
+        let is_for_events = matches!(self, Self::Quorum | Self::Events);
+        is_for_failover
+            || is_for_events
+            || matches!(self, Self::FlowScan | Self::Drains | Self::Timer(Timer::Tick | Timer::Check))
     }
 }
 

@@ -75,6 +75,7 @@ impl Node {
         self.outputs.push_back(Output::PublishStates);
         self.steps.schedule(Step::Unserved);
         self.steps.schedule(Step::View);
+        self.steps.schedule(Step::Events);
     }
 
     /// Updates the alive bits. Returns which peers are in sync.

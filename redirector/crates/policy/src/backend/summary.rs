@@ -80,7 +80,7 @@ impl BackendSummary {
 
     /// Returns what was decided since an earlier summary. `is_configured` tells a recovery from a removal.
     pub fn decisions_since(&self, before: &Self, is_configured: impl Fn(&str) -> bool) -> Vec<Event> {
-        let mut events = self.switches_since(before);
+        let mut events = Vec::new();
         for (pool, &healthy_percent) in self.panics.iter().filter(|(pool, _)| !before.panics.contains_key(*pool)) {
             events.push(Event::PanicStarted { pool: pool.clone(), healthy_percent });
         }
@@ -102,12 +102,14 @@ impl BackendSummary {
             }
         }
         if self.on_backup != before.on_backup {
-            events.push(Event::OnBackup { services: self.on_backup.iter().cloned().collect() });
+            let services: Vec<String> = self.on_backup.iter().cloned().collect();
+            events.push(if services.is_empty() { Event::BackupEnded } else { Event::OnBackup { services } });
         }
         events
     }
 
-    fn switches_since(&self, before: &Self) -> Vec<Event> {
+    /// Returns the changes of active backends since an earlier summary.
+    pub fn switches_since(&self, before: &Self) -> Vec<Event> {
         let mut stopped = Vec::new();
         let mut started = Vec::new();
         for (backend, role) in &self.roles {

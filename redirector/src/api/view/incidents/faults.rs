@@ -5,10 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redirector_agent::history::PastEvent;
-use redirector_base::event_log::{Fact, FactKind};
-
 use super::FaultKind;
+use super::seen::{Seen, Transition};
 
 /// Faults that are noticed within this time have the same cause, in ms. Nodes also report one change within it.
 pub(super) const TOGETHER_MS: u64 = 2000;
@@ -23,30 +21,14 @@ const AFTERMATH_MS: u64 = 10_000;
 /// How long after a node's return the cluster may become redundant because of that, in ms.
 const REDUNDANT_WITHIN_MS: u64 = 600_000;
 
-/// An event of some node, by this node's wall clock.
-#[derive(Clone, Copy)]
-pub(super) struct Seen<'a> {
-    pub(super) at_ms: u64,
-    pub(super) node: &'a str,
-    pub(super) event: &'a PastEvent,
-}
-
-/// The same with its fact.
-pub(super) type SeenFact<'a> = (Seen<'a>, &'a Fact);
-
-/// Returns the last contact before a fact, or the time of the fact if it has none.
-pub(super) fn last_seen_ms((seen, fact): SeenFact<'_>) -> u64 {
-    (seen.at_ms + fact.delay_ms).saturating_sub(fact.unseen_ms).min(seen.at_ms)
-}
-
 /// A fault and its events.
 pub(super) struct Fault<'a> {
-    /// The last contact before its first fact. If a node stalls, it notices the fault long after that.
+    /// The last contact before its first transition. If a node stalls, it notices the fault long after that.
     unreachable_since_ms: u64,
     noticed_at_ms: u64,
     /// When and where the node became unreachable, if this is a drill.
-    pub(super) drill: Option<Seen<'a>>,
-    pub(super) facts: Vec<SeenFact<'a>>,
+    pub(super) drill: Option<&'a Seen<'a>>,
+    pub(super) events: Vec<&'a Seen<'a>>,
     pub(super) services: BTreeSet<&'a str>,
     subjects: BTreeMap<(FaultKind, &'a str), Subject<'a>>,
 }
@@ -59,24 +41,29 @@ struct Subject<'a> {
     back_at_ms: Option<u64>,
 }
 
-/// Returns what a fact says has failed or is back, and whether it is back.
-fn subjects(fact: &Fact) -> Option<(Vec<(FaultKind, &str)>, bool)> {
-    let (kind, is_back) = match fact.kind {
-        FactKind::NodeSuspected | FactKind::NodeStopped | FactKind::NodeDown | FactKind::DrillStarted => {
+/// Returns what a transition says has failed or is back, and whether it is back.
+fn subjects<'a>(seen: &'a Seen<'_>) -> Option<(Vec<(FaultKind, &'a str)>, bool)> {
+    let (kind, is_back) = match seen.kind {
+        Transition::NodeSuspected | Transition::NodeStopped | Transition::NodeDown | Transition::DrillStarted => {
             (FaultKind::Node, false)
         }
-        FactKind::NodeBack | FactKind::DrillLoss | FactKind::DrillEnded => (FaultKind::Node, true),
-        FactKind::BackendSuspected | FactKind::BackendDown => (FaultKind::Backend, false),
-        FactKind::BackendBack => (FaultKind::Backend, true),
-        FactKind::ServiceDown => (FaultKind::Service, false),
-        FactKind::ServiceBack => (FaultKind::Service, true),
-        FactKind::VipUnreachable => (FaultKind::Vip, false),
-        FactKind::VipBack => (FaultKind::Vip, true),
-        FactKind::QuorumLost => return Some((vec![(FaultKind::Quorum, "")], false)),
-        FactKind::QuorumRestored => return Some((vec![(FaultKind::Quorum, "")], true)),
-        FactKind::VipAcquired | FactKind::Redundant => return None,
+        Transition::NodeBack | Transition::DrillLoss | Transition::DrillEnded => (FaultKind::Node, true),
+        Transition::BackendSuspected | Transition::BackendDown => (FaultKind::Backend, false),
+        Transition::BackendBack => (FaultKind::Backend, true),
+        Transition::ServiceDown => (FaultKind::Service, false),
+        Transition::ServiceBack => (FaultKind::Service, true),
+        Transition::VipUnreachable => (FaultKind::Vip, false),
+        Transition::VipBack => (FaultKind::Vip, true),
+        Transition::QuorumLost => return Some((vec![(FaultKind::Quorum, "")], false)),
+        Transition::QuorumRestored => return Some((vec![(FaultKind::Quorum, "")], true)),
+        Transition::VipAcquired | Transition::Redundant => return None,
     };
-    Some((fact.subjects.iter().map(|name| (kind, name.as_str())).collect(), is_back))
+    Some((seen.subjects.iter().map(|name| (kind, name.as_str())).collect(), is_back))
+}
+
+fn fault_kind(seen: &Seen<'_>) -> Option<FaultKind> {
+    let (subjects, _) = subjects(seen)?;
+    subjects.first().map(|(kind, _)| *kind)
 }
 
 impl<'a> Fault<'a> {
@@ -85,25 +72,25 @@ impl<'a> Fault<'a> {
         self.subjects.keys().next().map_or(FaultKind::Quorum, |(kind, _)| *kind)
     }
 
-    /// Returns the first event with a fact of this kind.
-    pub(super) fn first(&self, kind: FactKind) -> Option<Seen<'a>> {
-        self.facts.iter().find(|(_, fact)| fact.kind == kind).map(|(seen, _)| *seen)
+    /// Returns the first event of this kind.
+    pub(super) fn first(&self, kind: Transition) -> Option<&'a Seen<'a>> {
+        self.events.iter().find(|seen| seen.kind == kind).copied()
     }
 
     /// Returns whether only drained nodes have gone.
     fn is_maintenance(&self) -> bool {
-        let stopped = self.facts.iter().filter(|(_, fact)| fact.kind == FactKind::NodeStopped);
-        let stopped: BTreeSet<&str> = stopped.flat_map(|(_, fact)| &fact.subjects).map(String::as_str).collect();
+        let stopped = self.events.iter().filter(|seen| seen.kind == Transition::NodeStopped);
+        let stopped: BTreeSet<&str> = stopped.flat_map(|seen| &seen.subjects).map(String::as_str).collect();
         self.drill.is_none() && !stopped.is_empty() && self.names().all(|name| stopped.contains(name))
     }
 
-    /// Adds a later fact of a drill. A drill that no other node has noticed ends when its node is reachable again.
-    fn continue_drill(&mut self, (seen, fact): SeenFact<'a>) {
+    /// Adds a later transition of a drill. A drill that no other node has noticed ends when its node is reachable again.
+    fn continue_drill(&mut self, seen: &'a Seen<'a>) {
         let subject = self.subjects.get_mut(&(FaultKind::Node, seen.node));
-        if let Some(subject) = subject.filter(|it| fact.kind == FactKind::DrillEnded && it.witnesses.len() == 1) {
+        if let Some(subject) = subject.filter(|it| seen.kind == Transition::DrillEnded && it.witnesses.len() == 1) {
             subject.back_at_ms = Some(seen.at_ms);
         }
-        self.facts.push((seen, fact));
+        self.events.push(seen);
     }
 
     /// Returns what has failed. Both sides of a partition suspect each other: the side that more nodes suspect has failed.
@@ -131,16 +118,15 @@ impl<'a> Fault<'a> {
 
     /// Ends the fault with its last event, if the events of its end are lost.
     pub(super) fn end_unless(&mut self, still_fails: impl Fn(FaultKind, &str) -> bool) {
-        let last = self.facts.last().map(|(seen, _)| seen.at_ms);
+        let last = self.events.last().map(|seen| seen.at_ms);
         for (_, subject) in self.subjects.iter_mut().filter(|((kind, name), _)| !still_fails(*kind, name)) {
             subject.back_at_ms = subject.back_at_ms.or(last);
         }
     }
 
     /// Returns whether a timeout, from the last contact until it was noticed, is near the one that began this fault.
-    fn began_with(&self, (seen, fact): SeenFact<'_>) -> bool {
-        self.unreachable_since_ms <= seen.at_ms + TOGETHER_MS
-            && last_seen_ms((seen, fact)) <= self.noticed_at_ms + TOGETHER_MS
+    fn began_with(&self, seen: &Seen<'_>) -> bool {
+        self.unreachable_since_ms <= seen.at_ms + TOGETHER_MS && seen.last_seen_ms <= self.noticed_at_ms + TOGETHER_MS
     }
 
     fn covers(&self, at_ms: u64, aftermath_ms: u64) -> bool {
@@ -149,15 +135,15 @@ impl<'a> Fault<'a> {
     }
 
     /// Returns whether a further failure is part of this fault.
-    fn includes(&self, (seen, fact): SeenFact<'a>, failed: &[(FaultKind, &'a str)]) -> bool {
-        if fact.kind == FactKind::DrillStarted {
+    fn includes(&self, seen: &'a Seen<'a>, failed: &[(FaultKind, &'a str)]) -> bool {
+        if seen.kind == Transition::DrillStarted {
             return false;
         }
         if self.drill.is_some_and(|drill| drill.node == seen.node) && self.ended_at_ms().is_none() {
             return true;
         }
         // A commit may arrive just after the return.
-        let is_commit = matches!(fact.kind, FactKind::NodeDown | FactKind::BackendDown);
+        let is_commit = matches!(seen.kind, Transition::NodeDown | Transition::BackendDown);
         let is_recent = |back_at_ms: u64| is_commit && seen.at_ms <= back_at_ms + TOGETHER_MS;
         let is_known = |key| self.subjects.get(key).is_some_and(|subject| subject.back_at_ms.is_none_or(is_recent));
         if failed.iter().any(is_known)
@@ -166,7 +152,7 @@ impl<'a> Fault<'a> {
             return true;
         }
         let is_effect =
-            fact.kind == FactKind::ServiceDown && failed.iter().any(|(_, name)| self.services.contains(name));
+            seen.kind == Transition::ServiceDown && failed.iter().any(|(_, name)| self.services.contains(name));
         match self.ended_at_ms() {
             None => is_effect || seen.at_ms <= self.noticed_at_ms + TOGETHER_MS,
             // One node may find the service down while another already reports the return.
@@ -175,50 +161,50 @@ impl<'a> Fault<'a> {
     }
 }
 
-/// Groups the facts of all nodes, which are sorted by time.
-pub(super) fn find<'a>(facts: &[SeenFact<'a>]) -> Vec<Fault<'a>> {
-    let kind = |(_, fact): &SeenFact<'a>| subjects(fact).and_then(|(subjects, _)| Some(subjects.first()?.0));
-    let mut faults = group(facts.iter().copied().filter(|fact| kind(fact) == Some(FaultKind::Node)));
+/// Groups the transitions of all nodes, which are sorted by time.
+pub(super) fn find<'a>(events: &'a [Seen<'a>]) -> Vec<Fault<'a>> {
+    let mut faults = group(events.iter().filter(|seen| fault_kind(seen) == Some(FaultKind::Node)));
     let [mut of_backends, mut of_vips, mut of_quorum] = [const { Vec::new() }; 3];
-    for &(seen, fact) in facts.iter().filter(|fact| kind(fact) != Some(FaultKind::Node)) {
-        let is_part = |fault: &&mut Fault<'a>| match fact.kind {
-            FactKind::Redundant => fault.noticed_at_ms <= seen.at_ms && fault.covers(seen.at_ms, REDUNDANT_WITHIN_MS),
-            FactKind::VipAcquired | FactKind::QuorumLost | FactKind::QuorumRestored => {
+    for seen in events.iter().filter(|seen| fault_kind(seen) != Some(FaultKind::Node)) {
+        let is_part = |fault: &&mut Fault<'a>| match seen.kind {
+            Transition::Redundant => fault.noticed_at_ms <= seen.at_ms && fault.covers(seen.at_ms, REDUNDANT_WITHIN_MS),
+            Transition::VipAcquired | Transition::QuorumLost | Transition::QuorumRestored => {
                 fault.covers(seen.at_ms, AFTERMATH_MS)
             }
-            FactKind::VipUnreachable => fault.began_with((seen, fact)),
+            Transition::VipUnreachable => fault.began_with(seen),
             _ => fault.covers(seen.at_ms, 0) && fault.names().any(|name| name == seen.node),
         };
-        let is_back = subjects(fact).is_some_and(|(_, is_back)| is_back);
+        let is_back = subjects(seen).is_some_and(|(_, is_back)| is_back);
         // A return before the fault ends an earlier one.
         let fault = faults.iter_mut().rev().filter(|fault| !is_back || fault.noticed_at_ms <= seen.at_ms).find(is_part);
         let is_separate = fault.is_none() || is_back;
-        fault.into_iter().for_each(|fault| fault.facts.push((seen, fact)));
-        match kind(&(seen, fact)) {
-            Some(FaultKind::Quorum) if is_separate => of_quorum.push((seen, fact)),
-            Some(FaultKind::Vip) if is_separate => of_vips.push((seen, fact)),
-            Some(_) if is_separate => of_backends.push((seen, fact)),
+        fault.into_iter().for_each(|fault| fault.events.push(seen));
+        match fault_kind(seen) {
+            Some(FaultKind::Quorum) if is_separate => of_quorum.push(seen),
+            Some(FaultKind::Vip) if is_separate => of_vips.push(seen),
+            Some(_) if is_separate => of_backends.push(seen),
             _ => {}
         }
     }
     faults.retain(|fault| !fault.is_maintenance());
-    faults.extend([of_backends, of_vips, of_quorum].into_iter().flat_map(|facts| group(facts.into_iter())));
-    faults.iter_mut().for_each(|fault| fault.facts.sort_by_key(|(seen, _)| seen.at_ms));
+    faults.extend([of_backends, of_vips, of_quorum].into_iter().flat_map(|events| group(events.into_iter())));
+    faults.iter_mut().for_each(|fault| fault.events.sort_by_key(|seen| seen.at_ms));
     faults
 }
 
-/// Groups facts about failures and returns.
-fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
+/// Groups transitions about failures and returns.
+fn group<'a>(events: impl Iterator<Item = &'a Seen<'a>>) -> Vec<Fault<'a>> {
     let mut faults: Vec<Fault<'a>> = Vec::new();
     // The last fault of each subject.
     let mut last: BTreeMap<(FaultKind, &str), usize> = BTreeMap::new();
-    for (seen, fact) in facts {
-        let Some((subjects, is_back)) = subjects(fact) else { continue };
-        if matches!(fact.kind, FactKind::DrillLoss | FactKind::DrillEnded) {
+    for seen in events {
+        let Some((subjects, is_back)) = subjects(seen) else { continue };
+        if matches!(seen.kind, Transition::DrillLoss | Transition::DrillEnded) {
             let is_unreachable = |fault: &&mut Fault<'a>| {
-                fault.drill.is_some_and(|drill| drill.node == seen.node) && fault.first(FactKind::DrillEnded).is_none()
+                fault.drill.is_some_and(|drill| drill.node == seen.node)
+                    && fault.first(Transition::DrillEnded).is_none()
             };
-            faults.iter_mut().rfind(is_unreachable).into_iter().for_each(|fault| fault.continue_drill((seen, fact)));
+            faults.iter_mut().rfind(is_unreachable).into_iter().for_each(|fault| fault.continue_drill(seen));
             continue;
         }
         if is_back {
@@ -227,14 +213,14 @@ fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
                 let back_at_ms = *faults[index].subjects.entry(*key).or_default().back_at_ms.get_or_insert(seen.at_ms);
                 ended.extend((seen.at_ms <= back_at_ms + AFTERMATH_MS).then_some(index));
             }
-            ended.into_iter().for_each(|index| faults[index].facts.push((seen, fact)));
+            ended.into_iter().for_each(|index| faults[index].events.push(seen));
             continue;
         }
-        let index = faults.iter().rposition(|fault| fault.includes((seen, fact), &subjects)).unwrap_or_else(|| {
-            let (facts, services, subjects) = Default::default();
-            let drill = (fact.kind == FactKind::DrillStarted).then_some(seen);
-            let unreachable_since_ms = last_seen_ms((seen, fact)).max(seen.at_ms.saturating_sub(STALL_MAX_MS));
-            faults.push(Fault { unreachable_since_ms, noticed_at_ms: seen.at_ms, drill, facts, services, subjects });
+        let index = faults.iter().rposition(|fault| fault.includes(seen, &subjects)).unwrap_or_else(|| {
+            let (events, services, subjects) = Default::default();
+            let drill = (seen.kind == Transition::DrillStarted).then_some(seen);
+            let unreachable_since_ms = seen.last_seen_ms.max(seen.at_ms.saturating_sub(STALL_MAX_MS));
+            faults.push(Fault { unreachable_since_ms, noticed_at_ms: seen.at_ms, drill, events, services, subjects });
             faults.len() - 1
         });
         for key in subjects {
@@ -246,11 +232,11 @@ fn group<'a>(facts: impl Iterator<Item = SeenFact<'a>>) -> Vec<Fault<'a>> {
             let subject = faults[index].subjects.entry(key).or_default();
             subject.witnesses.insert(seen.node);
             subject.back_at_ms =
-                subject.back_at_ms.filter(|_| matches!(fact.kind, FactKind::NodeDown | FactKind::BackendDown));
+                subject.back_at_ms.filter(|_| matches!(seen.kind, Transition::NodeDown | Transition::BackendDown));
             last.insert(key, index);
         }
-        faults[index].services.extend(fact.services.iter().map(String::as_str));
-        faults[index].facts.push((seen, fact));
+        faults[index].services.extend(seen.services.iter().map(String::as_str));
+        faults[index].events.push(seen);
     }
     faults
 }

@@ -1,11 +1,13 @@
 //! Incidents: the events of all nodes, put together into one timeline for each fault.
 
 mod faults;
+mod seen;
 #[cfg(test)]
 mod tests;
 mod timeline;
 
-use faults::Seen;
+use redirector_policy::event::EventKind;
+use seen::{ContextEvent, Seen};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -108,21 +110,21 @@ pub(crate) fn incidents(source: &dyn Source) -> Result<Incidents, Problem> {
 
 /// Puts the events of all nodes together.
 pub(super) fn find(history: &ClusterHistory) -> Vec<Incident> {
-    let mut facts = Vec::new();
+    let mut events = Vec::new();
     let mut others = Vec::new();
     for node in &history.nodes {
         for event in &node.history.events {
-            let delay_ms = event.fact.as_ref().map_or(0, |fact| fact.delay_ms);
-            let seen = Seen { at_ms: node.place(event.at).saturating_sub(delay_ms), node: &node.history.node, event };
-            match &event.fact {
-                Some(fact) => facts.push((seen, fact)),
-                None => others.push(seen),
+            match Seen::of(event, node) {
+                Some(seen) => events.push(seen),
+                // These are effects of a fault, and explain none.
+                None if matches!(event.kind, EventKind::Takeover | EventKind::Backend | EventKind::Service) => {}
+                None => others.push(ContextEvent { at_ms: node.place(event.at), node: &node.history.node, event }),
             }
         }
     }
-    facts.sort_by_key(|(seen, _)| seen.at_ms);
+    events.sort_by_key(|seen| seen.at_ms);
     others.sort_by_key(|seen| seen.at_ms);
-    let mut faults = faults::find(&facts);
+    let mut faults = faults::find(&events);
     let still_fails = |kind, name: &str| {
         history.nodes.iter().any(|node| match kind {
             FaultKind::Quorum => !node.history.has_quorum,

@@ -1,12 +1,12 @@
-use redirector_agent::history::PastEvent;
-use redirector_base::event_log::FactKind::*;
-use redirector_base::event_log::{Fact, FactKind, Kind};
+use redirector_policy::event::{Detection, Event, LoggedEvent};
+use redirector_types::node::NodeId;
 
+use super::seen::Transition::{self, *};
 use super::*;
 use crate::api::view::past::tests::{START_MS, at, cluster};
 
 /// Time, the nodes that see it, what they see, and its subjects. Suspicions follow 300 ms without contact.
-type Line<'a> = (u64, &'a [usize], FactKind, &'a str);
+type Line<'a> = (u64, &'a [usize], Transition, &'a str);
 
 fn incidents_of(lines: &[Line<'_>], failing: &str) -> Vec<Incident> {
     find(&history_of(lines, failing))
@@ -17,21 +17,52 @@ fn history_of(lines: &[Line<'_>], failing: &str) -> ClusterHistory {
     history.nodes[0].history.failing = failing.split_whitespace().map(str::to_owned).collect();
     for (ms, nodes, kind, subjects) in lines {
         for (later_ms, node) in (0..).zip(*nodes) {
-            let mut fact = Fact::new(*kind, subjects.split_whitespace().map(str::to_owned));
-            if matches!(kind, NodeSuspected | BackendSuspected) {
-                fact.unseen_ms = 300;
-                fact.services = vec!["web".to_owned()];
-            }
-            let event = PastEvent { at: at(ms + later_ms), kind: Kind::Peer, message: String::new(), fact: Some(fact) };
-            history.nodes[node - 1].history.events.push(event);
+            let at = at(ms + later_ms);
+            let mut logged = LoggedEvent::new(event(*kind, subjects, at.uptime_ms), at).unwrap();
+            logged.node_name = logged.node.map(|_| (*subjects).to_owned());
+            history.nodes[node - 1].history.events.push(logged);
         }
     }
     history
 }
 
-/// Lets the first fact of a node follow a longer time without contact, as after a stall.
+fn event(kind: Transition, subjects: &str, at_ms: u64) -> Event {
+    let names: Vec<String> = subjects.split_whitespace().map(str::to_owned).collect();
+    let fault = Detection { last_seen_ms: at_ms - 300, detected_at_ms: at_ms, services: vec!["web".to_owned()] };
+    // Incidents know a node by its name alone.
+    let node = NodeId(1);
+    match kind {
+        NodeSuspected => Event::NodeSuspected { node, fault },
+        NodeStopped => Event::NodeStopped(node),
+        NodeDown => Event::NodeEjected { node, last_seen_ms: None },
+        NodeBack => Event::NodeServing { node, was_alive: false },
+        VipAcquired => Event::VipAcquired(subjects.parse().unwrap()),
+        VipUnreachable => {
+            Event::VipUnreachable { vip: subjects.parse().unwrap(), fault: Detection { last_seen_ms: at_ms, ..fault } }
+        }
+        VipBack => Event::VipHandedBack(subjects.parse().unwrap()),
+        BackendSuspected => Event::BackendsSuspected { backends: names, fault },
+        BackendDown => Event::BackendEjected(subjects.to_owned()),
+        BackendBack => Event::BackendsRecovered(names),
+        ServiceDown => Event::ServicesDown { services: [(subjects.to_owned(), at_ms)].into(), is_local: false },
+        ServiceBack => Event::ServicesBack { up: names, removed: Vec::new() },
+        QuorumLost => Event::QuorumLost,
+        QuorumRestored => Event::QuorumRestored,
+        Redundant => Event::Redundant,
+        DrillStarted => Event::DrillStarted { duration: std::time::Duration::from_secs(5) },
+        DrillLoss => Event::DrillLoss { at_ms },
+        DrillEnded => Event::DrillEnded { at_ms },
+    }
+}
+
+/// Lets the first event of a node follow a longer time without contact, as after a stall.
 fn set_unseen_ms(history: &mut ClusterHistory, node: usize, unseen_ms: u64) {
-    history.nodes[node - 1].history.events[0].fact.as_mut().unwrap().unseen_ms = unseen_ms;
+    match &mut history.nodes[node - 1].history.events[0].event {
+        Some(Event::NodeSuspected { fault, .. } | Event::VipUnreachable { fault, .. }) => {
+            fault.last_seen_ms = fault.detected_at_ms - unseen_ms;
+        }
+        other => panic!("{other:?} has no last contact"),
+    }
 }
 
 /// Returns title, start and end.
@@ -57,7 +88,7 @@ fn both_sides_of_a_partition_make_one_incident() {
             (13_000, &[3], ServiceDown, "web"),
             (15_000, &[1, 2], NodeDown, "n3"),
             (30_000, &[1, 2], NodeBack, "n3"),
-            (32_000, &[2, 1], FactKind::Redundant, ""),
+            (32_000, &[2, 1], Transition::Redundant, ""),
         ],
         "",
     );
@@ -179,7 +210,8 @@ fn drill_counts_from_its_start_until_the_last_lost_packet() {
             (13_000, &[3], NodeSuspected, "n2"),
             (15_000, &[3], DrillEnded, "n3"),
             (16_000, &[1, 2], NodeBack, "n3"),
-            (16_000, &[3], NodeBack, "n1 n2"),
+            (16_000, &[3], NodeBack, "n1"),
+            (16_000, &[3], NodeBack, "n2"),
             (18_000, &[3], VipAcquired, "192.0.2.1"),
         ],
         "",

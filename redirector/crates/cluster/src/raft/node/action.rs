@@ -1,7 +1,7 @@
 //! Inputs and outputs of a Raft node.
 
 use redirector_config::ConfigVersion;
-use redirector_policy::raft_status::Role;
+pub use redirector_policy::event::RaftEvent as Event;
 use redirector_policy::state::{Command, CommandError, LogIndex};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 use redirector_types::node::{NodeId, name};
@@ -114,52 +114,6 @@ impl ProposalError {
     pub(crate) fn is_transient(self) -> bool {
         matches!(self, Self::NotLeader(_) | Self::NoQuorum | Self::Busy | Self::Leads | Self::Dropped)
     }
-}
-
-/// An event for the event log.
-#[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
-pub enum Event {
-    #[error("{role:?} in term {term}")]
-    Role { role: Role, term: u64 },
-    #[error("damaged records in the Raft log: {entries} entries, {snapshots} snapshots; fetching them from peers")]
-    Damaged { entries: usize, snapshots: usize },
-    #[error("damaged records in the Raft log repaired, the last ones from {}", name(*from))]
-    Repaired { from: NodeId },
-    #[error("the committed state at index {index} was wrong, replaced by that of {}", name(*from))]
-    Refetched { from: NodeId, index: LogIndex },
-    #[error("{} proposed a change without permission: rejected", name(*.0))]
-    Refused(NodeId),
-    #[error(
-        "{} is in another cluster: keep the one that has your services, and follow \"Two clusters\" in recovery.md",
-        name(*.0)
-    )]
-    OtherCluster(NodeId),
-    #[error(
-        "{} sends consensus messages in format {found}, this version reads formats up to {known}: upgrade \
-         this node; until then it ignores them",
-        name(*from)
-    )]
-    Newer { from: NodeId, found: u8, known: u8 },
-    #[error(
-        "recovered by an operator: this node is the only voter, node(s) {} are removed, and all other nodes join again",
-        list(.0)
-    )]
-    Recovered(Vec<NodeId>),
-    #[error(
-        "an operator has removed this node from the cluster of {}: its log is set aside, and it joins again if it has a \
-         [[member]]",
-        name(*.0)
-    )]
-    Removed(NodeId),
-    #[error("Raft log lost ({why}): it is set aside, and this node joins again as a learner")]
-    Rejoining { why: String },
-    #[error("cannot write the Raft log: {0}")]
-    DiskFails(String),
-    #[error("the Raft log is writable again")]
-    DiskWorks,
-    #[error("consensus has stopped on this node: {0}")]
-    Stopped(String),
 }
 
 /// Why a cluster cannot be created.

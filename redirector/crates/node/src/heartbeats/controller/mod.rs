@@ -2,6 +2,7 @@
 //! the maps, and writes its decisions to the alive bits. Without I/O.
 
 mod eligibility;
+mod events;
 mod headless;
 mod port_sync;
 mod readiness;
@@ -13,6 +14,7 @@ use anyhow::{Context as _, Result};
 use redirector_config::{Config, Key};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, answered_at, state};
 use redirector_ebpf::tables::{NodeSet, Slot};
+use redirector_policy::event::Event;
 use redirector_policy::slots::FULL_SHARE;
 use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
@@ -22,6 +24,7 @@ use redirector_types::time::Time;
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 
+pub use self::events::ContactLoss;
 use self::headless::HeadlessPeers;
 use self::port_sync::{PortSync, quarantine_boot_range};
 use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState, is_up_as};
@@ -66,6 +69,7 @@ pub struct LivenessController {
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
     headless: HeadlessPeers,
+    events: Vec<Event>,
 }
 
 /// The status that this node sends in heartbeats.
@@ -128,6 +132,7 @@ impl LivenessController {
             has_only_lossier_peers: false,
             node_status: BTreeMap::new(),
             headless: HeadlessPeers::default(),
+            events: Vec::new(),
         }
     }
 
@@ -185,6 +190,8 @@ impl LivenessController {
         self.min_shed_level = config.limits.min_shed_level;
         self.interval = heartbeat_config.interval;
         self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(heartbeat_config.reply_timeout_ns);
+        let removed = self.detector.peers().keys().filter(|node| !nodes.contains(node));
+        self.events.extend(removed.copied().map(Event::NodeRemoved));
         self.detector.set_peers(&nodes, host.time);
         self.links = desired.links.keys().copied().collect();
         self.first = desired.peers.iter().map(|(node, path)| (*node, path.interface)).collect();
@@ -365,7 +372,7 @@ impl LivenessController {
             if self.record.verdict == Verdict::Lossy {
                 peer.forgive(time);
             }
-            let before = peer.state;
+            let before = peer.clone();
             match peer.observe(time, &seen) {
                 Some(PeerAction::MarkAlive(incarnation)) => {
                     if !delivered.is_none_or(|delivered| delivered.to.contains(&node)) {
@@ -380,8 +387,9 @@ impl LivenessController {
                 None => {}
             }
             assert!(!peer.admitted || seen.is_committed, "a peer that is down or syncing must get no packets");
-            if peer.state != before {
-                tracing::info!(node = name(node), from = ?before, to = ?peer.state, "peer state changed");
+            if peer.state != before.state {
+                tracing::info!(node = name(node), from = ?before.state, to = ?peer.state, "peer state changed");
+                self.events.push(self.peer_event(maps, node, &before, time));
             }
         }
     }
@@ -393,7 +401,7 @@ impl LivenessController {
         committed: CommittedView<'_>,
         time: Time,
     ) {
-        let before = self.record.state();
+        let before = self.record;
         self.record.readiness = self.readiness(maps, delivered, committed, time);
         self.record.is_isolated = self.detector.is_isolated();
         self.record.is_draining = match committed {
@@ -403,9 +411,10 @@ impl LivenessController {
         self.record.is_outdated = self.is_outdated(maps, time);
         self.record.verdict = self.compare_with_peers(maps, committed, time);
 
+        self.emit_record_events(before);
         // Only peers act on this state, so a single node does not log it.
-        if self.record.state() != before && !self.allowed.is_empty() {
-            tracing::info!(from = ?before, to = ?self.record.state(), "this node's state changed");
+        if self.record.state() != before.state() && !self.allowed.is_empty() {
+            tracing::info!(from = ?before.state(), to = ?self.record.state(), "this node's state changed");
         }
     }
 

@@ -300,4 +300,8 @@ impl<P: SharedProbe, M: PathTables> PathChecks for PathSet<P, M> {
     fn changes(&self) -> u64 {
         self.changes
     }
+
+    fn alive_at(&self, paths: &[u16], service: Option<u16>, now: Time) -> Time {
+        self.with_ids(paths).map(|path| self.failed_after(path, service).unwrap_or(now)).max().unwrap_or(now)
+    }
 }

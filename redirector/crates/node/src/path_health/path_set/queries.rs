@@ -28,14 +28,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         down.why().map(|why| format!("no path to it is alive; the first: {why}"))
     }
 
-    /// Returns the monotonic time at which any of these paths last worked: for one service, or for any. That is the present
-    /// if one works. Downtime counts from then, and not from the end of the failed checks.
-    pub fn alive_at(&self, paths: &[u16], service: Option<u16>, now: Time) -> Time {
-        self.with_ids(paths).map(|path| self.failed_after(path, service).unwrap_or(now)).max().unwrap_or(now)
-    }
-
     /// Returns the last success of the check that has failed first. `None` if the path works.
-    fn failed_after(&self, path: &CheckedPath<P>, service: Option<u16>) -> Option<Time> {
+    pub(super) fn failed_after(&self, path: &CheckedPath<P>, service: Option<u16>) -> Option<Time> {
         let is_timed_out = path.health.is_out_for(PathFault::Unreachable);
         let heartbeat =
             path.tracking.monitor.filter(|_| is_timed_out).map(|monitor| self.maps.monitor_rx(monitor).at.load());

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use redirector_base::moment::Moment;
+use redirector_base::wall_clock::wall_clock_ms;
 use redirector_policy::lease::History;
 
 use super::plain::Plain;
@@ -17,7 +17,7 @@ const LAST_CRASH_BYTES_MAX: u64 = 1 << 30;
 
 impl Store {
     pub(super) fn place_to_set_aside(&self) -> PathBuf {
-        let time = UNIX_EPOCH + Duration::from_millis(Moment::now().at_ms);
+        let time = UNIX_EPOCH + Duration::from_millis(wall_clock_ms());
         set_aside_in(&self.storage).join(humantime::format_rfc3339_millis(time).to_string())
     }
 

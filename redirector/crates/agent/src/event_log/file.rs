@@ -1,7 +1,7 @@
 //! The files of the event log. Each line holds a version, a checksum and an event.
 //!
 //! ```text
-//! 1 5f2a90c4 {"at_ms":1795819302653,"uptime_ms":81234,"boot":77,"kind":"peer","node":3,"message":"suspected"}
+//! 1 5f2a90c4 {"at_ms":1795819302653,"uptime_ms":81234,"boot":77,"kind":"peer","node":3,"message":"...","event":{...}}
 //! ```
 //! The checksum is the CRC-32C of the JSON text. A full file replaces the older one, so there are at most two files of
 //! limited size.
@@ -18,9 +18,6 @@ pub(super) const VERSION: &str = "1";
 
 /// A file of at least this size is full.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-
-/// Maximum length of a message in bytes. Longer ones are truncated.
-const MAX_MESSAGE_BYTES: usize = 1000;
 
 pub(super) const CURRENT_FILE: &str = "events.log";
 const OLD_FILE: &str = "events.old";
@@ -106,9 +103,7 @@ fn open(data: &Path, path: &Path) -> io::Result<fs::File> {
 }
 
 fn to_line(event: &LoggedEvent) -> io::Result<Vec<u8>> {
-    let mut event = event.clone();
-    event.message.truncate(event.message.floor_char_boundary(MAX_MESSAGE_BYTES));
-    let json = serde_json::to_string(&event)?;
+    let json = serde_json::to_string(event)?;
     Ok(format!("{VERSION} {:08x} {json}\n", crc32c::crc32c(json.as_bytes())).into_bytes())
 }
 

@@ -1,7 +1,7 @@
 //! A list of changes as one line, for logs and events.
 
 /// Returns one of the changes, and the number of others. A removal matters most.
-pub(crate) fn summary(changes: &[String]) -> String {
+pub fn summary(changes: &[String]) -> String {
     let removal = changes.iter().find(|change| change.starts_with('-'));
     match (removal.or(changes.first()), changes.len()) {
         (None, _) => "no changes".to_owned(),

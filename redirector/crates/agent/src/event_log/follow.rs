@@ -71,7 +71,7 @@ fn read_all(data: &Path) -> io::Result<Reading> {
 #[cfg(test)]
 mod tests {
     use super::super::file::File;
-    use super::super::{Kind, LoggedEvent};
+    use super::super::tests::logged;
     use super::*;
 
     #[test]
@@ -82,7 +82,7 @@ mod tests {
         assert!(stored.is_empty());
         // The third batch goes into a new file.
         for batch in 0..4 {
-            let event = |number| LoggedEvent::now(Kind::Agent, None, format!("{batch} {number:900}"));
+            let event = |number| logged(&format!("{batch} {number:400}"));
             let events: Vec<_> = (0..600).map(event).collect();
             file.append(&events).unwrap();
             assert!(follower.news().unwrap().into_iter().eq(events.into_iter().map(Entry::Event)));

@@ -1,15 +1,9 @@
 //! A point in time that another node, or this one after a reboot, can still place.
 
-use std::sync::LazyLock;
-use std::time::UNIX_EPOCH;
-
 use serde::{Deserialize, Serialize};
 
-use crate::boot::boot_id;
-use crate::clock::now;
-
 /// A point in time by both clocks of a host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Moment {
     /// Wall clock in milliseconds since 1970. It may jump; use it for display only.
     pub at_ms: u64,
@@ -20,13 +14,6 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// Returns the present moment.
-    pub fn now() -> Self {
-        static BOOT: LazyLock<u32> = LazyLock::new(|| boot_id() as u32);
-        let at_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
-        Self { at_ms, uptime_ms: now() / 1_000_000, boot: *BOOT }
-    }
-
     /// Returns the moment of the same boot with this uptime.
     #[must_use]
     pub fn at_uptime(self, uptime_ms: u64) -> Self {

@@ -1,7 +1,7 @@
 //! The event log: what happened to a node and its cluster, stored on the node's disk.
 //!
 //! ```text
-//! agent, threads ─► Event log::note ─► bounded queue ─► thread ─► breaker ─► DATA/events.log
+//! agent, threads ─► EventLog::record ─► bounded queue ─► thread ─► breaker ─► DATA/events.log
 //!                                                                  (when full: renamed to events.old)
 //! ```
 //!
@@ -11,13 +11,12 @@
 //! Writing an event never blocks. The thread keeps events until the disk accepts them. Events that do not fit into the
 //! queue are counted, and the count is logged as an event later.
 
-mod fact;
+pub(crate) mod counters;
 mod file;
 mod follow;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -25,16 +24,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, Sender, bounded};
-pub use fact::{Fact, FactKind};
 use file::File;
 pub use file::{Entry, read};
 pub use follow::Follower;
-use redirector_types::node::NodeId;
-use serde::{Deserialize, Serialize};
+use redirector_base::breaker::Breaker;
+use redirector_base::worker;
+use redirector_policy::event::{ErrorCounter, Event, LoggedEvent};
 
-use crate::breaker::Breaker;
-use crate::moment::Moment;
-use crate::worker;
+use crate::moment;
 
 /// Size of the queue, and the maximum number of events that the thread holds.
 const QUEUE_LENGTH: usize = 1024;
@@ -44,95 +41,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long [`EventLog::flush`] waits at most.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The kind of an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Kind {
-    /// The agent started or ended.
-    Agent,
-    /// An operator changed the cluster, or a new configuration was applied.
-    Change,
-    /// A peer became suspect, or alive again.
-    Peer,
-    /// This node became syncing, active or isolated.
-    Own,
-    /// This node acquired or released a VIP.
-    Takeover,
-    /// This node's Raft role changed.
-    Role,
-    /// The cluster lost its quorum, or has one again.
-    Consensus,
-    /// Failure detection was paused or resumed.
-    DetectionPaused,
-    /// Tables differ from what they should be.
-    Mismatch,
-    /// An error in the tables was repaired.
-    Repair,
-    /// Stored or received data was damaged and not used.
-    Damage,
-    /// Invalid input from outside was ignored: from an unknown sender, another cluster or an unknown version.
-    InvalidInput,
-    /// Two nodes had chosen different backends for one flow.
-    Conflict,
-    /// The disk failed, or works again.
-    Disk,
-    /// A backend went down or is up again, or too much of a pool is down.
-    Backend,
-    /// A service went down, or is up again.
-    Service,
-    /// A hook failed.
-    Hook,
-    /// Events before this one are missing.
-    Lost,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
-}
-
-/// An event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
-pub struct LoggedEvent {
-    /// Wall clock in milliseconds since 1970. It may jump; use it for display only.
-    pub at_ms: u64,
-    /// Milliseconds since the host booted.
-    pub uptime_ms: u64,
-    /// Changes with each boot of the host.
-    pub boot: u32,
-    pub kind: Kind,
-    /// The node that the event is about, unless it is this node.
-    pub node: Option<NodeId>,
-    pub message: String,
-    /// The same for programs, if the event is about a fault.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fact: Option<Fact>,
-}
-
-impl LoggedEvent {
-    /// Creates an event with the current time.
-    fn now(kind: Kind, node: Option<NodeId>, what: String) -> Self {
-        let Moment { at_ms, uptime_ms, boot } = Moment::now();
-        Self { at_ms, uptime_ms, boot, kind, node, message: what, fact: None }
-    }
-
-    /// Returns when it was logged.
-    pub fn moment(&self) -> Moment {
-        Moment { at_ms: self.at_ms, uptime_ms: self.uptime_ms, boot: self.boot }
-    }
-
-    /// Returns the message without what a change has changed. The values of a configuration may be tokens, or fingerprints
-    /// of passwords.
-    pub fn public_message(&self) -> &str {
-        match self.message.split_once(':') {
-            Some((subject, _)) if self.kind == Kind::Change => subject,
-            _ => &self.message,
-        }
-    }
-}
 
 enum Input {
     Event(LoggedEvent),
@@ -177,17 +85,10 @@ impl EventLog {
     }
 
     /// Logs an event with the current time. Never blocks.
-    pub fn note(&self, kind: Kind, node: Option<NodeId>, what: impl Into<String>) {
-        self.send(LoggedEvent::now(kind, node, what.into()));
-    }
-
-    /// As [`EventLog::note`], for an event about a fault.
-    pub fn note_fact(&self, kind: Kind, node: Option<NodeId>, what: impl Into<String>, fact: Fact) {
-        self.send(LoggedEvent { fact: Some(fact), ..LoggedEvent::now(kind, node, what.into()) });
-    }
-
-    fn send(&self, event: LoggedEvent) {
+    pub fn record(&self, event: Event) {
+        trace(&event);
         let Some(inputs) = &self.inputs else { return };
+        let Some(event) = LoggedEvent::new(event, moment::now()) else { return };
         // Count first, since the thread may write the event at once.
         self.counts.waiting.fetch_add(1, Relaxed);
         if inputs.try_send(Input::Event(event)).is_err() {
@@ -228,8 +129,7 @@ fn write(mut file: File, waiting: &Receiver<Input>, counts: &Arc<Counts>, breake
         let noted = events.len() as u64;
         let missing = counts.lost.swap(0, Relaxed);
         if missing > 0 {
-            let what = format!("{missing} events before this one were not stored");
-            events.push(LoggedEvent::now(Kind::Lost, None, what));
+            events.extend(LoggedEvent::new(Event::EventsLost(missing), moment::now()));
         }
         while let Err(again) = append(&mut file, &events, breaker) {
             // If no `EventLog` is left, nobody waits for the disk.
@@ -255,4 +155,45 @@ fn append(file: &mut File, events: &[LoggedEvent], breaker: &Breaker) -> Result<
     let appended = file.append(events);
     permit.report_result(&appended);
     appended.map_err(|_| RETRY_PAUSE)
+}
+
+/// Repeats an event in the agent's own log.
+fn trace(event: &Event) {
+    match event {
+        // The usual cause is a mistake in the set-up, which `status` names.
+        Event::PanicStarted { pool, healthy_percent: 0 } => {
+            tracing::error!(pool, "no backend passes its checks: `redirector status` says why; panic mode on");
+        }
+        Event::PanicStarted { pool, healthy_percent } => {
+            tracing::error!(pool, healthy_percent, "panic mode on: too few backends are healthy, using all of them");
+        }
+        Event::JoinUnavailable { .. } | Event::JoinPortUnavailable { .. } | Event::TextDiffers { .. } => {
+            tracing::error!("{event}")
+        }
+        Event::BackendsSuspected { .. }
+        | Event::BackendActivated(_)
+        | Event::BackendFenced(_)
+        | Event::BackendPaused(_)
+        | Event::PanicEnded { .. }
+        | Event::OnBackup { .. }
+        | Event::BackupEnded
+        | Event::Removed
+        | Event::Disconnected
+        | Event::LinkRecovered
+        | Event::LinkFaulty { .. }
+        | Event::CanaryAborted { .. }
+        | Event::HookFailed { .. }
+        | Event::RenewalFailed { .. }
+        | Event::ProgramDropped { .. }
+        | Event::InterfaceRecreated { .. }
+        | Event::PathMtuLearned { .. }
+        | Event::ErrorsCounted { counter: ErrorCounter::HeartbeatVersions, .. }
+        | Event::DrillStarted { .. } => tracing::warn!("{event}"),
+        Event::CertificateIssued { .. }
+        | Event::BackendsRecovered(_)
+        | Event::Drain { .. }
+        | Event::DrillEnded { .. } => tracing::info!("{event}"),
+        // The threads for heartbeats, consensus and VIPs log their own changes.
+        _ => {}
+    }
 }

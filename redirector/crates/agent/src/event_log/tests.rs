@@ -2,14 +2,22 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use redirector_types::node::NodeId;
+use redirector_base::breaker::Policy;
 use tempfile::TempDir;
 
 use super::*;
-use crate::breaker::Policy;
 
 /// Time limit for the thread and the disk, on a busy machine too.
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns an event with this message.
+fn event(message: &str) -> Event {
+    Event::RenewalFailed { error: message.to_owned() }
+}
+
+pub(super) fn logged(message: &str) -> LoggedEvent {
+    LoggedEvent::new(event(message), moment::now()).unwrap()
+}
 
 fn log(data: &TempDir) -> PathBuf {
     data.path().join("events.log")
@@ -32,7 +40,7 @@ fn breaker() -> Arc<Breaker> {
 
 fn write_events(data: &TempDir, whats: &[&str]) {
     let event_log = EventLog::start(data.path(), breaker());
-    whats.iter().for_each(|what| event_log.note(Kind::Peer, Some(NodeId(3)), *what));
+    whats.iter().for_each(|what| event_log.record(event(what)));
     event_log.flush_within(TIMEOUT);
 }
 
@@ -44,8 +52,8 @@ fn events_survive_restarts() {
     write_events(&data, &["three"]);
     assert_eq!(messages(&data), ["one", "two\nlines", "three"]);
     let Entry::Event(first) = &read(data.path()).unwrap()[0] else { panic!("it is damaged") };
-    assert_eq!((first.kind, first.node), (Kind::Peer, Some(NodeId(3))));
-    assert!(first.at_ms > 0 && first.uptime_ms > 0);
+    assert_eq!(first.event, Some(event("one")));
+    assert!(first.at.at_ms > 0 && first.at.uptime_ms > 0);
 }
 
 #[test]
@@ -89,7 +97,7 @@ fn every_flipped_bit_is_detected() {
 fn size_is_limited() {
     let data = tempfile::tempdir().unwrap();
     let mut file = file::File::new(data.path());
-    let event = LoggedEvent::now(Kind::Own, None, "x".repeat(5000));
+    let event = logged(&"x".repeat(5000));
     let batch = vec![event; 100];
     for _ in 0..40 {
         file.append(&batch).unwrap();
@@ -114,12 +122,12 @@ fn failing_disk_delays_events_and_drops_beyond_the_queue() {
             std::thread::sleep(Duration::from_millis(1));
         }
     };
-    event_log.note(Kind::Own, None, "0");
+    event_log.record(event("0"));
     wait_until("the thread does not try to write the first event", &|| breaker.status().counters.failed > 0);
-    (1..QUEUE_LENGTH + 8).for_each(|at| event_log.note(Kind::Own, None, at.to_string()));
+    (1..QUEUE_LENGTH + 8).for_each(|at| event_log.record(event(&at.to_string())));
     fs::remove_dir(log(&data)).unwrap();
     wait_until("the held events are not written", &|| event_log.counts.waiting.load(Relaxed) == 0);
-    event_log.note(Kind::Own, None, "the last");
+    event_log.record(event("the last"));
     event_log.flush_within(TIMEOUT);
     let held = (0..=QUEUE_LENGTH).map(|at| at.to_string());
     let expected: Vec<_> = held.chain(["7 events before this one were not stored".into(), "the last".into()]).collect();

@@ -1,0 +1,276 @@
+//! Delivers each [`Event`] to the event log, the hooks and the outage log.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result};
+use redirector_base::breaker::Breakers;
+use redirector_config::{Config, ConfigVersion, HookEvent};
+use redirector_dataplane::maps::Maps;
+use redirector_node::heartbeats::detector::PeerState;
+use redirector_node::{Node, Published, SETTLING_TIME};
+use redirector_policy::event::Event;
+use redirector_policy::event::Moment;
+use redirector_types::node::name;
+use redirector_types::time::Time;
+
+use super::off_time::LastSeenWriter;
+use super::outage_log::OutageLog;
+use super::reader::EventReader;
+use super::store::{self, OutageLogWriter};
+use super::takeovers::Takeovers;
+use super::{FailoverTimes, NodeHistory};
+use crate::change::active::ActiveConfig;
+use crate::data_dir::DISK;
+use crate::event_log::EventLog;
+use crate::hooks::Hooks;
+use crate::member::Cluster;
+use crate::moment;
+use crate::request::StatusReply;
+use crate::vip::{self, HolderChange};
+
+/// An agent that has not run for this time has observed nothing, in ms.
+const PAUSE_MS: u64 = 2000;
+
+/// Interval of saves while nothing changes, in ms. A crash makes at most this time unknown.
+const SAVE_INTERVAL_MS: u64 = 60_000;
+
+/// How long after a change of a node the agent looks whether the cluster is redundant again, in ms. Some never are.
+const REDUNDANCY_WATCH_MS: u64 = 300_000;
+
+/// The subscribers of events. All times are uptimes in ms.
+pub(crate) struct HistoryRecorder {
+    event_log: EventLog,
+    pub(crate) failover_times: FailoverTimes,
+    outage_log: OutageLog,
+    /// `None` after the end.
+    writer: Option<OutageLogWriter>,
+    _last_seen: LastSeenWriter,
+    reader: EventReader,
+    hooks: Hooks,
+    /// When the node's view of the services begins to count.
+    settled_at: u64,
+    /// `None` until the agent has settled.
+    observed_at: Option<u64>,
+    save_at: u64,
+    /// The version whose objects the hooks and the outage log have.
+    version: Option<ConfigVersion>,
+    /// Until when to look whether the cluster is redundant again.
+    degraded_until: u64,
+    down_services: BTreeSet<String>,
+    takeovers: Takeovers,
+}
+
+impl HistoryRecorder {
+    /// Reads the outage log, and starts the hooks.
+    pub(crate) fn start(config: &Config, breakers: &Breakers, event_log: &EventLog) -> Result<Self> {
+        let mut outage_log = store::read(&config.node.data_dir, event_log);
+        outage_log.end_span();
+        let writer = OutageLogWriter::start(config.node.data_dir.clone(), breakers.breaker("availability", DISK));
+        Ok(Self {
+            event_log: event_log.clone(),
+            failover_times: FailoverTimes::default(),
+            outage_log,
+            writer: Some(writer.context("cannot start the thread that stores downtime")?),
+            _last_seen: LastSeenWriter::start(config.node.data_dir.clone())
+                .context("cannot start the thread that notes that the data plane runs")?,
+            reader: EventReader::start(config.node.data_dir.clone())
+                .context("cannot start the thread that reads events")?,
+            hooks: Hooks::start(config, breakers, event_log).context("cannot start the thread of the hooks")?,
+            settled_at: moment::now().uptime_ms + SETTLING_TIME.as_millis() as u64,
+            observed_at: None,
+            save_at: u64::MAX,
+            version: None,
+            degraded_until: 0,
+            down_services: BTreeSet::new(),
+            takeovers: Takeovers::default(),
+        })
+    }
+
+    /// Adds the events on the disk to a history, and responds with it.
+    pub(crate) fn respond_with_events(&self, history: NodeHistory, response: StatusReply) {
+        self.reader.respond(history, response);
+    }
+
+    /// Stores the outage log for the next agent.
+    pub(crate) fn end(&mut self) {
+        self.outage_log.outages.append(&mut self.takeovers.in_doubt);
+        if self.observed_at.is_some() {
+            self.save(moment::now());
+        }
+        self.writer.take().into_iter().for_each(OutageLogWriter::end);
+    }
+
+    /// Delivers an event to all subscribers.
+    pub(crate) fn publish(&mut self, event: Event) {
+        let now = moment::now();
+        self.hooks.handle(&event);
+        self.count_downtime(&event, now);
+        self.follow_failover(&event, now);
+        self.event_log.record(event);
+    }
+
+    /// Handles a VIP that this node has acquired or released.
+    pub(crate) fn handle_holder_change(&mut self, change: HolderChange, config: &Config, cluster: &Cluster) {
+        // The VIP thread has logged it, with the exact time.
+        let vip = change.vip;
+        self.hooks.handle(&if change.is_held { Event::VipAcquired(vip) } else { Event::VipReleased(vip) });
+        if let Some(event) = self.takeovers.observe(change, moment::now(), config, cluster, &mut self.failover_times) {
+            self.publish(event);
+        }
+    }
+
+    /// Extends the observed time, and gives the outage log and the hooks the objects of the running configuration.
+    pub(crate) fn update(&mut self, config: &ActiveConfig, node: &Node, maps: &Maps) {
+        let now = moment::now();
+        // A node in a drill observes nothing.
+        if now.uptime_ms < self.settled_at || node.published().is_in_drill() {
+            return;
+        }
+        self.extend_observed_time(now);
+
+        let version = config.saved.running_version();
+        if self.version.replace(version) == Some(version) {
+            return;
+        }
+        // Hooks get it as a change, before they get it as a part of the present state.
+        self.hooks.handle(&Event::VersionInstalled(version));
+        if self.outage_log.set_services(config.running.services.iter().map(|service| &service.name), now) {
+            // After a power loss, a new service would else be unknown for the time in which all nodes were off.
+            self.save_at = 0;
+        }
+        if !config.running.hooks.is_empty() {
+            self.hooks.set_present(self.present_state(config, node.published(), maps));
+        }
+    }
+
+    /// Returns whether a node has failed or returned, and no [`Event::Redundant`] has followed.
+    pub(crate) fn awaits_redundancy(&self, node: &Node) -> bool {
+        moment::now().uptime_ms < self.degraded_until && !node.published().is_in_drill()
+    }
+
+    /// Adds the confirmed takeovers to the outage log, and saves it if it has changed or is old.
+    pub(crate) fn save_if_due(&mut self, node: &Node) {
+        // Only after its drill does a node know whether its takeovers were real.
+        if node.published().is_in_drill() {
+            return;
+        }
+        let now = moment::now();
+        let outages = self.takeovers.confirm(now, node.backends().policy.isolated_at().map(Time::as_millis));
+        if !outages.is_empty() || now.uptime_ms >= self.save_at {
+            self.outage_log.outages.extend(outages);
+            self.save(now);
+        }
+    }
+
+    /// Returns what this node remembers, without its events.
+    pub(crate) fn summary(&self, config: &Config, node: &Node) -> NodeHistory {
+        let published = node.published();
+        let unreachable = node.controller().peers_in(&[PeerState::Suspect, PeerState::Syncing, PeerState::Unknown]);
+        let own = published.is_in_drill().then_some(config.node.id);
+        let nodes = unreachable.chain(published.down_nodes.iter().copied()).chain(own).map(name);
+        let vips = self.takeovers.held_temporarily.iter().map(IpAddr::to_string);
+        let others = published.backends.backends.keys().chain(&self.down_services).cloned();
+        NodeHistory {
+            node: name(config.node.id),
+            now: moment::now(),
+            events: Vec::new(),
+            failing: nodes.chain(vips).chain(others).collect(),
+            has_quorum: published.has_quorum == Some(true),
+            outage_log: self.outage_log.clone(),
+        }
+    }
+
+    fn count_downtime(&mut self, event: &Event, now: Moment) {
+        // The first span begins with the services that are down then.
+        let has_settled = self.observed_at.is_some();
+        match event {
+            Event::ServicesDown { services, .. } => {
+                debug_assert!(services.keys().all(|name| !self.down_services.contains(name)), "an outage begins once");
+                if has_settled {
+                    self.extend_observed_time(now);
+                    // The last agent's spans may be near, but this one knows nothing from before it has settled.
+                    let starts = services.iter().map(|(name, at_ms)| (name.clone(), self.settled_at.max(*at_ms)));
+                    self.outage_log.open(starts, now);
+                    self.save_at = 0;
+                }
+                self.down_services.extend(services.keys().cloned());
+            }
+            Event::ServicesBack { up, removed } => {
+                let back: BTreeSet<String> = up.iter().chain(removed).cloned().collect();
+                debug_assert!(back.is_subset(&self.down_services), "only a service that is down can return");
+                if has_settled {
+                    self.extend_observed_time(now);
+                    self.outage_log.close(&back);
+                    self.save_at = 0;
+                }
+                self.down_services.retain(|service| !back.contains(service));
+            }
+            _ => {}
+        }
+    }
+
+    fn follow_failover(&mut self, event: &Event, now: Moment) {
+        match event {
+            Event::NodeSuspected { fault, .. } => {
+                self.failover_times.suspected.record(fault.detected_at_ms.saturating_sub(fault.last_seen_ms));
+                self.degraded_until = now.uptime_ms + REDUNDANCY_WATCH_MS;
+            }
+            Event::NodeEjected { last_seen_ms: Some(last_seen_ms), .. } => {
+                self.failover_times.committed.record(now.uptime_ms.saturating_sub(*last_seen_ms));
+            }
+            Event::NodeDown(_) | Event::NodeUp(_) | Event::NodeRemoved(_) => {
+                self.degraded_until = now.uptime_ms + REDUNDANCY_WATCH_MS;
+            }
+            Event::Redundant => self.degraded_until = 0,
+            _ => {}
+        }
+    }
+
+    /// Extends the last span, or starts a new one after the agent's start or a pause.
+    fn extend_observed_time(&mut self, now: Moment) {
+        let down = self.down_services.iter().map(|service| (service.clone(), now.uptime_ms));
+        match self.observed_at.replace(now.uptime_ms) {
+            Some(before) if now.uptime_ms <= before + PAUSE_MS => return self.outage_log.advance(now),
+            Some(_) => self.outage_log.resume(down, now),
+            None => {
+                self.outage_log.begin_span(now);
+                self.outage_log.open(down, now);
+            }
+        }
+        self.save_at = 0;
+    }
+
+    /// Returns the state of each object, as the event that leads to it.
+    fn present_state(&self, config: &ActiveConfig, published: &Published, maps: &Maps) -> Vec<(HookEvent, String)> {
+        use HookEvent::*;
+        let ActiveConfig { running, saved, .. } = config;
+        let mut state = vec![
+            (VersionInstalled, saved.running_version().to_string()),
+            (if published.has_quorum == Some(true) { QuorumRestored } else { QuorumLost }, String::new()),
+        ];
+        if let Ok(held) = vip::held(maps) {
+            for vip in running.vips.iter().filter(|vip| vip.has_holder()).map(|vip| vip.address.address()) {
+                state.push((if held.contains(&vip) { VipAcquired } else { VipReleased }, vip.to_string()));
+            }
+        }
+        for node in running.members.iter().map(|member| member.id) {
+            state.push((if published.down_nodes.contains(&node) { NodeDown } else { NodeUp }, name(node)));
+        }
+        for service in running.services.iter().map(|service| service.name.clone()) {
+            state.push((if self.down_services.contains(&service) { ServiceDown } else { ServiceUp }, service));
+        }
+        for pool in &running.pools {
+            for backend in saved.resolved.backends_of(pool).map(|backend| format!("{}/{}", pool.name, backend.name)) {
+                state.push((if published.backends.is_down(&backend) { BackendDown } else { BackendUp }, backend));
+            }
+        }
+        state
+    }
+
+    fn save(&mut self, now: Moment) {
+        self.outage_log.tidy(now);
+        self.writer.iter().for_each(|writer| writer.save(self.outage_log.clone()));
+        self.save_at = now.uptime_ms + SAVE_INTERVAL_MS;
+    }
+}

@@ -1,0 +1,157 @@
+//! Emits the events about backends and services.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use redirector_config::Config;
+use redirector_ebpf::tables::names::kind;
+use redirector_policy::backend::BackendId;
+use redirector_policy::backend::summary::BackendSummary;
+use redirector_policy::event::{Detection, Event};
+use redirector_tables::desired::DesiredTables;
+use redirector_types::time::Time;
+
+use crate::{Context, MapTypes, Node};
+
+/// How long the checks of healthy backends may still fail after this node's link is back.
+const CHECK_RECOVERY_TIME: Duration = Duration::from_secs(10);
+
+impl Node {
+    pub(super) fn emit_backend_events(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
+        let version = self.reconciler.running_version();
+        if std::mem::replace(&mut self.published.version, version) != version {
+            self.published.version_since = now;
+        }
+
+        let summary = self.backends.policy.summary().clone();
+        let is_cut_off = self.update_cut_off(context, now);
+        // A node that is cut off would blame healthy backends. Those that still fail afterwards get their events then.
+        if !is_cut_off && !Arc::ptr_eq(&self.published.backends, &summary) {
+            let before = std::mem::replace(&mut self.published.backends, summary.clone());
+            self.emit_backend_changes(context, &before, &summary, now);
+        }
+        if !Arc::ptr_eq(&self.published.services, &summary) {
+            let before = std::mem::replace(&mut self.published.services, summary.clone());
+            summary.switches_since(&before).into_iter().for_each(|event| self.emit(event));
+            self.emit_services_back(context.desired, &before, &summary);
+            let services = self.new_down_services(context, &before, &summary, now);
+            if !services.is_empty() {
+                self.emit(Event::ServicesDown { services, is_local: is_cut_off });
+            }
+        }
+    }
+
+    /// Returns whether this node's link, or its removal, explains the checks that fail.
+    fn update_cut_off(&mut self, context: &Context<'_, impl MapTypes>, now: Time) -> bool {
+        let checks = &self.backends.checks;
+        let hears_no_peer = self.controller.are_all_peers_overdue(context.liveness, now);
+        // The checks of an unplugged node time out one after the other.
+        let may_be_disconnected = hears_no_peer && checks.has_unconfirmed_timeout;
+        if checks.is_isolated && (hears_no_peer || checks.has_link_fault) {
+            if now >= self.published.disconnected_until {
+                self.emit(Event::Disconnected);
+            }
+            self.published.disconnected_until = now + CHECK_RECOVERY_TIME;
+        } else if self.backends.policy.summary().backends.is_empty() {
+            self.published.disconnected_until = Time::ZERO;
+        }
+        may_be_disconnected || now < self.published.disconnected_until || self.record().is_removed
+    }
+
+    fn emit_backend_changes(
+        &mut self,
+        context: &Context<'_, impl MapTypes>,
+        before: &BackendSummary,
+        summary: &BackendSummary,
+        now: Time,
+    ) {
+        let mut backends = keys_not_in(&summary.backends, &before.backends);
+        backends.retain(|backend| !is_on_draining_node(context, backend));
+        if let Some(last_seen) =
+            backends.iter().filter_map(|backend| self.backend_last_seen(context, backend, now)).min()
+        {
+            let services = services_of_backends(context.config, &backends);
+            let fault = Detection { last_seen_ms: last_seen.as_millis(), detected_at_ms: now.as_millis(), services };
+            self.emit(Event::BackendsSuspected { backends, fault });
+        }
+        for event in summary.decisions_since(before, |backend| configured_backend(context.desired, backend).is_some()) {
+            match &event {
+                Event::BackendEjected(backend) if is_on_draining_node(context, backend) => {}
+                _ => self.emit(event),
+            }
+        }
+        let recovered = keys_not_in(&before.backends, &summary.backends);
+        if !recovered.is_empty() {
+            self.emit(Event::BackendsRecovered(recovered));
+        }
+    }
+
+    fn emit_services_back(&mut self, desired: &DesiredTables, before: &BackendSummary, summary: &BackendSummary) {
+        if !before.down_services.is_subset(&summary.down_services) {
+            let back = before.down_services.difference(&summary.down_services).cloned();
+            let (up, removed) = back.partition(|name| desired.registry.id(kind::SERVICE, name).is_some());
+            self.emit(Event::ServicesBack { up, removed });
+        }
+    }
+
+    /// Returns the services that have gone down, each with the time in ms at which it last worked.
+    fn new_down_services(
+        &self,
+        context: &Context<'_, impl MapTypes>,
+        before: &BackendSummary,
+        summary: &BackendSummary,
+        now: Time,
+    ) -> BTreeMap<String, u64> {
+        let mut services = BTreeMap::new();
+        for service in summary.down_services.difference(&before.down_services) {
+            // The running version may have taken the last working backend away, long after the others had failed.
+            let last_seen =
+                service_last_seen(context, service, now).unwrap_or_default().max(self.published.version_since);
+            services.insert(service.clone(), last_seen.as_millis());
+        }
+        services
+    }
+
+    /// Returns when a backend such as `web/b1` last passed its checks. `None` if this node reaches it.
+    fn backend_last_seen(&self, context: &Context<'_, impl MapTypes>, name: &str, now: Time) -> Option<Time> {
+        let id = configured_backend(context.desired, name)?;
+        let failed_at = self.backends.policy.records().get(&id)?.failure?.since;
+        Some(context.paths.alive_at(&context.desired.backends[&id.0].paths, None, now).min(failed_at))
+    }
+}
+
+/// Returns whether a backend such as `web/n1` may stop without an incident, since it gets no new flows.
+fn is_on_draining_node(context: &Context<'_, impl MapTypes>, name: &str) -> bool {
+    let Some((pool, backend)) = name.split_once('/') else { return false };
+    let Some(state) = context.committed() else { return false };
+    state.pools.get(pool).is_some_and(|pool| pool.last_resort.contains(backend))
+}
+
+/// Returns when a backend of a service's pool or of its backup last passed the checks for the service.
+fn service_last_seen(context: &Context<'_, impl MapTypes>, name: &str, now: Time) -> Option<Time> {
+    let desired = &*context.desired;
+    let service = desired.registry.id(kind::SERVICE, name)? as u16;
+    let own = desired.service_pools.get(&service)?;
+    let pools = [own].into_iter().chain(desired.backups.get(own)).filter_map(|pool| desired.pools.get(pool));
+    let backends = pools.flat_map(|pool| &pool.members).filter_map(|member| desired.backends.get(&member.id));
+    backends.map(|backend| context.paths.alive_at(&backend.paths, Some(service), now)).max()
+}
+
+fn configured_backend(desired: &DesiredTables, name: &str) -> Option<BackendId> {
+    let id = desired.registry.id(kind::BACKEND, name)? as u16;
+    desired.backends.contains_key(&id).then_some(BackendId(id))
+}
+
+fn keys_not_in<V>(one: &BTreeMap<String, V>, other: &BTreeMap<String, V>) -> Vec<String> {
+    one.keys().filter(|key| !other.contains_key(*key)).cloned().collect()
+}
+
+/// Returns the services whose pools have one of these backends.
+fn services_of_backends(config: &Config, backends: &[String]) -> Vec<String> {
+    let pools: HashSet<&str> = backends.iter().filter_map(|backend| Some(backend.split_once('/')?.0)).collect();
+    let touched = config.services.iter().filter(|service| {
+        pools.contains(service.pool.as_str()) || service.canary.as_ref().is_some_and(|it| pools.contains(&*it.pool))
+    });
+    touched.map(|service| service.name.clone()).collect()
+}
