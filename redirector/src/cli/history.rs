@@ -110,5 +110,5 @@ fn preview_rollback(node: &Node, version: ConfigVersion) -> Result<()> {
         // Only whether it awaits a confirmation matters.
         running.confirm_within = *redirector_config::CONFIRMATION.start();
     }
-    print_preview(&agent.diff(&name, &redirector_agent::change::text_to_restore(&text, &earlier, &running))?)
+    print_preview(&agent.diff(&name, &redirector_policy::change::rollback::text_to_restore(&text, &earlier, &running))?)
 }

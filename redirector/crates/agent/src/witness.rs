@@ -14,15 +14,16 @@ use redirector_base::breaker::Breakers;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::systemd;
 use redirector_cluster::groups::Groups;
-use redirector_cluster::raft::commands;
-use redirector_cluster::raft::driver;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusSettings, Handle};
+use redirector_cluster::raft::{commands, driver};
 use redirector_config::{Config, ConfigVersion};
+use redirector_policy::change::SavedConfig;
 use redirector_policy::event::Event;
 use redirector_policy::planner::NodeReport;
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{ClusterState, SharedConfig};
+use redirector_policy::upgrade::Condition;
 use redirector_status::consensus::ConsensusStatus;
 use redirector_status::snapshot::NodeSnapshot;
 use redirector_transport::quic;
@@ -32,7 +33,6 @@ use tokio::sync::mpsc;
 use tokio::time::interval;
 
 use super::change::load_running;
-use super::change::store::SavedConfig;
 use super::change::writer::ConfigWriter;
 use super::credentials;
 use super::data_dir::{self, DISK};
@@ -43,7 +43,7 @@ use super::request::peer::{Gate, PeerRequest};
 use super::request::{
     self, Changed, Message, NodesStatus, Operation, Rejection, Snapshot, Status, StatusResponse, send,
 };
-use super::upgrade::{Condition, Ending, Upgrade};
+use super::upgrade::{Ending, Upgrade};
 use crate::event_log::EventLog;
 use crate::event_log::counters::CounterWatch;
 
@@ -219,7 +219,7 @@ impl Witness {
         let state = self.state();
         if upgrade.is_due(&state) {
             let has_quorum = self.handle.overview().borrow().status.has_quorum;
-            upgrade.update(&state, Condition::of_witness(has_quorum));
+            upgrade.update(&state, Condition::of_witness(has_quorum), None);
             // If the queue is full, the next call repeats the report.
             self.handle.report(NodeReport { turn: upgrade.report(), ..NodeReport::default() });
         }

@@ -5,6 +5,7 @@
 //! | [`state`] | the committed state, and the effect of each command |
 //! | [`planner`], [`raft_status`] | what the leader proposes, and what it knows about Raft |
 //! | [`slots`], [`maglev`] | which node owns a flow, and which backend gets it |
+//! | [`change`], [`upgrade`] | which changes of the configuration are safe; a member's steps in an upgrade |
 //! | [`backend`] | which backends are used |
 //! | [`flow_expiry`] | how long a flow table keeps connections that may not exist |
 //! | [`vip_plan`] | the planned holders of each VIP |
@@ -16,6 +17,7 @@
 
 pub mod access;
 pub mod backend;
+pub mod change;
 pub mod codec;
 pub mod dial_failure;
 pub mod event;
@@ -28,5 +30,6 @@ pub mod raft_status;
 pub mod slots;
 pub mod state;
 pub mod summary;
+pub mod upgrade;
 pub mod version;
 pub mod vip_plan;

@@ -3,10 +3,9 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use redirector_agent::change::error::HistoryError;
 use redirector_agent::change::store;
-use redirector_agent::change::store::SavedConfig;
 use redirector_config::ConfigVersion;
+use redirector_policy::change::{HistoryError, SavedConfig};
 use redirector_policy::state::{Content, Origin};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -14,6 +14,7 @@ use redirector_dataplane::host_addresses::{check_advertise, decide_advertise};
 use redirector_node::configuration::confirm::RunningVersion;
 use redirector_node::heartbeats::controller;
 use redirector_policy::access::KeyHash;
+use redirector_policy::change::SavedConfig;
 use redirector_policy::state::KeySeed;
 use redirector_transport::pki::CaKeys;
 use tokio::sync::oneshot;
@@ -22,7 +23,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::error::ApplyError;
 use super::operator_files::OperatorFiles;
 use super::startup::Startup;
-use super::store::{self, SavedConfig};
+use super::store;
 use super::traffic::TrafficSamples;
 use super::writer::ConfigWriter;
 

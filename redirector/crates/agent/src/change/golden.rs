@@ -5,12 +5,13 @@ use std::fs;
 use redirector_config::ConfigVersion;
 use redirector_golden::{Golden, samples};
 use redirector_policy::access::KeyHash;
+use redirector_policy::change::SavedConfig;
 use redirector_policy::codec::Kind;
 use redirector_policy::state::{Content, ContentChange};
 use redirector_status::redundancy::MemberReport;
 use redirector_types::node::NodeId;
 
-use super::store::{self, SavedConfig};
+use super::store;
 use crate::DrillOptions;
 use crate::event_log::EventLog;
 use crate::request::config::{ConfigRequest, ConfigResponse};

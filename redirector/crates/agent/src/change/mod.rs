@@ -14,12 +14,10 @@ pub(crate) mod preflight;
 mod propose;
 mod revert;
 pub(crate) mod rollback;
-mod rules;
 pub(crate) mod startup;
 pub mod store;
 mod traffic;
 pub(crate) mod warnings;
 pub(crate) mod writer;
 
-pub use rollback::text_to_restore;
 pub use startup::{MEMBERS_FILE, load_running};

@@ -14,6 +14,8 @@ use redirector_dataplane::host_addresses;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::probe::authorities;
 use redirector_health::doctor::latency_check;
+use redirector_policy::change::rules::{self, Removals};
+use redirector_policy::change::{SavedConfig, UnsafeChange, warnings};
 use redirector_policy::state::backup::Backup;
 use redirector_policy::state::{Command, CommandError, Content, ContentChange, History, KeySeed};
 use redirector_policy::summary::summary;
@@ -24,9 +26,7 @@ use tokio::sync::oneshot;
 use super::applied::Applied;
 use super::error::ApplyError;
 use super::outcome::{Change, PendingChange};
-use super::rules::{self, Removals};
-use super::store::SavedConfig;
-use super::warnings::Warnings;
+use super::warnings::{Warnings, lost_pools, new_next_hops};
 use crate::Agent;
 use crate::reconcile::new_programs::NewPrograms;
 use crate::reconcile::routes;
@@ -101,7 +101,7 @@ impl Agent {
         let text = edits.iter().try_fold(self.config.saved.content.text.to_string(), |text, edit| edit.apply(&text))?;
         // Such a text would keep the member that the edit removes.
         if !self.config.running.members.is_empty() && !text::has_table(&text, "member") {
-            return Err(ApplyError::NoMembers);
+            return Err(UnsafeChange::NoMembers.into());
         }
         let (_, warnings) = self.review(NAME, &text).await?;
         let members: Vec<&str> = edits.iter().filter(|edit| removes_member(edit)).map(|edit| &*edit.name).collect();
@@ -121,7 +121,7 @@ impl Agent {
         let file = files.shared();
         let version = self.config.saved.running_version();
         let Some(edits) = self.config.find_edits(&files)? else {
-            let unlisted = rules::unlisted_members(&file.name, &self.config.keep_unlisted(&file.text).unlisted);
+            let unlisted = warnings::unlisted_members(&file.name, &self.config.keep_unlisted(&file.text).unlisted);
             let known = self.config.warning_if_behind(file).into_iter().chain(unlisted).collect();
             return Ok((Change::Done(Applied::unchanged(version)), Warnings { known, hops: Vec::new() }));
         };
@@ -186,7 +186,7 @@ impl Agent {
     pub(crate) async fn review_file(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
         let completed = self.config.keep_unlisted(text);
         let (changes, mut warnings) = self.review(name, &completed.text).await?;
-        warnings.known.extend(rules::unlisted_members(name, &completed.unlisted));
+        warnings.known.extend(warnings::unlisted_members(name, &completed.unlisted));
         Ok((changes, warnings))
     }
 
@@ -199,18 +199,18 @@ impl Agent {
         let interfaces = netlink::interfaces().await?;
         let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();
         let mut warnings = redirector_config::warnings(&next, &addresses);
-        let hops = rules::new_next_hops(&self.config.running, &next, &interfaces);
+        let hops = new_next_hops(&self.config.running, &next, &interfaces);
         warnings.extend(self.panic_warnings(&next));
-        warnings.extend(rules::lost_pools(&self.data_plane.desired, &next));
-        warnings.extend(rules::changed_translations(&self.config.running, &next));
-        warnings.extend(rules::removals(&self.config.running, &next));
+        warnings.extend(lost_pools(&self.data_plane.desired, &next));
+        warnings.extend(warnings::changed_translations(&self.config.running, &next));
+        warnings.extend(warnings::removals(&self.config.running, &next));
         Ok((self.config.changes_to(&next), Warnings { known: warnings, hops }))
     }
 
     /// Checks that a configuration removes neither all services nor one that has traffic on this node.
     fn check_services(&self, next: &Config) -> Result<(), ApplyError> {
         let has_traffic = |service: &str| self.config.traffic.has_traffic(&self.data_plane, service);
-        rules::check_services(&self.config.configured, next, has_traffic)
+        Ok(rules::check_services(&self.config.configured, next, has_traffic)?)
     }
 
     /// Checks a change that another node is about to propose. A node whose log is at another version cannot evaluate

@@ -3,11 +3,11 @@
 use redirector_base::error::with_causes;
 use redirector_cluster::raft::commands;
 use redirector_node::configuration::confirm::Revert;
+use redirector_policy::change::SavedConfig;
+use redirector_policy::change::rules::Removals;
 
 use super::error::ApplyError;
 use super::outcome::{Change, PendingChange};
-use super::rules::Removals;
-use super::store::SavedConfig;
 use crate::Agent;
 
 /// Who asked for a version that undoes one without a confirmation.

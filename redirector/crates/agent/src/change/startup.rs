@@ -5,9 +5,10 @@ use std::path::Path;
 
 use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText, text};
 use redirector_dataplane::host_addresses::{check_advertise, decide_advertise};
+use redirector_policy::change::SavedConfig;
 use redirector_policy::state::Content;
 
-use super::store::{self, SavedConfig};
+use super::store;
 
 /// File beside the node file in which the agent keeps the members of a cluster that hosts can join. The operator's file
 /// lacks those that have joined later. A node that has lost its data directory would else form a second cluster.

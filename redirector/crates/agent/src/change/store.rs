@@ -6,107 +6,19 @@
 //! The content of the configuration has a file of its own. So a large one is written once for each version, and not when
 //! only the record changes.
 
-use std::borrow::Cow;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use redirector_base::file;
-use redirector_config::{Config, ConfigVersion, ManagedObjects, ResolvedBackends};
 use redirector_node::heartbeats::incarnation::{Incarnation, IncarnationHistory};
+use redirector_policy::change::SavedConfig;
 use redirector_policy::codec;
 use redirector_policy::event::Event;
-use redirector_policy::state::{ClusterState, Content, HeartbeatKeys, History};
 use serde::{Deserialize, Serialize};
 
 use crate::event_log::EventLog;
-
-/// The running configuration.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SavedConfig {
-    /// Increases by one with each change.
-    pub(crate) version: ConfigVersion,
-    /// Objects and text of the configuration.
-    #[serde(skip)]
-    pub content: Content,
-    /// The backends from DNS. A node needs them when it starts, also while DNS and the cluster do not respond.
-    pub(crate) resolved: ResolvedBackends,
-    /// The objects of a controller. A node serves them from its start too.
-    #[serde(default, skip_serializing_if = "ManagedObjects::is_unused")]
-    pub(crate) managed: ManagedObjects,
-    /// Whether a cluster has committed it. If so, the version is the cluster's.
-    pub is_committed: bool,
-    /// The committed history up to this content. A node needs it without the cluster to undo an unconfirmed version.
-    pub history: History,
-    /// The heartbeat keys in use. A node needs them before it has read the cluster's state.
-    pub(crate) heartbeat_keys: HeartbeatKeys,
-    /// The earlier version whose content this is, if the node has returned to it by itself.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) returned_to: Option<ConfigVersion>,
-}
-
-impl SavedConfig {
-    /// Returns the record of the committed configuration.
-    pub(crate) fn of(state: &ClusterState) -> Self {
-        Self {
-            version: state.config.version,
-            content: state.config.content.clone(),
-            resolved: state.resolved.clone(),
-            managed: state.managed.clone(),
-            is_committed: true,
-            history: state.history.clone(),
-            heartbeat_keys: state.heartbeat_keys,
-            returned_to: None,
-        }
-    }
-
-    /// Returns the version whose content is running.
-    pub fn running_version(&self) -> ConfigVersion {
-        self.returned_to.unwrap_or(self.version)
-    }
-
-    /// Returns the record of a node that has returned to the version before. `None` if the history has none.
-    pub(crate) fn before(&self) -> Option<Self> {
-        let mut history = self.history.clone();
-        let (version, content) = history.rewind(&self.content)?;
-        Some(Self { content, history, returned_to: Some(version), ..self.clone() })
-    }
-
-    /// Returns the content of the running version, or of an earlier one. `None` if the history does not have it.
-    pub fn content_of(&self, version: ConfigVersion) -> Option<Content> {
-        let mut record = self.clone();
-        while record.running_version() > version {
-            record = record.before()?;
-        }
-        (record.running_version() == version).then_some(record.content)
-    }
-
-    /// Returns whether the next record has the same committed version, and other managed objects or backends from DNS.
-    pub(crate) fn differs_by_additions_only(&self, next: &Self) -> bool {
-        let has_other_additions = self.resolved != next.resolved || self.managed != next.managed;
-        self.has_committed(next.version) && has_other_additions && self.content == next.content
-    }
-
-    /// Returns a configuration with the managed objects and the backends from DNS of this record.
-    pub(crate) fn with_additions<'a>(&self, configured: &'a Config) -> Cow<'a, Config> {
-        let config = self.resolved.add_to(configured);
-        if self.managed.bundles.is_empty() { config } else { Cow::Owned(self.managed.add_to(config.into_owned())) }
-    }
-
-    /// Returns whether it has the content that the cluster has committed as this version.
-    pub(crate) fn has_committed(&self, version: ConfigVersion) -> bool {
-        self.is_committed && self.returned_to.is_none() && self.version == version
-    }
-
-    /// Returns whether both result in the same running configuration.
-    pub(crate) fn has_same_content(&self, other: &Self) -> bool {
-        self.content == other.content
-            && self.resolved == other.resolved
-            && self.managed == other.managed
-            && self.history.present.confirm_within == other.history.present.confirm_within
-    }
-}
 
 /// File format.
 #[derive(Serialize, Deserialize)]
@@ -336,6 +248,13 @@ pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
 
 #[cfg(test)]
 mod tests {
+    use redirector_config::ConfigVersion;
+    use redirector_config::ManagedObjects;
+    use redirector_config::ResolvedBackends;
+    use redirector_policy::state::Content;
+    use redirector_policy::state::HeartbeatKeys;
+    use redirector_policy::state::History;
+
     use super::*;
 
     fn record() -> SavedConfig {

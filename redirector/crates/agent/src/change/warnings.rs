@@ -1,6 +1,12 @@
 //! What an operator should know before a change.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
+
+use redirector_config::{Config, MemberConfig};
+use redirector_ebpf::tables::names::kind;
+use redirector_tables::desired::DesiredTables;
+use redirector_types::net::interface::Interface;
 
 use crate::reconcile::next_hops;
 
@@ -24,4 +30,34 @@ impl Warnings {
         }
         known
     }
+}
+
+/// Returns a warning for each service that stays, while a change removes the pool with its open connections.
+pub(super) fn lost_pools(running: &DesiredTables, next: &Config) -> Vec<String> {
+    let renamed = running.pool_inputs.renames_in(next).pools;
+    let pools: HashSet<&str> =
+        next.pools.iter().map(|pool| &pool.name).chain(renamed.keys()).map(String::as_str).collect();
+    let warning = |service: &String| {
+        let used = running.pools_with_flows(running.registry.id(kind::SERVICE, service)? as u16);
+        let pool =
+            used.filter_map(|pool| running.registry.name(kind::POOL, pool.into())).find(|it| !pools.contains(it))?;
+        Some(format!(
+            "open connections of service {service} in pool {pool} may end: keep the pool until they are closed"
+        ))
+    };
+    next.services.iter().filter_map(|service| warning(&service.name)).collect()
+}
+
+/// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. It
+/// leaves out those with a `vlan`, for which the host may have no interface.
+pub(super) fn new_next_hops(running: &Config, next: &Config, interfaces: &[Interface]) -> Vec<((u32, IpAddr), String)> {
+    let hop = |member: &MemberConfig| (member.interface.clone(), member.next_hop);
+    let known: Vec<_> = running.members.iter().map(hop).collect();
+    let is_new =
+        |member: &&MemberConfig| member.id != next.node.id && member.vlan == 0 && !known.contains(&hop(member));
+    let of_interface = |member: &MemberConfig| {
+        let interface = interfaces.iter().find(|interface| interface.name == member.interface.as_str())?;
+        Some(((interface.index, member.next_hop), member.name.clone()))
+    };
+    next.members.iter().filter(is_new).filter_map(of_interface).collect()
 }

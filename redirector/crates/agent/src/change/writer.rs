@@ -9,11 +9,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
 use redirector_base::worker;
+use redirector_policy::change::SavedConfig;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::store;
-use super::store::SavedConfig;
 
 /// Time limit for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,15 +8,15 @@ use std::time::Duration;
 use anyhow::Result;
 use redirector_base::breaker::Breaker;
 use redirector_cluster::groups::Groups;
-use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
-use redirector_cluster::raft::{driver, node};
+use redirector_cluster::raft::{commands, driver, node};
 use redirector_config::{BackendConfig, Config, ConfigVersion};
 use redirector_ebpf::tables::Slot;
 use redirector_node::RaftView;
 use redirector_node::configuration::confirm::limit_wait;
 use redirector_node::ownership::reconciler::Reconciler;
+use redirector_policy::change::SavedConfig;
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, Command, Content, LogIndex, Origin};
 use redirector_transport::quic::{Counters, PeerCounters, Transport};
@@ -27,7 +27,6 @@ use tokio::time::timeout;
 
 use super::connections::PeerMessaging;
 use crate::change::applied::Durability;
-use crate::change::store::SavedConfig;
 
 /// Time limit for this node to apply a committed change before the client gets its response.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);

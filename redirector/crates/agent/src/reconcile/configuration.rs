@@ -17,6 +17,7 @@ use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::Config;
 use redirector_dataplane::host_addresses;
 use redirector_node::{Input, Installed};
+use redirector_policy::change::SavedConfig;
 use redirector_policy::event::Event;
 use redirector_policy::state::ClusterState;
 use redirector_policy::summary::summary;
@@ -29,7 +30,6 @@ use super::next_hops;
 use crate::Agent;
 use crate::change::active::ActiveConfig;
 use crate::change::error::ApplyError;
-use crate::change::store::SavedConfig;
 
 /// How long the agent waits for the first write to the Raft log.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);

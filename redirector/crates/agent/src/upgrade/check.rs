@@ -10,36 +10,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::net::reserved_port::BLOCK;
 use redirector_dataplane::program::loader;
-use redirector_ebpf::abi::ABI_VERSION;
-use redirector_health::backend::test_packets::{PacketTest, Reaches};
-use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_health::backend::test_packets::PacketTest;
+use redirector_policy::upgrade::turn::{Build, Checked, Digest};
+use redirector_policy::version::ClusterVersion;
 use rustix::fs::Mode;
-use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::process;
-use super::store::{Digest, OWN_BINARY, Store, digest};
+use super::store::{OWN_BINARY, Store, digest};
 use crate::change::store as saved_config;
 
 /// Time limit of the check. The kernel's verifier needs half a minute on a slow CPU.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// What a binary says about itself after its check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Build {
-    pub(super) release: String,
-    pub(super) cluster_versions: SupportedVersions,
-    pub(super) map_layout: u32,
-}
-
-impl Build {
-    pub(super) fn own() -> Self {
-        let release = env!("CARGO_PKG_VERSION").to_owned();
-        Self { release, cluster_versions: SupportedVersions::OWN, map_layout: ABI_VERSION }
-    }
-}
 
 /// Checks that this binary can run the member with this configuration file. Nothing that runs is touched.
 ///
@@ -56,15 +40,6 @@ pub fn check_own_binary(file: &Path) -> Result<Build> {
         loader::verify(&config)?;
     }
     Ok(Build::own())
-}
-
-/// A new binary that has passed its check.
-#[derive(Clone, Debug)]
-pub(super) struct Checked {
-    pub(super) digest: Digest,
-    pub(super) build: Build,
-    /// How far test packets come with the old binary.
-    pub(super) reaches: Reaches,
 }
 
 /// The check of a new binary, as the old agent starts it.

@@ -14,14 +14,16 @@ use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::systemd;
 use redirector_config::NodeConfig;
 use redirector_dataplane::program::{attach, load};
+use redirector_policy::upgrade::trial::ToGuard;
+use redirector_policy::upgrade::turn::Verdict;
 use redirector_types::time::Time;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{interval, timeout};
 
-use super::process::{self, Ending, Role, ToGuard};
-use super::store::{OWN_BINARY, Store, Trial, Verdict};
+use super::process::{self, Ending, Role};
+use super::store::{OWN_BINARY, Store, Trial};
 
 /// Interval of the guard's checks of its time limits.
 const TICK: Duration = Duration::from_millis(250);

@@ -39,50 +39,13 @@ use redirector_config::NodeConfig;
 use redirector_health::backend::test_packets::PacketTest;
 use redirector_policy::planner::TurnReport;
 use redirector_policy::state::{ClusterState, Turn};
+use redirector_policy::upgrade::Condition;
 use redirector_types::node::NodeId;
 use store::Store;
 use trial::OnTrial;
 use turn::OwnTurn;
 
 use crate::event_log::EventLog;
-
-const NO_QUORUM: &str = "it has no quorum";
-
-/// What a member knows about itself and its peers during its turn.
-#[derive(Debug, Default)]
-pub(super) struct Condition {
-    /// Why the member is not ready, for example because it is still syncing.
-    not_ready: Option<String>,
-    /// Why the other nodes cannot carry its load now.
-    capacity_shortfall: Option<String>,
-    /// Why a drain would break connections.
-    drain_impact: Option<String>,
-    /// Why packets would be lost while the drained node has no data plane.
-    unload_impact: Option<String>,
-    /// Whether another node could get its slots.
-    can_drain: bool,
-    /// False for a witness.
-    has_data_plane: bool,
-    /// `None` while the node does not serve.
-    packet_test: Option<PacketTest>,
-    packets: PacketCounts,
-}
-
-impl Condition {
-    /// Returns the condition of a witness.
-    pub(super) fn of_witness(has_quorum: bool) -> Self {
-        Self { not_ready: (!has_quorum).then(|| NO_QUORUM.to_owned()), ..Self::default() }
-    }
-}
-
-/// Counters of clients' packets.
-#[derive(Clone, Copy, Debug, Default)]
-struct PacketCounts {
-    /// Packets that XDP has forwarded.
-    forwarded: u64,
-    /// Packets that it has dropped for a reason that no configuration asks for.
-    dropped: u64,
-}
 
 /// This member's part of a rolling upgrade.
 pub(super) struct Upgrade {
@@ -113,11 +76,11 @@ impl Upgrade {
     }
 
     /// Takes the next step. It waits for nothing, and must be called about twice a second while it is due.
-    pub(super) fn update(&mut self, state: &ClusterState, condition: Condition) {
+    pub(super) fn update(&mut self, state: &ClusterState, condition: Condition, packet_test: Option<PacketTest>) {
         let turn = self.own_turn(state);
         self.report = match &mut self.work {
-            Work::OwnTurn(work) => work.update(state, turn, condition),
-            Work::OnTrial(work) => work.update(state, turn, condition),
+            Work::OwnTurn(work) => work.update(state, turn, condition, packet_test),
+            Work::OnTrial(work) => work.update(state, turn, condition, packet_test),
         };
     }
 

@@ -6,13 +6,14 @@ use redirector_health::backend::test_packets::PacketTest;
 use redirector_node::shedding::levels::LEVELS;
 use redirector_policy::state::{ClusterState, Command, RolloutRequest};
 use redirector_policy::summary::summary;
+use redirector_policy::upgrade::{Condition, NO_QUORUM, PacketCounts, can_carry};
 use redirector_policy::version::ClusterVersion;
 use redirector_types::node::name;
 
-use super::{Condition, NO_QUORUM, PacketCounts};
 use crate::Agent;
 use crate::change::error::ApplyError;
 use crate::change::outcome::PendingChange;
+use crate::reconcile::installer::DataPlane;
 
 /// The reasons that count a packet as forwarded.
 const FORWARDED: [Reason; 5] =
@@ -34,19 +35,15 @@ const UNEXPECTED_DROPS: [Reason; 12] = [
     Reason::ForwardBadAuth,
 ];
 
-/// Returns whether nodes with these `loads` stay below `limit` when they share `extra_load`. All are in per cent.
-pub(super) fn can_carry(loads: &[u8], extra_load: u8, limit: u8) -> bool {
-    let extra_per_node = usize::from(extra_load).div_ceil(loads.len().max(1));
-    !loads.is_empty() && loads.iter().all(|load| usize::from(*load) + extra_per_node < usize::from(limit))
-}
-
 impl Agent {
     /// Takes this node's next step of a rolling upgrade.
     pub(crate) fn update_upgrade(&mut self) {
         let state = self.cluster.state().unwrap_or_default();
         if self.upgrade.is_due(&state) {
             let condition = self.upgrade_condition(&state);
-            self.upgrade.update(&state, condition);
+            let DataPlane { desired, directory, .. } = &self.data_plane;
+            let packet_test = self.serves(&state).then(|| PacketTest::new(&self.config.running, desired, directory));
+            self.upgrade.update(&state, condition, packet_test.flatten());
         }
     }
 
@@ -57,7 +54,6 @@ impl Agent {
         let unrouted = config.vips.iter().find(|vip| vip.advertise == Advertise::None);
         let counts = data_plane.maps.all_reasons.sums(|cpus| cpus.iter().sum()).unwrap_or_default();
         let sum = |reasons: &[Reason]| reasons.iter().filter_map(|reason| counts.get(*reason as usize)).sum::<u64>();
-        let packet_test = || PacketTest::new(config, &data_plane.desired, &data_plane.directory);
         Condition {
             not_ready: self.not_ready_reason(state),
             capacity_shortfall: self.capacity_shortfall(state),
@@ -65,7 +61,6 @@ impl Agent {
             unload_impact: unrouted.map(|vip| format!("a drain does not stop the routes to {}", vip.address)),
             can_drain,
             has_data_plane: true,
-            packet_test: self.serves(state).then(packet_test).flatten(),
             packets: PacketCounts { forwarded: sum(&FORWARDED), dropped: sum(&UNEXPECTED_DROPS) },
         }
     }

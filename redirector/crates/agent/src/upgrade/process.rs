@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, path};
 
-use serde::{Deserialize, Serialize};
-
 use super::store::OWN_BINARY;
 
 /// Has the [`Role`] of a process that an upgrade has started.
@@ -66,17 +64,6 @@ impl Role {
             Self::Chosen => "chosen",
         }
     }
-}
-
-/// A line of JSON on the standard output of an agent on trial.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ToGuard {
-    /// Its event loop runs.
-    Keepalive,
-    /// The new binary stays.
-    Keep,
-    /// The old binary must return, for this reason.
-    GiveUp(String),
 }
 
 /// Returns the command that runs a binary with the arguments of this process.

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use redirector_base::file;
 use redirector_dataplane::bpf::pin_lock;
-use redirector_health::backend::test_packets::Reaches;
 use redirector_policy::state::LogIndex;
+use redirector_policy::upgrade::Reaches;
+use redirector_policy::upgrade::turn::{Digest, Verdict};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
@@ -20,10 +21,6 @@ pub(super) const OWN_BINARY: &str = "/proc/self/exe";
 
 /// Format of the record.
 pub(super) const FORMAT: &str = "1";
-
-/// The SHA-256 of a binary, in hex.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Digest(pub(super) String);
 
 /// What must outlive the processes of an upgrade. It is one file, so that both parts change together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,13 +48,6 @@ pub(super) struct Trial {
     pub(super) reaches: Reaches,
     /// `None` while the guard runs, and if it was interrupted.
     pub(super) verdict: Option<Verdict>,
-}
-
-/// The result of a trial.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Verdict {
-    Kept,
-    RolledBack(String),
 }
 
 /// A copy that runs instead of the installed binary, until another one is installed.

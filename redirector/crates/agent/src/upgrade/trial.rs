@@ -4,19 +4,16 @@ use std::io::{self, Write as _};
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_health::backend::test_packets::{PacketTest, Reach, Reaches};
-use redirector_policy::planner::{TurnOutcome, TurnReport};
+use redirector_health::backend::test_packets::PacketTest;
+use redirector_policy::planner::TurnReport;
 use redirector_policy::state::{ClusterState, Step, Turn};
+use redirector_policy::upgrade::trial::{Observation, TrialStateMachine, excessive_drops, first_regression};
+use redirector_policy::upgrade::{Condition, PacketCounts, Reaches};
 use redirector_types::time::Time;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{self, Receiver};
 
-use super::process::ToGuard;
 use super::store::Trial;
-use super::{Condition, PacketCounts};
-
-/// How long a failed binary waits for its drain. There may be no quorum to commit it.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Test packets for each service in a round, and the time between two good rounds. Passive checks count their resets,
 /// so they must stay few.
@@ -25,93 +22,6 @@ const TEST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Consecutive failed rounds after which the binary has failed. A backend or a peer that dies causes fewer.
 const FAILED_ROUNDS_MAX: u32 = 8;
-
-/// The binary has failed if it drops more than this share of clients' packets, and at least this many.
-const DROPS_PERCENT_MAX: u64 = 1;
-const DROPS_MIN: u64 = 20;
-
-/// The input of one step of a trial.
-#[derive(Clone, Debug)]
-pub(super) struct Observation {
-    /// `None`: the turn is over.
-    pub(super) step: Option<Step>,
-    /// Whether the node has no slots and VIPs to hand over first.
-    pub(super) is_handed_over: bool,
-    /// Why the node is not ready. This fails the trial only if it lasts until the timeout.
-    pub(super) not_ready: Option<String>,
-    /// Why the new binary has failed. This ends the trial.
-    pub(super) failure: Option<String>,
-}
-
-/// Decides about a trial, without I/O.
-#[derive(Debug)]
-pub(super) struct TrialStateMachine {
-    watch: Duration,
-    timeout: Duration,
-    not_ready_since: Option<Time>,
-    /// The step, and when the agent first became ready in it.
-    watched_since: Option<(Step, Time)>,
-    failure: Option<(String, Time)>,
-}
-
-impl TrialStateMachine {
-    pub(super) fn new(watch: Duration, timeout: Duration) -> Self {
-        Self { watch, timeout, not_ready_since: None, watched_since: None, failure: None }
-    }
-
-    /// Returns the message for the guard, and the outcome to report to the leader.
-    pub(super) fn advance(&mut self, observed: Observation, now: Time) -> (ToGuard, TurnOutcome) {
-        self.not_ready_since = observed.not_ready.is_some().then(|| self.not_ready_since.unwrap_or(now));
-        if self.failure.is_none() {
-            self.failure = self.find_failure(&observed, now).map(|reason| (reason, now));
-        }
-        if let Some((reason, since)) = &self.failure {
-            let must_wait = !observed.is_handed_over && now - *since < DRAIN_TIMEOUT;
-            let message = if must_wait { ToGuard::Keepalive } else { ToGuard::GiveUp(reason.clone()) };
-            return (message, TurnOutcome::Failed(reason.clone()));
-        }
-        let outcome = match (observed.step, observed.not_ready) {
-            (Some(Step::Keeping), _) => return (ToGuard::Keep, TurnOutcome::Working),
-            (_, Some(reason)) => TurnOutcome::Waiting(reason),
-            (Some(step @ (Step::Watching | Step::Serving)), None) => {
-                let since = self.watched_since.filter(|(watched, _)| *watched == step).map_or(now, |(_, since)| since);
-                self.watched_since = Some((step, since));
-                if now - since >= self.watch { TurnOutcome::Done } else { TurnOutcome::Working }
-            }
-            (_, None) => TurnOutcome::Done,
-        };
-        (ToGuard::Keepalive, outcome)
-    }
-
-    fn find_failure(&self, observed: &Observation, now: Time) -> Option<String> {
-        let has_timed_out = self.not_ready_since.is_some_and(|since| now - since >= self.timeout);
-        match (observed.step, &observed.not_ready) {
-            (None | Some(Step::RollingBack), _) => Some("the upgrade was stopped".to_owned()),
-            (_, Some(reason)) if has_timed_out && observed.failure.is_none() => {
-                Some(format!("the new binary does not work after {:?}: {reason}", self.timeout))
-            }
-            _ => observed.failure.clone(),
-        }
-    }
-}
-
-/// Describes the first service whose test packets do not get as far as `before`.
-pub(super) fn first_regression(before: &Reaches, now: &Reaches) -> Option<String> {
-    let (service, reach) = now.iter().find(|(name, reach)| before.get(*name).is_some_and(|before| *reach < before))?;
-    Some(match reach {
-        Reach::Dropped => format!("its data plane drops test packets of service {service}"),
-        Reach::Passed => format!("its data plane passes test packets of service {service} to the kernel"),
-        Reach::Sent | Reach::Answered => format!("no backend answers the test packets of service {service}"),
-    })
-}
-
-/// Describes the drops between two readings of the counters, if they are too many.
-pub(super) fn excessive_drops(before: PacketCounts, now: PacketCounts) -> Option<String> {
-    let dropped = now.dropped.saturating_sub(before.dropped);
-    let all = dropped + now.forwarded.saturating_sub(before.forwarded);
-    let is_excessive = dropped >= DROPS_MIN && dropped * 100 > all * DROPS_PERCENT_MAX;
-    is_excessive.then(|| format!("its data plane has dropped {dropped} of {all} packets"))
-}
 
 /// Sends rounds of test packets on another thread.
 #[derive(Default)]
@@ -175,9 +85,10 @@ impl OnTrial {
         state: &ClusterState,
         turn: Option<Turn>,
         condition: Condition,
+        packet_test: Option<PacketTest>,
     ) -> Option<TurnReport> {
         let turn = turn.filter(|turn| turn.id == self.trial.turn);
-        let mut observed = self.observe(state, turn, condition);
+        let mut observed = self.observe(state, turn, condition, packet_test);
         if state.index < self.trial.asked_at {
             observed.step = Some(Step::Restarting);
             observed.not_ready = Some("it does not get the committed state".to_owned());
@@ -188,8 +99,14 @@ impl OnTrial {
         turn.map(|turn| TurnReport { turn: turn.id, step: turn.step, outcome })
     }
 
-    fn observe(&mut self, state: &ClusterState, turn: Option<Turn>, condition: Condition) -> Observation {
-        let Condition { mut not_ready, packet_test, packets, has_data_plane, .. } = condition;
+    fn observe(
+        &mut self,
+        state: &ClusterState,
+        turn: Option<Turn>,
+        condition: Condition,
+        packet_test: Option<PacketTest>,
+    ) -> Observation {
+        let Condition { mut not_ready, packets, has_data_plane, .. } = condition;
         let mut failure = None;
         if has_data_plane {
             self.rounds.update(packet_test, &self.trial.reaches, Time::now());
@@ -205,9 +122,16 @@ impl OnTrial {
 
 #[cfg(test)]
 mod tests {
+    use redirector_policy::upgrade::Reach;
+
+    use redirector_policy::upgrade::turn::Digest;
+
     use super::*;
-    use crate::upgrade::store::Digest;
-    use crate::upgrade::tests::{ready_node, trial};
+    use crate::upgrade::tests::trial;
+
+    fn ready_node() -> Condition {
+        Condition { has_data_plane: true, ..Condition::default() }
+    }
 
     fn on_trial() -> OnTrial {
         let digest = Digest(String::new());
@@ -219,7 +143,7 @@ mod tests {
         let (result, running) = oneshot::channel();
         result.send(Ok(Reaches::from([("web".to_owned(), reach)]))).unwrap();
         agent.rounds.running = Some(running);
-        agent.observe(&ClusterState::default(), None, Condition { packets, ..ready_node() })
+        agent.observe(&ClusterState::default(), None, Condition { packets, ..ready_node() }, None)
     }
 
     #[test]
@@ -238,7 +162,7 @@ mod tests {
 
     #[test]
     fn binary_is_not_ready_before_its_first_round() {
-        let observed = on_trial().observe(&ClusterState::default(), None, ready_node());
+        let observed = on_trial().observe(&ClusterState::default(), None, ready_node(), None);
         assert_eq!(observed.not_ready.as_deref(), Some("it sends test packets"));
     }
 

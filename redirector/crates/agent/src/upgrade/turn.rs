@@ -5,98 +5,20 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use redirector_ebpf::abi::ABI_VERSION;
+use redirector_health::backend::test_packets::PacketTest;
 use redirector_policy::event::Event;
-use redirector_policy::planner::{TurnOutcome, TurnReport};
-use redirector_policy::state::{ClusterState, LogIndex, RolloutOptions, Step, Turn};
+use redirector_policy::planner::TurnReport;
+use redirector_policy::state::{ClusterState, LogIndex, RolloutOptions, Turn};
+use redirector_policy::upgrade::Condition;
+use redirector_policy::upgrade::turn::{Action, Attempt, Checked, INTERRUPTED, Verdict, changes_layout, next_action};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{self, Receiver};
 use tokio::task::spawn_blocking;
 
-use super::check::{Build, Check, Checked};
-use super::store::{OWN_BINARY, Store, Trial, Verdict};
-use super::{Condition, process};
+use super::check::Check;
+use super::process;
+use super::store::{OWN_BINARY, Store, Trial};
 use crate::event_log::EventLog;
-
-const INTERRUPTED: &str = "its agent or its host was restarted before the new binary was kept";
-
-/// How far this member is in a turn.
-#[derive(Clone, Debug, Default)]
-pub(super) enum Attempt {
-    #[default]
-    NotBegun,
-    /// The agent runs the new binary already.
-    Unchanged,
-    /// The new binary cannot be tried.
-    Refused(String),
-    Checked(Checked),
-    /// The trial is on disk, and the guard is at this path.
-    Prepared(PathBuf),
-    /// The trial is over.
-    Ended(Verdict),
-}
-
-/// What the agent does next.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    Check,
-    Prepare,
-    Restart,
-    Report(TurnOutcome),
-}
-
-/// Decides what to do in a step.
-pub(super) fn next_action(step: Step, attempt: &Attempt, condition: &Condition, force: bool) -> Action {
-    use Step::{Checking, Draining, Keeping, Restarting, RollingBack, Serving, Watching};
-    use TurnOutcome::{Done, Failed, Ready, RolledBack, Unchanged, Waiting};
-    Action::Report(match (step, attempt) {
-        (_, Attempt::Ended(Verdict::RolledBack(reason))) => RolledBack(reason.clone()),
-        (Keeping, Attempt::Ended(Verdict::Kept)) => condition.not_ready.clone().map_or(Done, Waiting),
-        (Watching | Serving | Keeping | RollingBack, _) | (_, Attempt::Ended(_)) => RolledBack(INTERRUPTED.to_owned()),
-        // The check records the baseline for test packets. On a node that is not ready, it would be too low.
-        (_, Attempt::NotBegun) => match &condition.not_ready {
-            Some(reason) => Waiting(reason.clone()),
-            None => return Action::Check,
-        },
-        (_, Attempt::Unchanged) => Unchanged { release: Build::own().release },
-        (_, Attempt::Refused(reason)) => Failed(reason.clone()),
-        (_, Attempt::Prepared(_)) => return Action::Restart,
-        (Checking | Draining | Restarting, Attempt::Checked(Checked { build, .. })) => {
-            match (step, needs_drain(build, condition, force)) {
-                (_, Err(reason)) => Failed(reason),
-                (Restarting, Ok(_)) => return Action::Prepare,
-                (Draining, Ok(_)) => Done,
-                (_, Ok(needs_drain)) => {
-                    let shortfall = condition.capacity_shortfall.clone().filter(|_| needs_drain);
-                    let ready = Ready { release: build.release.clone(), needs_drain };
-                    condition.not_ready.clone().or(shortfall).map_or(ready, Waiting)
-                }
-            }
-        }
-    })
-}
-
-fn changes_layout(build: &Build, condition: &Condition) -> bool {
-    condition.has_data_plane && build.map_layout != ABI_VERSION
-}
-
-/// Returns whether the node is drained first. With the same maps, it need not be: a restart of an agent loses nothing.
-///
-/// # Errors
-/// Why connections would break.
-fn needs_drain(build: &Build, condition: &Condition, force: bool) -> Result<bool, String> {
-    if !changes_layout(build, condition) {
-        return Ok(condition.can_drain && condition.drain_impact.is_none());
-    }
-    match condition.drain_impact.as_ref().or(condition.unload_impact.as_ref()) {
-        Some(impact) if !force => Err(format!(
-            "connections would break: release {} has another map layout, so the data plane must be unloaded, and \
-             {impact}. `redirector upgrade --force` accepts that",
-            build.release
-        )),
-        _ => Ok(condition.can_drain),
-    }
-}
 
 /// Does the steps of an agent without a guard.
 pub(super) struct OwnTurn {
@@ -147,6 +69,7 @@ impl OwnTurn {
         state: &ClusterState,
         turn: Option<Turn>,
         condition: Condition,
+        packet_test: Option<PacketTest>,
     ) -> Option<TurnReport> {
         self.must_restart = false;
         if state.index < self.asked_at || self.poll_job() {
@@ -160,7 +83,7 @@ impl OwnTurn {
         let options = &state.rollout.as_ref()?.options;
         self.turn = Some(turn.id);
         match next_action(turn.step, &self.attempt, &condition, options.force) {
-            Action::Check => self.check(state, options, condition),
+            Action::Check => self.check(state, options, packet_test),
             Action::Prepare => self.prepare(state, turn, options, &condition),
             Action::Restart => self.must_restart = true,
             Action::Report(outcome) => return Some(TurnReport { turn: turn.id, step: turn.step, outcome }),
@@ -189,13 +112,13 @@ impl OwnTurn {
         self.job = Some(job);
     }
 
-    fn check(&mut self, state: &ClusterState, options: &RolloutOptions, condition: Condition) {
+    fn check(&mut self, state: &ClusterState, options: &RolloutOptions, packet_test: Option<PacketTest>) {
         let check = Check {
             store: self.store.clone(),
             file: self.file.clone(),
             binary: options.binary.as_ref().map(PathBuf::from),
             cluster_version: state.cluster_version,
-            packet_test: condition.packet_test,
+            packet_test,
         };
         self.start_job(async move { Ok(check.run().await?.map_or(Attempt::Unchanged, Attempt::Checked)) });
     }

@@ -23,11 +23,11 @@ use redirector_base::net::reserved_port::{BLOCK, ReservedPorts};
 use redirector_config::{Config, Protocol};
 use redirector_dataplane::program::attach;
 use redirector_ebpf::packet::protocol;
+use redirector_policy::upgrade::{Reach, Reaches};
 use redirector_tables::address::mac_word;
 use redirector_tables::desired::interfaces::nic;
 use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_types::time::Time;
-use serde::{Deserialize, Serialize};
 use socket2::Socket;
 
 use super::responses::{self, Ports};
@@ -54,22 +54,6 @@ const CLIENT6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0
 const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
 const XDP_REDIRECT: u32 = 4;
-
-/// How far a test packet came.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Reach {
-    /// XDP dropped or rejected it.
-    Dropped,
-    /// XDP passed it to the kernel.
-    Passed,
-    /// XDP sent it on. A datagram comes no further, since a UDP service cannot be asked in general.
-    Sent,
-    /// A backend responded.
-    Answered,
-}
-
-/// The worst result of each service's packets, by its name.
-pub type Reaches = BTreeMap<String, Reach>;
 
 /// Test packets for some services of each kind.
 #[derive(Clone, Debug)]

@@ -1,0 +1,88 @@
+//! Why the rules reject a change.
+
+use redirector_config::{ConfigVersion, Prefix};
+
+/// Advice for a change that needs force. `reload` has no such flag.
+const FORCE: &str = "run the command with `--force` (in place of `reload`: `apply FILE --force`)";
+
+/// How a valid configuration would harm the running cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum UnsafeChange {
+    /// The configuration would dissolve the cluster.
+    #[error("the change removes all members: a cluster needs at least one")]
+    NoMembers,
+    /// A host would become another member while it runs as the present one.
+    #[error(
+        "{0} cannot get another name or id: keep it as `redirector get config` shows it, or remove this member first, \
+         and let its host join again"
+    )]
+    RenamesMember(String),
+    /// A node would become a witness.
+    #[error(
+        "{0} is a node, and the file lists it as a witness: correct the file, or run `redirector remove member {0}` \
+         first, and let its host join as a witness"
+    )]
+    DemotesMember(String),
+    /// The configuration has no service left.
+    #[error("the change removes all services: if you intend that, {FORCE}")]
+    RemovesAllServices,
+    /// The configuration lacks a service that has traffic.
+    #[error("the change removes services that have traffic ({0}): if you intend that, {FORCE}")]
+    RemovesTraffic(String),
+    /// The configuration has no backend for a service that has traffic.
+    #[error("the change leaves no backend for services that have traffic ({0}): add a backend first, or {FORCE}")]
+    RemovesBackends(String),
+    /// A stateless service with traffic gets another `hash`.
+    #[error(
+        "another `hash` breaks the open connections of stateless services ({0}): set `stateful = true` first and wait \
+         until they have ended, or {FORCE}"
+    )]
+    ChangesHash(String),
+    /// The configuration lacks members, and nobody has asked to remove them.
+    #[error(
+        "nothing was changed: the configuration does not list {0}, and only `redirector remove member` removes a \
+         member. To keep the running members, delete all members and witnesses from the file"
+    )]
+    OmitsMembers(String),
+    /// A file lacks a floating VIP.
+    #[error(
+        "the file lacks the floating VIP {0}, whose connections would break: if you intend that, run `redirector remove \
+         vip {0}` first"
+    )]
+    OmitsFloatingVip(Prefix),
+    /// Several nodes would stop to serve at the same time.
+    #[error(
+        "the change removes {0}, which serve: remove one node at a time. After `redirector drain`, several can be \
+         removed at once"
+    )]
+    RemovesNodes(String),
+    /// The time limit of the running version would undo the change.
+    #[error(
+        "the running version awaits its confirmation: run `redirector apply --confirm` or `redirector rollback` first"
+    )]
+    Unconfirmed,
+}
+
+/// Why the history has no version for a request.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum HistoryError {
+    #[error("the history has no version {0}: see `redirector get history`")]
+    Unknown(ConfigVersion),
+    #[error("the history has no older version that differs from the running one")]
+    NoOther,
+    #[error(
+        "version {0} is no longer the running version, and was never confirmed. To go back, name a version of \
+         `redirector get history`"
+    )]
+    NeverConfirmed(ConfigVersion),
+    #[error(
+        "the last change has removed {0}, and a rollback cannot bring a member back: `redirector get nodes` on {0} says \
+         how it returns. To undo an earlier change, name a version of `redirector get history`"
+    )]
+    RemovedMember(String),
+    #[error("{node} does not use version {newest} yet: run `redirector apply --confirm` on another node")]
+    Behind { node: String, newest: ConfigVersion },
+    #[error("version {0} needs no confirmation")]
+    Confirmed(ConfigVersion),
+}
