@@ -56,7 +56,7 @@ fn status(node: &Agent, status: Status) -> StatusResponse {
         Status::Rates => {
             let lost = node.cluster.peer_versions.rates.lost(Time::now()).map(|(peer, samples)| (name(peer), samples));
             StatusResponse::Rates(RatesStatus {
-                history: node.host.rates.samples(),
+                history: node.host.rates.samples(Time::now()),
                 lost: lost.collect(),
                 served: ServedRates::default(),
             })

@@ -17,12 +17,12 @@ use redirector_health::shedding::shedder::KernelShedder;
 use redirector_node::shedding::load::Sample;
 use redirector_node::shedding::metric::MetricValue;
 use redirector_node::{DueMeasurements, Measurement, Node, TICK_INTERVAL};
+use redirector_status::rates::RateHistory;
 use redirector_types::time::Time;
 use tokio::sync::watch;
 
 use super::link_watch::LinkWatch;
 use super::member::connections::PeerMessaging;
-use super::rates::RateHistory;
 use super::reconcile::installer::DataPlane;
 use super::request::HealthStatus;
 use crate::{logging, vip};

@@ -20,7 +20,7 @@ use redirector_types::time::Time;
 use crate::member::Cluster;
 use crate::member::raft_client::{ConsensusClient, LogLoss};
 use crate::reconcile::installer::DataPlane;
-use crate::{Agent, vip};
+use crate::{Agent, rates, vip};
 
 struct KernelMaps;
 
@@ -173,7 +173,7 @@ impl Agent {
 
     fn measure(&mut self, due: DueMeasurements) -> Measurement {
         let Self { config, data_plane, host, cluster, .. } = self;
-        host.rates.update(&data_plane.maps, cluster.node.shedder().load().percent());
+        rates::sample(&mut host.rates, &data_plane.maps, cluster.node.shedder().load().percent());
         let of_host = host
             .measure(due, &config.running, data_plane, cluster.messaging.as_ref(), || cluster.preferred_link_replies());
         Measurement {

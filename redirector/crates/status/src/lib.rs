@@ -16,10 +16,12 @@
 pub mod backend_state;
 pub mod consensus;
 pub mod diagnosis;
+pub mod history;
 pub mod invalid_input;
 pub mod local;
 pub mod node_state;
 pub mod problem;
+pub mod rates;
 pub mod redundancy;
 pub mod snapshot;
 pub mod upgrade;

@@ -1,7 +1,6 @@
 //! Views: what a node shows about itself. Each has one type, and one function that joins the maps with the agent's
 //! responses. The API serves them, and commands print them. Most are available without the agent.
 
-mod availability;
 mod backends;
 mod canaries;
 mod drains;
@@ -10,7 +9,6 @@ mod floating;
 mod flows;
 mod groups;
 mod history;
-mod incidents;
 pub(crate) mod names;
 mod nodes;
 mod past;
@@ -26,8 +24,6 @@ mod vips;
 use std::sync::Arc;
 use std::thread;
 
-pub use availability::{Availability, Outage, Period, ServiceAvailability};
-pub(crate) use availability::{AvailabilityOptions, availability};
 use aya::maps::MapError;
 pub use backends::Backend;
 pub(super) use backends::backend_statuses;
@@ -45,18 +41,16 @@ pub(crate) use flows::{FlowFilter, FlowReader, PAGE_MAX, flow_page};
 pub(crate) use groups::groups;
 pub(crate) use history::History;
 pub use history::Revision;
-pub(crate) use incidents::incidents;
-pub use incidents::{FaultKind, Incident, Incidents, Stage, TimelineEntry};
 use names::Names;
 pub(crate) use nodes::nodes;
 pub use nodes::{Link, Measured, MeasuredLink, Node, Sender};
+pub(crate) use past::{AvailabilityOptions, availability, incidents};
 pub use paths::Path;
 pub(super) use paths::path_statuses;
 pub(crate) use paths::paths;
 pub(crate) use rates::rates;
 pub use rates::{NodeRates, Rates};
 pub use redirector_agent::HealthStatus;
-pub use redirector_agent::history::{FailoverTimes, TimeHistogram};
 use redirector_agent::request::{PeerResponse, Rejection, Status, StatusPart, StatusResponse};
 pub use redirector_base::breaker::BreakerStatus;
 pub use redirector_cluster::flow_sync::Counters as Replication;
@@ -66,6 +60,9 @@ use redirector_dataplane::maps::{Maps, read};
 use redirector_ebpf::tables::{LocalNode, Traffic};
 pub use redirector_node::path_health::path_state::PathState;
 pub use redirector_policy::backend::check_result::CheckResult;
+pub use redirector_status::history::availability::{Availability, Outage, Period, ServiceAvailability};
+pub use redirector_status::history::incidents::{FaultKind, Incident, Incidents, Stage, TimelineEntry};
+pub use redirector_status::history::{FailoverTimes, TimeHistogram};
 pub use redirector_status::node_state::NodeState;
 pub use redirector_status::problem::{ClusterProblem, ProblemKind};
 pub use redirector_status::verdict::{ClusterHealth, Verdict};

@@ -41,7 +41,7 @@ impl Row for Incident {
             self.title.clone(),
             cell(self.detect_ms.map(duration)),
             cell(self.recover_ms.map(duration)),
-            self.lasted().unwrap_or_else(|| "open".to_owned()),
+            lasted(self).unwrap_or_else(|| "open".to_owned()),
             self.services.len().to_string(),
         ]
     }
@@ -67,9 +67,9 @@ impl Incidents {
         let incident = incident
             .with_context(|| format!("there is no incident {number}: `redirector get incidents` lists them"))?;
         if self.markdown {
-            output::print(incident.postmortem())
+            output::print(postmortem(&incident))
         } else {
-            self.output.one(&incident, || incident.text())
+            self.output.one(&incident, || text(&incident))
         }
     }
 }
@@ -87,50 +87,48 @@ pub(super) fn warn_unanswered(nodes: &[String]) {
     }
 }
 
-impl Incident {
-    fn lasted(&self) -> Option<String> {
-        self.ended_at_ms.map(|end| duration(end.saturating_sub(self.started_at_ms)))
-    }
+fn lasted(incident: &Incident) -> Option<String> {
+    incident.ended_at_ms.map(|end| duration(end.saturating_sub(incident.started_at_ms)))
+}
 
-    fn facts(&self) -> Vec<(&'static str, String)> {
-        let after = |ms: u64| format!("after {}", duration(ms));
-        let list = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(", ") };
-        let mut facts = vec![
-            ("failed", list(&self.subjects)),
-            ("start", time(self.started_at_ms)),
-            ("detected", cell(self.detect_ms.map(after))),
-            ("recovered", self.recover_ms.map_or_else(|| "not yet".to_owned(), after)),
-            ("ended", self.lasted().map_or_else(|| "not yet".to_owned(), |lasted| format!("after {lasted}"))),
-            ("services", list(&self.services)),
-        ];
-        facts.extend(self.moved.iter().map(|what| ("moved", what.clone())));
-        facts
-    }
+fn facts(incident: &Incident) -> Vec<(&'static str, String)> {
+    let after = |ms: u64| format!("after {}", duration(ms));
+    let list = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(", ") };
+    let mut facts = vec![
+        ("failed", list(&incident.subjects)),
+        ("start", time(incident.started_at_ms)),
+        ("detected", cell(incident.detect_ms.map(after))),
+        ("recovered", incident.recover_ms.map_or_else(|| "not yet".to_owned(), after)),
+        ("ended", lasted(incident).map_or_else(|| "not yet".to_owned(), |lasted| format!("after {lasted}"))),
+        ("services", list(&incident.services)),
+    ];
+    facts.extend(incident.moved.iter().map(|what| ("moved", what.clone())));
+    facts
+}
 
-    /// Returns the time since the start, the stage, the nodes and the message.
-    fn cells_of(&self, entry: &TimelineEntry) -> Vec<String> {
-        let seconds = (entry.at_ms as f64 - self.started_at_ms as f64) / 1000.0;
-        let message = entry.message.replace(['\n', '\r'], " ");
-        vec![format!("{seconds:+.3}s"), cell(entry.stage.map(name)), short_list(&entry.nodes), message]
-    }
+/// Returns the time since the start, the stage, the nodes and the message.
+fn cells_of(incident: &Incident, entry: &TimelineEntry) -> Vec<String> {
+    let seconds = (entry.at_ms as f64 - incident.started_at_ms as f64) / 1000.0;
+    let message = entry.message.replace(['\n', '\r'], " ");
+    vec![format!("{seconds:+.3}s"), cell(entry.stage.map(name)), short_list(&entry.nodes), message]
+}
 
-    fn text(&self) -> String {
-        let timeline =
-            text_table("TIME STAGE NODES EVENT", self.timeline.iter().map(|one| self.cells_of(one)).collect());
-        format!("incident {}: {}\n{}\n{timeline}", self.number, self.title, text_pairs(self.facts()))
-    }
+fn text(incident: &Incident) -> String {
+    let timeline =
+        text_table("TIME STAGE NODES EVENT", incident.timeline.iter().map(|one| cells_of(incident, one)).collect());
+    format!("incident {}: {}\n{}\n{timeline}", incident.number, incident.title, text_pairs(facts(incident)))
+}
 
-    fn postmortem(&self) -> String {
-        let mut text = format!("# Postmortem: {}\n\n## What happened\n\n", self.title);
-        text.extend(self.facts().iter().map(|(name, value)| format!("- {name}: {value}\n")));
-        text += "\n## Timeline\n\n| UTC | time | stage | nodes | event |\n|---|---|---|---|---|\n";
-        for entry in &self.timeline {
-            let cells: Vec<String> = self.cells_of(entry).iter().map(|cell| cell.replace('|', "\\|")).collect();
-            text += &format!("| {} | {} |\n", time(entry.at_ms), cells.join(" | "));
-        }
-        text.extend(QUESTIONS.map(|(heading, question)| format!("\n## {heading}\n\n<!-- {question} -->\n")));
-        text
+fn postmortem(incident: &Incident) -> String {
+    let mut text = format!("# Postmortem: {}\n\n## What happened\n\n", incident.title);
+    text.extend(facts(incident).iter().map(|(name, value)| format!("- {name}: {value}\n")));
+    text += "\n## Timeline\n\n| UTC | time | stage | nodes | event |\n|---|---|---|---|---|\n";
+    for entry in &incident.timeline {
+        let cells: Vec<String> = cells_of(incident, entry).iter().map(|cell| cell.replace('|', "\\|")).collect();
+        text += &format!("| {} | {} |\n", time(entry.at_ms), cells.join(" | "));
     }
+    text.extend(QUESTIONS.map(|(heading, question)| format!("\n## {heading}\n\n<!-- {question} -->\n")));
+    text
 }
 
 /// Joins the first names, and counts the others.

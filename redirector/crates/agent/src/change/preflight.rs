@@ -10,6 +10,7 @@ use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::ConfigVersion;
 use redirector_policy::event::Event;
 use redirector_policy::state::ClusterState;
+use redirector_status::rates::PeerRates;
 use redirector_transport::quic::{RequestError, Transport};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -20,7 +21,6 @@ use tokio::time::{sleep, timeout};
 
 use super::applied::LaggingNode;
 use crate::event_log::EventLog;
-use crate::rates::PeerRates;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::{CallError, call};
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_cluster::raft::commands;
@@ -21,6 +22,7 @@ use redirector_policy::state::{Command, CommandError, Content, ContentChange, Hi
 use redirector_policy::summary::summary;
 use redirector_tables::committed;
 use redirector_transport::pki::CaKeys;
+use redirector_types::time::Time;
 use tokio::sync::oneshot;
 
 use super::applied::Applied;
@@ -275,7 +277,7 @@ impl Agent {
                 .flat_map(|interface| interface.addresses.iter().take(ADDRESSES_MAX))
                 .copied()
                 .collect(),
-            rates: self.host.rates.latest(self.cluster.peer_versions.interval()),
+            rates: self.host.rates.latest(self.cluster.peer_versions.interval(), Time::now()),
         }
     }
 

@@ -4,10 +4,10 @@ use std::fs;
 
 use redirector_golden::Golden;
 use redirector_policy::codec::Kind;
-use redirector_policy::event::Moment;
-use redirector_policy::event::{Event, LoggedEvent};
+use redirector_policy::event::{Event, LoggedEvent, Moment};
+use redirector_status::history::{NodeHistory, OutageLog};
 
-use super::{NodeHistory, OutageLog, store};
+use super::store;
 use crate::event_log::EventLog;
 use crate::request::peer::{PeerReply, PeerRequest};
 use crate::request::{Status, StatusResponse};

@@ -14,8 +14,9 @@ use redirector_base::file::SECRET;
 use redirector_base::worker;
 use redirector_config::Config;
 use redirector_policy::event::Moment;
+use redirector_status::history::OffTime;
 
-use super::{OffTime, store};
+use super::store;
 use crate::event_log::EventLog;
 use crate::moment;
 

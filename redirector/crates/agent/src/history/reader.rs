@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use crossbeam::channel::{Sender, bounded};
 use redirector_base::worker;
 use redirector_policy::event::{Event, EventKind, LoggedEvent};
+use redirector_status::history::NodeHistory;
 
-use super::NodeHistory;
 use crate::event_log::{self, Entry};
 use crate::request::{Rejection, StatusReply, StatusResponse};
 

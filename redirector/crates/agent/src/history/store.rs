@@ -9,8 +9,8 @@ use crossbeam::channel::{Receiver, Sender, bounded};
 use redirector_base::breaker::Breaker;
 use redirector_base::{file, worker};
 use redirector_policy::event::Event;
+use redirector_status::history::OutageLog;
 
-use super::outage_log::OutageLog;
 use crate::event_log::EventLog;
 
 pub(super) const FILE: &str = "availability.json";

@@ -6,12 +6,10 @@ use std::net::IpAddr;
 use redirector_config::{Config, Prefix};
 use redirector_node::addresses::watch::UNREACHABLE_AFTER;
 use redirector_node::heartbeats::controller::ContactLoss;
-use redirector_policy::event::Moment;
-use redirector_policy::event::{Detection, Event};
+use redirector_policy::event::{Detection, Event, Moment};
+use redirector_status::history::{FailoverTimes, OutageCause, RecordedOutage};
 use redirector_types::node::NodeId;
 
-use super::FailoverTimes;
-use super::outage_log::{OutageCause, RecordedOutage};
 use crate::member::Cluster;
 use crate::vip::HolderChange;
 

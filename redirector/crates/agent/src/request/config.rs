@@ -6,10 +6,9 @@ use std::net::IpAddr;
 use redirector_base::net::arp_nd::packet::Mac;
 use redirector_config::ConfigVersion;
 use redirector_policy::state::ContentChange;
+use redirector_status::rates::RateSample;
 use redirector_status::redundancy::MemberReport;
 use serde::{Deserialize, Serialize};
-
-use crate::rates::RateSample;
 
 /// A request to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]

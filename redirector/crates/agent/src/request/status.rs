@@ -18,6 +18,8 @@ use redirector_health::shedding::shedder::LoadStatus;
 use redirector_node::shedding::metric::{AreaStatus, MetricStatus};
 use redirector_policy::event::Moment;
 use redirector_status::consensus::ConsensusStatus;
+use redirector_status::history::{FailoverTimes, NodeHistory};
+use redirector_status::rates::RateSample;
 use redirector_status::snapshot::NodeSnapshot;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
@@ -26,9 +28,8 @@ use utoipa::ToSchema;
 
 use super::reply::{Changed, Rejection};
 use crate::backends::BackendStatus;
-use crate::history::{FailoverTimes, NodeHistory};
 use crate::member::liveness_status::LivenessStatus;
-use crate::rates::{RateSample, ServedRates};
+use crate::rates::ServedRates;
 use crate::vip::floating::FloatingStatus;
 
 /// A part of the agent's state.

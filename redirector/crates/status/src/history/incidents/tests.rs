@@ -3,7 +3,7 @@ use redirector_types::node::NodeId;
 
 use super::seen::Transition::{self, *};
 use super::*;
-use crate::api::view::past::tests::{START_MS, at, cluster};
+use crate::history::cluster::tests::{START_MS, at, cluster};
 
 /// Time, the nodes that see it, what they see, and its subjects. Suspicions follow 300 ms without contact.
 type Line<'a> = (u64, &'a [usize], Transition, &'a str);

@@ -2,7 +2,7 @@
 
 use redirector_policy::event::{Event, LoggedEvent};
 
-use super::super::past::PlacedHistory;
+use crate::history::PlacedHistory;
 
 /// What an event means for an incident. The names follow those of [`Event`]; "back" includes a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

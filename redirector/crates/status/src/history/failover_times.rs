@@ -35,7 +35,8 @@ impl Default for TimeHistogram {
 }
 
 impl TimeHistogram {
-    pub(crate) fn record(&mut self, time_ms: u64) {
+    /// Counts one time.
+    pub fn record(&mut self, time_ms: u64) {
         self.buckets.iter_mut().filter(|(bound, _)| time_ms <= *bound).for_each(|(_, count)| *count += 1);
         self.count += 1;
         self.sum_ms += time_ms;

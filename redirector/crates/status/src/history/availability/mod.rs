@@ -3,40 +3,31 @@
 mod count;
 mod intervals;
 
+pub use count::count;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 
-use super::{Source, incidents, past};
-use crate::api::Problem;
-
-/// Five nines: 5 minutes and 15 seconds a year.
-const TARGET_PERCENT: f64 = 99.999;
-
-// Arguments of the command, and parameters of the route.
-#[derive(Clone, Debug, Serialize, Deserialize, IntoParams, clap::Args)]
-#[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct AvailabilityOptions {
-    /// Show only this service, with each of its outages.
-    pub(crate) service: Option<String>,
-    /// Show this day, its month and its year instead of today's, as in 2026-12-25.
-    #[arg(long)]
-    pub(crate) date: Option<String>,
-    /// The share of time that a service should be up. The rest is the budget.
-    #[arg(long, value_name = "PERCENT", default_value_t = TARGET_PERCENT)]
-    pub(crate) target: f64,
+/// Selects the downtime to count.
+#[derive(Debug)]
+pub struct AvailabilityQuery {
+    /// `None` selects all services.
+    pub service: Option<String>,
+    /// A day such as `2026-12-25`, with its month and its year. `None` is today.
+    pub date: Option<String>,
+    /// The share of time that a service should be up, in per cent.
+    pub target: f64,
 }
 
-impl Default for AvailabilityOptions {
-    fn default() -> Self {
-        Self { service: None, date: None, target: TARGET_PERCENT }
-    }
-}
-
-/// Returns the downtime by the records of all nodes that respond. It needs the agent.
-pub(crate) fn availability(source: &dyn Source, options: &AvailabilityOptions) -> Result<Availability, Problem> {
-    let history = past::collect(source)?;
-    count::count(&history, &incidents::find(&history), options)
+/// Why a query is rejected.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages say it")]
+pub enum QueryError {
+    #[error("the target {0} is not between 0 and 100 per cent")]
+    Target(f64),
+    #[error("{0:?} is not a date: write it as in 2026-12-25")]
+    Date(String),
+    #[error("there is no service {0}: `redirector get services` lists them")]
+    UnknownService(String),
 }
 
 /// The response of `GET /v1/availability`. All times are by the wall clock of the node that responds, in ms since 1970.

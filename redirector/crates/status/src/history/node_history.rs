@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use redirector_policy::event::LoggedEvent;
-use redirector_policy::event::Moment;
+use redirector_policy::event::{LoggedEvent, Moment};
 use serde::{Deserialize, Serialize};
 
 use super::outage_log::OutageLog;

@@ -11,9 +11,7 @@ use seen::{ContextEvent, Seen};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Source;
-use super::past::{self, ClusterHistory};
-use crate::api::Problem;
+use super::ClusterHistory;
 
 /// The response of `GET /v1/incidents`. All times are by the wall clock of the node that responds, in ms since 1970.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -102,14 +100,8 @@ pub enum Stage {
     Redundant,
 }
 
-/// Returns the incidents in the event logs of all nodes that respond. It needs the agent.
-pub(crate) fn incidents(source: &dyn Source) -> Result<Incidents, Problem> {
-    let history = past::collect(source)?;
-    Ok(Incidents { incidents: find(&history), unanswered: history.unanswered })
-}
-
 /// Puts the events of all nodes together.
-pub(super) fn find(history: &ClusterHistory) -> Vec<Incident> {
+pub fn find(history: &ClusterHistory) -> Vec<Incident> {
     let mut events = Vec::new();
     let mut others = Vec::new();
     for node in &history.nodes {

@@ -12,14 +12,12 @@ use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
-use redirector_agent::history::{OffTime, OutageCause, RecordedOutage};
 use redirector_types::node::NodeId;
 
 use super::intervals::Intervals;
-use super::{Availability, AvailabilityOptions, Outage, Period, ServiceAvailability};
-use crate::api::Problem;
-use crate::api::view::past::{ClusterHistory, PlacedHistory};
-use crate::api::view::{FaultKind, Incident};
+use super::{Availability, AvailabilityQuery, Outage, Period, QueryError, ServiceAvailability};
+use crate::history::incidents::{FaultKind, Incident};
+use crate::history::{ClusterHistory, OffTime, OutageCause, PlacedHistory, RecordedOutage};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -62,27 +60,28 @@ impl<'a> NodeRecords<'a> {
 }
 
 /// Returns the availability of the services that this node knows.
-pub(super) fn count(
+///
+/// # Errors
+/// The query has an invalid target or date, or an unknown service.
+pub fn count(
     history: &ClusterHistory,
     incidents: &[Incident],
-    options: &AvailabilityOptions,
-) -> Result<Availability, Problem> {
+    options: &AvailabilityQuery,
+) -> Result<Availability, QueryError> {
     let target_percent = options.target;
     if !(target_percent > 0.0 && target_percent < 100.0) {
-        return Err(Problem::bad_request(format!("the target {target_percent} is not between 0 and 100 per cent")));
+        return Err(QueryError::Target(target_percent));
     }
     let date = options.date.clone().unwrap_or_else(|| date_of(history.now_ms));
     let Some(periods) = calendar(&date) else {
-        return Err(Problem::bad_request(format!("{date:?} is not a date: write it as in 2026-12-25")));
+        return Err(QueryError::Date(date));
     };
     let mut names: BTreeSet<&String> =
         history.nodes.iter().flat_map(|node| node.history.outage_log.services.keys()).collect();
     if let Some(wanted) = &options.service {
         names.retain(|name| *name == wanted);
         if names.is_empty() {
-            return Err(Problem::not_found(format!(
-                "there is no service {wanted}: `redirector get services` lists them"
-            )));
+            return Err(QueryError::UnknownService(wanted.clone()));
         }
     }
     let records: Vec<NodeRecords<'_>> = history.nodes.iter().map(NodeRecords::of).collect();
@@ -266,10 +265,10 @@ fn calendar(date: &str) -> Option<[CalendarPeriod; 3]> {
 
 #[cfg(test)]
 mod tests {
-    use redirector_agent::history::ObservedSpan;
 
     use super::*;
-    use crate::api::view::past::tests::{at, cluster};
+    use crate::history::ObservedSpan;
+    use crate::history::cluster::tests::{at, cluster};
 
     /// Time of the day at which the samples start.
     const MORNING_MS: u64 = 8 * 3_600_000;
@@ -290,8 +289,8 @@ mod tests {
         }));
     }
 
-    fn options(date: Option<&str>, target: f64) -> AvailabilityOptions {
-        AvailabilityOptions { service: None, date: date.map(str::to_owned), target }
+    fn options(date: Option<&str>, target: f64) -> AvailabilityQuery {
+        AvailabilityQuery { service: None, date: date.map(str::to_owned), target }
     }
 
     #[test]
@@ -387,7 +386,8 @@ mod tests {
     #[test]
     fn wrong_options_are_rejected() {
         for wrong in [options(Some("2027-02-30"), 99.0), options(Some("today"), 99.0), options(None, 100.0)] {
-            assert_eq!(count(&cluster(1, 0), &[], &wrong).unwrap_err().status, 400, "{wrong:?}");
+            let result = count(&cluster(1, 0), &[], &wrong);
+            assert!(matches!(result, Err(QueryError::Date(_) | QueryError::Target(_))), "{wrong:?}");
         }
     }
 }

@@ -92,14 +92,14 @@ pub enum OutageCause {
 
 impl OutageLog {
     /// Starts a span. Outages of the last one end with that.
-    pub(super) fn begin_span(&mut self, now: Moment) {
+    pub fn begin_span(&mut self, now: Moment) {
         self.end_span();
         self.spans.push(ObservedSpan { start: now, length_ms: 0 });
     }
 
     /// Starts a span after a pause of the agent. Outages reach across a short pause. After a long one, those of the
     /// services that are still `down` start again.
-    pub(super) fn resume(&mut self, down: impl IntoIterator<Item = (String, u64)>, now: Moment) {
+    pub fn resume(&mut self, down: impl IntoIterator<Item = (String, u64)>, now: Moment) {
         if !self.spans.last().is_some_and(|span| span.ends_shortly_before(now)) {
             self.begin_span(now);
             return self.open(down, now);
@@ -109,12 +109,12 @@ impl OutageLog {
     }
 
     /// Ends the outages, since nothing is known about the time after the last span.
-    pub(super) fn end_span(&mut self) {
+    pub fn end_span(&mut self) {
         self.outages.iter_mut().for_each(|outage| outage.is_open = false);
     }
 
     /// Extends the last span and the open outages until `now`.
-    pub(super) fn advance(&mut self, now: Moment) {
+    pub fn advance(&mut self, now: Moment) {
         let since = |start: Moment| now.uptime_ms.saturating_sub(start.uptime_ms);
         if let Some(span) = self.spans.last_mut() {
             span.length_ms = since(span.start);
@@ -125,13 +125,13 @@ impl OutageLog {
     }
 
     /// Sets the configured services. Returns whether they have changed.
-    pub(super) fn set_services<'a>(&mut self, names: impl Iterator<Item = &'a String>, now: Moment) -> bool {
+    pub fn set_services<'a>(&mut self, names: impl Iterator<Item = &'a String>, now: Moment) -> bool {
         let services = names.map(|name| (name.clone(), self.services.get(name).copied().unwrap_or(now))).collect();
         std::mem::replace(&mut self.services, services) != self.services
     }
 
     /// Opens outages of services without a backend. Each comes with the uptime at which it was last seen up.
-    pub(super) fn open(&mut self, services: impl IntoIterator<Item = (String, u64)>, now: Moment) {
+    pub fn open(&mut self, services: impl IntoIterator<Item = (String, u64)>, now: Moment) {
         let earliest = self.observed_since(now).uptime_ms;
         let mut groups: BTreeMap<u64, (u64, BTreeSet<String>)> = BTreeMap::new();
         for (service, alive_at) in services {
@@ -157,7 +157,7 @@ impl OutageLog {
     }
 
     /// Ends the outages of these services at the end of the last span.
-    pub(super) fn close(&mut self, back: &BTreeSet<String>) {
+    pub fn close(&mut self, back: &BTreeSet<String>) {
         let mut ended = Vec::new();
         for outage in self.outages.iter_mut().filter(|outage| outage.is_open && !outage.services.is_disjoint(back)) {
             if outage.services.is_subset(back) {
@@ -172,7 +172,7 @@ impl OutageLog {
 
     /// Prepares the outage log for the disk. After a reboot only the wall clock places a record, so it follows that
     /// clock now.
-    pub(super) fn tidy(&mut self, now: Moment) {
+    pub fn tidy(&mut self, now: Moment) {
         let spans = self.spans.iter_mut().map(|span| &mut span.start);
         let outages = self.outages.iter_mut().map(|outage| &mut outage.start);
         let off_times = self.off_times.iter_mut().map(|off| &mut off.start);
