@@ -43,8 +43,6 @@ pub(crate) struct ActiveConfig {
     mode: Option<XdpMode>,
     /// `apply` sends a text twice, to compare and to apply it. A large one takes long to read.
     last_read: Mutex<Option<LastRead>>,
-    /// The last comparison, for the same reason.
-    last_diff: Mutex<Option<LastDiff>>,
     pub(crate) writer: ConfigWriter,
     pub(super) traffic: TrafficSamples,
     pub(super) files: OperatorFiles,
@@ -56,21 +54,14 @@ pub(crate) struct ActiveConfig {
     pub(super) pending_proposal: Option<oneshot::Receiver<bool>>,
 }
 
-/// The last text that was read.
+/// The last text that was read. It is valid until the running configuration changes.
 struct LastRead {
     text: String,
-    /// The running version at that time. The result depends on its members.
-    version: ConfigVersion,
     config: Config,
     /// Whether the text is known to have only shared tables.
     is_shared: bool,
-}
-
-/// What a configuration would change.
-struct LastDiff {
-    now: Config,
-    next: Config,
-    changes: Vec<String>,
+    /// What it would change. `None` until that is needed.
+    changes: Option<Vec<String>>,
 }
 
 impl ActiveConfig {
@@ -87,7 +78,6 @@ impl ActiveConfig {
             ca_secrets: Mutex::default(),
             mode,
             last_read: Mutex::default(),
-            last_diff: Mutex::default(),
             writer: ConfigWriter::new(&running.node.data_dir, disk),
             traffic: TrafficSamples::default(),
             files: OperatorFiles::start(node_file, &running.node.data_dir, first_file)?,
@@ -149,9 +139,8 @@ impl ActiveConfig {
         text: &str,
         read: impl FnOnce() -> Result<(Config, bool), Diagnostics>,
     ) -> Result<Config, Diagnostics> {
-        let version = self.saved.version;
         let mut last_read = self.last_read.lock();
-        if let Some(last) = last_read.as_ref().filter(|last| last.text == text && last.version == version) {
+        if let Some(last) = last_read.as_ref().filter(|last| last.text == text) {
             return Ok(last.config.clone());
         }
         // A provisional configuration is not that of the saved text.
@@ -163,7 +152,7 @@ impl ActiveConfig {
         override_mode(&mut config, self.mode);
         check_advertise(name, &config, &self.running.vips)?;
         decide_advertise(&mut config, &self.running.vips);
-        *last_read = Some(LastRead { text: text.to_owned(), version, config: config.clone(), is_shared });
+        *last_read = Some(LastRead { text: text.to_owned(), config: config.clone(), is_shared, changes: None });
         Ok(config)
     }
 
@@ -180,14 +169,23 @@ impl ActiveConfig {
 
     /// Returns what a configuration would change.
     pub(crate) fn changes_to(&self, next: &Config) -> Vec<String> {
-        let mut last_diff = self.last_diff.lock();
-        if let Some(last) = last_diff.as_ref().filter(|last| last.now == self.configured && last.next == *next) {
-            return last.changes.clone();
+        match self.last_read.lock().as_mut().filter(|last| last.config == *next) {
+            Some(last) => last.changes.get_or_insert_with(|| self.diff(next)).clone(),
+            None => self.diff(next),
         }
-        let changes: Vec<String> =
-            redirector_config::diff(&self.configured, next).iter().map(ToString::to_string).collect();
-        *last_diff = Some(LastDiff { now: self.configured.clone(), next: next.clone(), changes: changes.clone() });
-        changes
+    }
+
+    fn diff(&self, next: &Config) -> Vec<String> {
+        redirector_config::diff(&self.configured, next).iter().map(ToString::to_string).collect()
+    }
+
+    /// Records the configuration that the maps have got.
+    pub(crate) fn set_running(&mut self, configured: Config, saved: SavedConfig) {
+        debug_assert_eq!(configured.node.id, self.running.node.id, "a node keeps its id while it runs");
+        self.running = saved.managed.add_to(configured.clone());
+        self.configured = configured;
+        self.saved = saved;
+        *self.last_read.get_mut() = None;
     }
 
     /// Returns the running version, unless a client expects another one.

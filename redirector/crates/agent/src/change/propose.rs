@@ -40,10 +40,11 @@ const ADDRESSES_MAX: usize = 16;
 
 impl Agent {
     /// Proposes an operator's file, which may be stale or partial. The members that it does not list stay. `force`
-    /// allows it to remove floating VIPs, all services, or some that have traffic.
+    /// allows it to remove floating VIPs, all services, or some that have traffic. The nodes return to the version
+    /// before unless the operator confirms it within the time `confirm`.
     ///
     /// # Errors
-    /// Fails if the file lacks a floating VIP, or [`Self::apply`] rejects it. The running configuration stays.
+    /// Fails if the file is invalid or lacks a floating VIP, or [`Self::apply`] rejects it. The running configuration stays.
     pub(crate) async fn apply_file(
         &mut self,
         name: &str,
@@ -54,31 +55,29 @@ impl Agent {
         by: &str,
     ) -> Result<Change, ApplyError> {
         let text = self.config.keep_unlisted(text).text;
+        let mut next = self.config.parse(name, &text)?;
+        next.confirm_within = confirm.unwrap_or_default();
         if !force {
-            rules::check_floating_vips(&self.config.configured, &self.config.parse(name, &text)?)?;
+            rules::check_floating_vips(&self.config.configured, &next)?;
         }
-        self.apply(name, &text, expect, confirm, Removals { force, members: &[] }, by).await
+        self.apply(&next, &text, expect, Removals { force, members: &[] }, by).await
     }
 
-    /// Proposes a configuration to the cluster. All nodes apply it after the decision. They return to the version before
-    /// unless somebody confirms it within the time `confirm`. `by` says who asked for it.
+    /// Proposes a configuration to the cluster. All nodes apply it after the decision. `by` says who asked for it.
     ///
     /// # Errors
-    /// Fails if the text is invalid, `expect` is not the running version, a safety check rejects the change, or this
+    /// Fails if `expect` is not the running version, a safety check rejects the change, or this
     /// host cannot run it. The running configuration stays.
     pub(super) async fn apply(
-        &mut self,
-        name: &str,
+        &self,
+        next: &Config,
         text: &str,
         expect: Option<ConfigVersion>,
-        confirm: Option<Duration>,
         removals: Removals<'_>,
         by: &str,
     ) -> Result<Change, ApplyError> {
-        let mut next = self.config.parse(name, text)?;
-        next.confirm_within = confirm.unwrap_or_default();
-        let mut change = self.change(&next, text, expect, removals, by)?;
-        let programs = self.check_compatibility(&next).await?;
+        let mut change = self.change(next, text, expect, removals, by)?;
+        let programs = self.check_compatibility(next).await?;
         if let Change::Asked(pending) = &mut change {
             pending.programs = Some(programs);
             pending.disk = Some(self.config.writer.for_test_write(&self.config.saved));
@@ -98,16 +97,16 @@ impl Agent {
         force: bool,
         by: &str,
     ) -> Result<(Change, Warnings), ApplyError> {
-        const NAME: &str = "the changed configuration";
         let version = self.config.check_version(expect)?;
         let text = edits.iter().try_fold(self.config.saved.content.text.to_string(), |text, edit| edit.apply(&text))?;
         // Such a text would keep the member that the edit removes.
         if !self.config.running.members.is_empty() && !text::has_table(&text, "member") {
             return Err(UnsafeChange::NoMembers.into());
         }
-        let (_, warnings) = self.review(NAME, &text).await?;
+        let next = self.config.parse("the changed configuration", &text)?;
+        let warnings = self.warnings(&next).await?;
         let members: Vec<&str> = edits.iter().filter(|edit| removes_member(edit)).map(|edit| &*edit.name).collect();
-        Ok((self.apply(NAME, &text, Some(version), None, Removals { force, members: &members }, by).await?, warnings))
+        Ok((self.apply(&next, &text, Some(version), Removals { force, members: &members }, by).await?, warnings))
     }
 
     /// Reads the certificates again, and proposes the operator's file if it has edits that are not applied. Also returns
@@ -184,29 +183,29 @@ impl Agent {
         ConfigRequest::Check { base: state.config.version, change, force }
     }
 
-    /// As [`Self::review`], for what [`Self::apply_file`] would apply.
+    /// Returns what [`Self::apply_file`] would change, and what an operator should know before.
     pub(crate) async fn review_file(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
         let completed = self.config.keep_unlisted(text);
-        let (changes, mut warnings) = self.review(name, &completed.text).await?;
+        let next = self.config.parse(name, &completed.text)?;
+        let mut warnings = self.warnings(&next).await?;
         warnings.known.extend(warnings::unlisted_members(name, &completed.unlisted));
-        Ok((changes, warnings))
+        Ok((self.config.changes_to(&next), warnings))
     }
 
-    /// Returns what a configuration would change, and what an operator should know before applying it.
+    /// Returns what an operator should know before applying a configuration.
     ///
     /// # Errors
-    /// The configuration is invalid, or the kernel's list of interfaces cannot be read.
-    pub(super) async fn review(&self, name: &str, text: &str) -> Result<(Vec<String>, Warnings), ApplyError> {
-        let next = self.config.parse(name, text)?;
+    /// The kernel's list of interfaces cannot be read.
+    pub(super) async fn warnings(&self, next: &Config) -> Result<Warnings, ApplyError> {
         let interfaces = netlink::interfaces().await?;
         let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();
-        let mut warnings = redirector_config::warnings(&next, &addresses);
-        let hops = new_next_hops(&self.config.running, &next, &interfaces);
-        warnings.extend(self.panic_warnings(&next));
-        warnings.extend(lost_pools(&self.data_plane.desired, &next));
-        warnings.extend(warnings::changed_translations(&self.config.running, &next));
-        warnings.extend(warnings::removals(&self.config.running, &next));
-        Ok((self.config.changes_to(&next), Warnings { known: warnings, hops }))
+        let mut warnings = redirector_config::warnings(next, &addresses);
+        let hops = new_next_hops(&self.config.running, next, &interfaces);
+        warnings.extend(self.panic_warnings(next));
+        warnings.extend(lost_pools(&self.data_plane.desired, next));
+        warnings.extend(warnings::changed_translations(&self.config.running, next));
+        warnings.extend(warnings::removals(&self.config.running, next));
+        Ok(Warnings { known: warnings, hops })
     }
 
     /// Checks that a configuration removes neither all services nor one that has traffic on this node.

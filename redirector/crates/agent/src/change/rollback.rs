@@ -30,11 +30,11 @@ impl Agent {
             None => previous_distinct_version(&self.config.saved, &self.config.configured)?,
         };
         let content = self.config.saved.content_of(to).ok_or(HistoryError::Unknown(to))?;
-        let name = format!("version {to}");
         let running = &self.config.configured;
         let text = text_to_restore(&content.text, &content.objects.with_own(running), running);
-        let (_, warnings) = self.review(&name, &text).await?;
-        Ok((self.apply(&name, &text, Some(present), None, Removals { force, members: &[] }, by).await?, warnings))
+        let next = self.config.parse(&format!("version {to}"), &text)?;
+        let warnings = self.warnings(&next).await?;
+        Ok((self.apply(&next, &text, Some(present), Removals { force, members: &[] }, by).await?, warnings))
     }
 
     /// Proposes to keep the running version, which awaits its confirmation.
@@ -52,6 +52,7 @@ impl Agent {
             return Err(error.into());
         }
         let text = self.config.saved.content.text.clone();
-        self.apply("the confirmed version", &text, Some(present), None, Removals::default(), by).await
+        let next = self.config.parse("the confirmed version", &text)?;
+        self.apply(&next, &text, Some(present), Removals::default(), by).await
     }
 }

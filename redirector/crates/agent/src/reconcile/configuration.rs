@@ -299,9 +299,7 @@ impl Agent {
         self.cluster.node.prepare_tables(&self.data_plane.desired, &mut desired, committed.as_deref(), Time::now());
         self.data_plane.install(desired, refreshed).await?;
         self.unchecked_since.get_or_insert(self.config.saved.running_version());
-        self.config.running = saved.managed.add_to(next.clone());
-        self.config.configured = next;
-        self.config.saved = saved;
+        self.config.set_running(next, saved);
         Ok(())
     }
 }
