@@ -15,8 +15,10 @@ use redirector_base::wall_clock::wall_clock_ms;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::access::author;
 use redirector_policy::event::Event;
-use redirector_policy::state::{Command, Drill, DrillResult, LogIndex, MemberState};
+use redirector_policy::state::{Command, Drill, LogIndex, MemberState};
 use redirector_policy::summary::summary;
+use redirector_status::consensus::ConsensusStatus;
+use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
@@ -24,11 +26,14 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::change::error::ApplyError;
-use super::change::outcome::PendingChange;
 use super::request::drill::{DrillOptions, DrillRequest, DrillResponse};
 use super::request::peer::{CallError, Caller, call};
 use super::request::{Changed, Rejection, Reply, send};
-use super::{Agent, ConsensusStatus, LivenessStatus};
+use crate::change::active::ActiveConfig;
+use crate::event_log::EventLog;
+use crate::member::Cluster;
+use crate::member::liveness_status::LivenessStatus;
+use crate::vip::floating::FloatingStatus;
 
 /// How long a drill may keep a node unreachable.
 const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(60);
@@ -68,6 +73,56 @@ pub(super) struct Drills {
     next: Option<oneshot::Receiver<Duration>>,
 }
 
+impl Drills {
+    /// Makes this node unreachable if a drill is due, and logs the drill's end. A new agent finds a drill in the map.
+    pub(super) fn update(&mut self, cluster: &Cluster, event_log: &EventLog) {
+        self.note_last_drill(cluster);
+        match self.next.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Ok(duration)) => self.become_unreachable(cluster, event_log, duration),
+            // The commit has failed or timed out. Keeping the receiver would block all later drills.
+            Some(Err(TryRecvError::Closed)) => self.next = None,
+            Some(Err(TryRecvError::Empty)) | None => {}
+        }
+        let until = Time::from_nanos(cluster.liveness.maps.local_status().drill_until.load());
+        if until != Time::ZERO {
+            cluster.messaging.iter().for_each(|peers| peers.transport().set_drill_until(until.as_nanos()));
+            if Time::now() >= until {
+                Self::log_end_of_drill(cluster, event_log, until);
+            }
+        }
+    }
+
+    /// Returns the last committed drill, and notes when it was first seen.
+    fn note_last_drill(&mut self, cluster: &Cluster) -> Option<Drill> {
+        let drill = cluster.state()?.drill;
+        let index = drill.map_or(LogIndex::NONE, |drill| drill.index);
+        if self.seen.0 != index {
+            self.seen = (index, Time::now());
+        }
+        drill
+    }
+
+    fn become_unreachable(&mut self, cluster: &Cluster, event_log: &EventLog, duration: Duration) {
+        debug_assert!(DURATIONS.contains(&duration), "nothing but its deadline ends a drill");
+        self.next = None;
+        let local_status = cluster.liveness.maps.local_status();
+        // Otherwise the last dropped packet of an earlier drill would be logged for this one.
+        local_status.last_loss.store(0);
+        local_status.drill_until.store((Time::now() + duration).as_nanos());
+        event_log.record(Event::DrillStarted { duration });
+    }
+
+    fn log_end_of_drill(cluster: &Cluster, event_log: &EventLog, until: Time) {
+        let local_status = cluster.liveness.maps.local_status();
+        let last_loss = Time::from_nanos(local_status.last_loss.load());
+        if last_loss != Time::ZERO {
+            event_log.record(Event::DrillLoss { at_ms: last_loss.min(until).as_millis() });
+        }
+        event_log.record(Event::DrillEnded { at_ms: until.as_millis() });
+        local_status.drill_until.store(0);
+    }
+}
+
 /// Returns why no node may fail now. `None`: the cluster is redundant, and no node is on its way in or out.
 pub fn rejection_reason(consensus: &ConsensusStatus, liveness: &LivenessStatus) -> Option<String> {
     if !consensus.redundant || consensus.has_lost_redundancy() {
@@ -81,7 +136,18 @@ pub fn rejection_reason(consensus: &ConsensusStatus, liveness: &LivenessStatus) 
     Some(format!("{} is {}", name(peer.node), peer.state.as_str()))
 }
 
-impl Agent {
+/// Checks a request for a drill, and starts the drill.
+pub(crate) struct DrillStarter<'a> {
+    pub(crate) drills: &'a mut Drills,
+    pub(crate) config: &'a ActiveConfig,
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) desired: &'a DesiredTables,
+    pub(crate) event_log: &'a EventLog,
+    pub(crate) consensus: Option<ConsensusStatus>,
+    pub(crate) floating: Vec<FloatingStatus>,
+}
+
+impl DrillStarter<'_> {
     /// Begins a drill of any node. The response comes [`LEAD_TIME`] before the node becomes unreachable.
     pub(super) fn start_drill(&mut self, node: NodeId, options: DrillOptions, by: String, reply: Reply<Changed>) {
         let started = self.check_drill(node, options).and_then(|()| {
@@ -111,12 +177,6 @@ impl Agent {
         });
     }
 
-    /// Proposes the result of the last drill.
-    pub(super) fn report_drill(&self, node: NodeId, result: DrillResult) -> Result<PendingChange, ApplyError> {
-        let proposal = self.cluster.consensus()?.proposal(Some(Command::ReportDrill { node, result }));
-        Ok(PendingChange::of(proposal, format!("keep the result of the drill of {}", name(node))))
-    }
-
     /// Checks what any node can: the length of the drill, and the state of the cluster.
     fn check_drill(&mut self, node: NodeId, options: DrillOptions) -> Result<(), DrillError> {
         // A shorter drill could end before the peers' heartbeats time out, and would test nothing.
@@ -125,13 +185,13 @@ impl Agent {
             return Err(DrillError::Duration(shortest, *DURATIONS.end()));
         }
         // The others notice an unreachable node only after a while.
-        if let Some(Drill { node, duration_ms, result: None, .. }) = self.note_last_drill()
+        if let Some(Drill { node, duration_ms, result: None, .. }) = self.drills.note_last_drill(self.cluster)
             && self.drills.seen.1.elapsed() < COMMIT_TIMEOUT + LEAD_TIME + Duration::from_millis(duration_ms)
         {
             return Err(DrillError::Running(name(node)));
         }
-        let status = self.consensus_status(&self.config_response()).ok_or(ApplyError::NoCluster)?;
-        if let Some(why) = rejection_reason(&status, &self.cluster.liveness.status(self.cluster.node.controller())) {
+        let status = self.consensus.as_ref().ok_or(ApplyError::NoCluster)?;
+        if let Some(why) = rejection_reason(status, &self.cluster.liveness.status(self.cluster.node.controller())) {
             return Err(DrillError::NotRedundant(why));
         }
         let serves = status.members.iter().any(|member| member.node == node && member.state == MemberState::Up);
@@ -191,8 +251,8 @@ impl Agent {
     /// Returns what clients will notice if this node becomes unreachable, besides the usual gap.
     fn drill_warnings(&self, force: bool) -> Result<Vec<String>, DrillError> {
         let me = name(self.config.running.node.id);
-        let held = self.floating_status().into_iter().filter(|floating| floating.is_held);
-        let held: Vec<String> = held.flat_map(|floating| floating.group.vips).map(|vip| vip.to_string()).collect();
+        let held = self.floating.iter().filter(|floating| floating.is_held);
+        let held: Vec<String> = held.flat_map(|floating| &floating.group.vips).map(|vip| vip.to_string()).collect();
         let mut warnings = Vec::new();
         if !held.is_empty() {
             warnings.push(format!("{me} holds the floating VIP {}, whose connections break", summary(&held)));
@@ -202,7 +262,7 @@ impl Agent {
             warnings
                 .push(format!("{group} is active on {me}, and gets no traffic: run `redirector move {group}` first"));
         }
-        if self.data_plane.desired.local_pools().any(|pool| !state.groups.contains_key(pool)) {
+        if self.desired.local_pools().any(|pool| !state.groups.contains_key(pool)) {
             warnings.push(format!("a backend runs on {me}, and its connections stall or break"));
         }
         if !force && !warnings.is_empty() {
@@ -215,53 +275,6 @@ impl Agent {
             warnings.push(format!("without BFD, routers send packets for {vips} to {me} during the whole drill"));
         }
         Ok(warnings)
-    }
-
-    /// Returns the last committed drill, and notes when it was first seen.
-    fn note_last_drill(&mut self) -> Option<Drill> {
-        let drill = self.cluster.state()?.drill;
-        let index = drill.map_or(LogIndex::NONE, |drill| drill.index);
-        if self.drills.seen.0 != index {
-            self.drills.seen = (index, Time::now());
-        }
-        drill
-    }
-
-    /// Makes this node unreachable if a drill is due, and logs the drill's end. A new agent finds a drill in the map.
-    pub(super) fn update_drill(&mut self) {
-        self.note_last_drill();
-        match self.drills.next.as_mut().map(oneshot::Receiver::try_recv) {
-            Some(Ok(duration)) => self.become_unreachable(duration),
-            // The commit has failed or timed out. Keeping the receiver would block all later drills.
-            Some(Err(TryRecvError::Closed)) => self.drills.next = None,
-            Some(Err(TryRecvError::Empty)) | None => {}
-        }
-        let until = Time::from_nanos(self.cluster.liveness.maps.local_status().drill_until.load());
-        if until != Time::ZERO {
-            self.cluster.messaging.iter().for_each(|peers| peers.transport().set_drill_until(until.as_nanos()));
-            if Time::now() >= until {
-                self.log_end_of_drill(until);
-            }
-        }
-    }
-
-    fn become_unreachable(&mut self, duration: Duration) {
-        self.drills.next = None;
-        let local_status = self.cluster.liveness.maps.local_status();
-        // Otherwise the last dropped packet of an earlier drill would be logged for this one.
-        local_status.last_loss.store(0);
-        local_status.drill_until.store((Time::now() + duration).as_nanos());
-        self.event_log.record(Event::DrillStarted { duration });
-    }
-
-    fn log_end_of_drill(&mut self, until: Time) {
-        let local_status = self.cluster.liveness.maps.local_status();
-        let last_loss = Time::from_nanos(local_status.last_loss.load());
-        if last_loss != Time::ZERO {
-            self.event_log.record(Event::DrillLoss { at_ms: last_loss.min(until).as_millis() });
-        }
-        self.event_log.record(Event::DrillEnded { at_ms: until.as_millis() });
-        local_status.drill_until.store(0);
     }
 }
 

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use redirector_base::clock::TimeExt as _;
-use redirector_base::memory;
 use redirector_base::netlink::Event as NetlinkEvent;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
-use redirector_base::{netlink, systemd};
+use redirector_base::{memory, netlink, systemd};
 use redirector_config::{Config, XdpMode};
 use redirector_node::Input;
 use redirector_policy::event::Event;
@@ -47,90 +46,88 @@ pub async fn run<S>(
     memory::unmap_large_buffers();
     tracing::info!(config = %path.display(), "agent starting");
     let mut watch = netlink::watch()?;
-    let mut node = Agent::start(path, mode).await?;
-    node.update_drill();
+    let mut agent = Agent::start(path, mode).await?;
+    agent.drills.update(&agent.cluster, &agent.event_log);
     // Changes while no agent ran were not reported.
-    node.read_interfaces().await;
-    node.data_plane.read_next_hops().await;
+    agent.read_interfaces().await;
+    agent.data_plane.read_next_hops().await;
     // Before the first state is read, so that no later one is missed.
-    let mut decisions = node.cluster.decisions();
-    settle(&mut node).await;
-    let mut peer_requests = node.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
-    let mut liveness_changes = node.cluster.liveness.changes();
-    node.vips = Some(Vips::start(&node.config.running, &node.host.breakers, node.event_log.clone())?);
-    node.cluster.handle(Input::Started);
-    settle(&mut node).await;
-    let (mut requests, mut requested) = Handle::new(node.snapshot.clone());
-    requests.last_scan = node.data_plane.last_scan.clone();
-    let mut gate = Gate::new(node.config.running.cluster.id, node.event_log.clone());
-    let transport = node.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
+    let mut commits = agent.cluster.decisions();
+    settle(&mut agent).await;
+    let mut peer_requests = agent.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
+    let mut liveness_changes = agent.cluster.liveness.changes();
+    agent.vips = Some(Vips::start(&agent.config.running, &agent.host.breakers, agent.event_log.clone())?);
+    agent.cluster.handle(Input::Started);
+    settle(&mut agent).await;
+    let (mut requests, mut messages) = Handle::new(agent.snapshot.clone());
+    requests.last_scan = agent.data_plane.last_scan.clone();
+    let mut gate = Gate::new(agent.config.running.cluster.id, agent.event_log.clone());
+    let transport = agent.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
     let requests = requests.with_peers(transport.map(|transport| StatusPeers { transport }));
-    node.start_signing(&requests);
-    let _server = serve(&node.config.running, requests.clone())?;
+    agent.start_signing(&requests);
+    let _server = serve(&agent.config.running, requests.clone())?;
     let mut refresh = timer(REFRESH_INTERVAL);
     let mut verify = timer(next_hop_verifier::INTERVAL);
-    tracing::info!(node = node.config.running.node.name, version = %node.config.saved.version, "agent started");
-    node.event_log.record(Event::AgentStarted);
+    tracing::info!(node = agent.config.running.node.name, version = %agent.config.saved.version, "agent started");
+    agent.event_log.record(Event::AgentStarted);
     systemd::ready();
     memory::release_free_pages();
 
     let ending = loop {
-        if let Some(ending) = node.ending.take() {
+        if let Some(ending) = agent.ending.take() {
             break ending;
         }
         // Requests stay in their queues while a change is prepared. Their responses would be outdated at once.
-        let is_settled = !node.is_busy();
+        let is_settled = !agent.is_busy();
         tokio::select! {
-                    event = watch.next() => match event {
-                        Some(event) => {
-                            if matches!(event, NetlinkEvent::AddressesChanged | NetlinkEvent::Link { .. } | NetlinkEvent::Missed) {
-        node.host_repair.schedule_now();
-                            }
-                            handle_netlink_event(&mut node, event).await;
-                        }
-                        None => {
-                            tracing::warn!("the netlink socket failed, opening it again");
-                            watch = netlink::watch()?;
-                            handle_netlink_event(&mut node, NetlinkEvent::Missed).await;
-                        }
-                    },
-                    Some(message) = requested.recv(), if is_settled => {
-                        handle::respond(&mut node, message).await;
-                        node.cluster.handle(Input::AddressesStale);
-                    }
-                    Some(peer_request) = next_peer_request(&mut peer_requests), if is_settled => {
-                        if let Some((request, caller)) = gate.admit(peer_request) {
-                            handle::respond_to_peer(&mut node, &requests, request, caller).await;
-                        }
-                    }
-                    Ok(()) = decisions.changed() => node.cluster.handle(Input::Committed),
-                    Some(finished) = node.jobs.join_next() => node.finish_job(finished).await,
-                    Ok(()) = liveness_changes.changed() => node.cluster.handle(Input::PeersChanged),
-                    () = sleep(node.cluster.node.poll_timeout() - Time::now()) => {}
-                    _ = refresh.tick() => node.data_plane.refresh_next_hops().await,
-                    _ = verify.tick() => node.verify_next_hops().await,
-                    signal = signals.next(), if is_settled => match signal {
-                        ProcessSignal::Stop => {
-                            systemd::stopping();
-                            break Ending::Exit;
-                        }
-                        ProcessSignal::Reload => drop(tokio::spawn(reload(requests.clone()))),
-                    },
+            event = watch.next() => {
+                if event.is_none() {
+                    tracing::warn!("the netlink socket failed, opening it again");
+                    watch = netlink::watch()?;
                 }
+                handle_netlink_event(&mut agent, event.unwrap_or(NetlinkEvent::Missed)).await;
+            }
+            Some(message) = messages.recv(), if is_settled => {
+                handle::respond(&mut agent, message).await;
+                agent.cluster.handle(Input::AddressesStale);
+            }
+            Some(incoming) = next_peer_request(&mut peer_requests), if is_settled => {
+                if let Some((request, caller)) = gate.admit(incoming) {
+                    handle::respond_to_peer(&mut agent, &requests, request, caller).await;
+                }
+            }
+            Ok(()) = commits.changed() => agent.cluster.handle(Input::Committed),
+            Ok(()) = liveness_changes.changed() => agent.cluster.handle(Input::PeersChanged),
+            Some(finished) = agent.jobs.join_next() => agent.finish_job(finished).await,
+            () = sleep(agent.cluster.node.poll_timeout() - Time::now()) => {}
+            _ = refresh.tick() => agent.data_plane.refresh_next_hops().await,
+            _ = verify.tick() => agent.next_hop_verifier.verify(&agent.cluster.node, &agent.data_plane.desired).await,
+            signal = signals.next(), if is_settled => match signal {
+                ProcessSignal::Stop => {
+                    systemd::stopping();
+                    break Ending::Exit;
+                }
+                ProcessSignal::Reload => drop(tokio::spawn(reload(requests.clone()))),
+            },
+        }
         // After every event, so that a stream of events cannot starve the timers.
-        node.cluster.handle(Input::Timeout);
-        node.execute_outputs().await;
+        agent.cluster.handle(Input::Timeout);
+        agent.execute_outputs().await;
     };
-    if let Some(vips) = node.vips.take() {
+    stop(&mut agent).await;
+    Ok(ending)
+}
+
+async fn stop(agent: &mut Agent) {
+    if let Some(vips) = agent.vips.take() {
         vips.end().await;
     }
     // If this takes too long, peers detect the end of the connection themselves.
-    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, node.end()).await;
-    node.event_log.record(Event::AgentStopped);
-    node.history.end();
-    node.event_log.flush();
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, agent.end()).await;
+    agent.event_log.record(Event::AgentStopped);
+    agent.history.end();
+    agent.event_log.flush();
     tracing::info!("agent stopped; the data plane keeps forwarding");
-    Ok(ending)
 }
 
 /// Waits for a request of another agent. A node without peers gets none.
@@ -149,48 +146,57 @@ fn timer(period: Duration) -> Interval {
 }
 
 /// Carries out all outputs, and waits for all slow work. Only for the start, when no tick is due yet.
-async fn settle(node: &mut Agent) {
-    node.execute_outputs().await;
-    while let Some(finished) = node.jobs.join_next().await {
-        node.finish_job(finished).await;
-        node.execute_outputs().await;
+async fn settle(agent: &mut Agent) {
+    agent.execute_outputs().await;
+    while let Some(finished) = agent.jobs.join_next().await {
+        agent.finish_job(finished).await;
+        agent.execute_outputs().await;
     }
 }
 
-async fn handle_netlink_event(node: &mut Agent, event: NetlinkEvent) {
-    // A node holds VIPs only while their interfaces have a carrier and an address.
-    if matches!(event, NetlinkEvent::AddressesChanged | NetlinkEvent::Missed)
-        || matches!(event, NetlinkEvent::Link { .. }) && node.has_floating_vips()
-    {
-        node.cluster.handle(Input::AddressesStale);
-    }
+async fn handle_netlink_event(agent: &mut Agent, event: NetlinkEvent) {
     match event {
         NetlinkEvent::Neighbour(neighbour) => {
-            node.host.link_watch.handle_neighbour(&neighbour);
-            node.data_plane.neighbour(&neighbour);
+            agent.host.link_watch.handle_neighbour(&neighbour);
+            agent.data_plane.neighbour(&neighbour);
         }
-        NetlinkEvent::NeighbourGone { index, address } => node.data_plane.neighbour_gone(index, address),
-        NetlinkEvent::Link { index, carrier: false, .. } => node.interface_changed(index, false),
-        // The kernel deletes managed neighbour entries when the link goes down or the address is removed, and does not
-        // restore them.
-        NetlinkEvent::Link { .. } | NetlinkEvent::AddressesChanged | NetlinkEvent::Missed => {
-            match event {
-                NetlinkEvent::Link { index, .. } => {
-                    node.interface_changed(index, true);
-                    node.data_plane.restore_offloads(index).await;
-                }
-                NetlinkEvent::AddressesChanged => {}
-                _ => {
-                    node.host.link_watch.forget_neighbours();
-                    node.read_interfaces().await;
-                }
-            }
-            node.data_plane.mark_next_hops_stale();
-            node.cluster.handle(Input::InterfacesChanged);
-            node.cluster.handle(Input::NextHopsStale);
+        NetlinkEvent::NeighbourGone { index, address } => agent.data_plane.neighbour_gone(index, address),
+        NetlinkEvent::Link { index, carrier, .. } => handle_link_change(agent, index, carrier).await,
+        NetlinkEvent::LinkGone { index } => agent.interface_gone(index),
+        NetlinkEvent::AddressesChanged => handle_address_change(agent),
+        NetlinkEvent::Missed => {
+            agent.host.link_watch.forget_neighbours();
+            agent.read_interfaces().await;
+            handle_address_change(agent);
         }
-        NetlinkEvent::LinkGone { index } => node.interface_gone(index),
     }
+}
+
+async fn handle_link_change(agent: &mut Agent, index: u32, has_carrier: bool) {
+    agent.host_repair.schedule_now();
+    agent.interface_changed(index, has_carrier);
+    // A floating VIP needs a carrier too, and its interface may be one without XDP.
+    if !agent.floating_groups().is_empty() {
+        agent.cluster.handle(Input::AddressesStale);
+    }
+    if has_carrier {
+        agent.data_plane.restore_offloads(index).await;
+        restore_next_hops(agent);
+    }
+}
+
+fn handle_address_change(agent: &mut Agent) {
+    agent.host_repair.schedule_now();
+    // A node holds a VIP only while its interface has an address.
+    agent.cluster.handle(Input::AddressesStale);
+    restore_next_hops(agent);
+}
+
+/// The kernel deletes managed neighbour entries when a link goes down or an address is removed, and does not restore them.
+fn restore_next_hops(agent: &mut Agent) {
+    agent.data_plane.mark_next_hops_stale();
+    agent.cluster.handle(Input::InterfacesChanged);
+    agent.cluster.handle(Input::NextHopsStale);
 }
 
 /// Handles `SIGHUP`. Only the log gets the result.

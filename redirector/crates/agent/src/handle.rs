@@ -31,167 +31,170 @@ use crate::moment;
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
 
-fn status(node: &Agent, status: Status) -> StatusResponse {
-    let config = &node.config;
-    let liveness = &node.cluster.liveness;
+fn status(agent: &Agent, status: Status) -> StatusResponse {
+    let config = &agent.config;
+    let liveness = &agent.cluster.liveness;
     match status {
-        Status::Version => StatusResponse::Version(unchanged(node)),
+        Status::Version => StatusResponse::Version(unchanged(agent)),
         Status::Configuration => StatusResponse::Configuration(Configuration {
             version: config.saved.running_version(),
             text: config.saved.content.text.to_string(),
         }),
         Status::Nodes => StatusResponse::Nodes(NodesStatus {
-            liveness: Some(liveness.status(node.cluster.node.controller())),
-            consensus: node.consensus_status(&node.config_response()).map(Box::new),
+            liveness: Some(liveness.status(agent.cluster.node.controller())),
+            consensus: agent.consensus_status(&agent.config_response()).map(Box::new),
         }),
-        Status::Replication => match node.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
+        Status::Replication => match agent.cluster.messaging.as_ref().and_then(PeerMessaging::counters) {
             Some(counters) => {
                 StatusResponse::Replication { counters: serde_json::to_value(counters).unwrap_or_default() }
             }
             None => StatusResponse::Rejected(Rejection::permanent("this node does not replicate flows")),
         },
-        Status::Health => StatusResponse::Health { health: node.host.status(&config.running, &node.cluster.node) },
-        Status::Breakers => StatusResponse::Breakers { breakers: node.host.breakers.statuses() },
+        Status::Health => StatusResponse::Health { health: agent.host.status(&config.running, &agent.cluster.node) },
+        Status::Breakers => StatusResponse::Breakers { breakers: agent.host.breakers.statuses() },
         // The handle adds what takes longer.
         Status::Rates => {
-            let lost = node.cluster.peer_versions.rates.lost(Time::now()).map(|(peer, samples)| (name(peer), samples));
+            let lost = agent.cluster.peer_versions.rates.lost(Time::now()).map(|(peer, samples)| (name(peer), samples));
             StatusResponse::Rates(RatesStatus {
-                history: node.host.rates.samples(Time::now()),
+                history: agent.host.rates.samples(Time::now()),
                 lost: lost.collect(),
                 served: ServedRates::default(),
             })
         }
-        Status::Findings => StatusResponse::Findings { findings: Box::new(node.findings()) },
+        Status::Findings => StatusResponse::Findings { findings: Box::new(agent.findings()) },
         Status::Paths => StatusResponse::Paths { paths: liveness.path_status() },
         Status::Services => StatusResponse::Services(ServicesStatus {
-            down: node.cluster.node.backends().policy.summary().down_services.clone(),
+            down: agent.cluster.node.backends().policy.summary().down_services.clone(),
         }),
-        Status::Failovers => StatusResponse::Failovers { times: node.history.failover_times.clone() },
-        Status::Floating => StatusResponse::Floating { groups: node.floating_status() },
+        Status::Failovers => StatusResponse::Failovers { times: agent.history.failover_times.clone() },
+        Status::Floating => StatusResponse::Floating { groups: agent.floating_status() },
         Status::History => StatusResponse::History {
-            history: Box::new(node.history.summary(&node.config.running, &node.cluster.node)),
+            history: Box::new(agent.history.summary(&agent.config.running, &agent.cluster.node)),
         },
         Status::Clock => StatusResponse::Clock { now: moment::now() },
         Status::Backends => {
             let backends = backend_statuses(
-                node.cluster.node.backends(),
-                &node.data_plane.desired,
+                agent.cluster.node.backends(),
+                &agent.data_plane.desired,
                 &liveness.paths,
-                &node.port_usage,
+                &agent.port_usage,
             );
-            StatusResponse::Backends(BackendsStatus { backends, configured: configured_backends(node) })
+            StatusResponse::Backends(BackendsStatus { backends, configured: configured_backends(agent) })
         }
     }
 }
 
 /// Returns address and weight of the configured backends, by id.
-fn configured_backends(node: &Agent) -> Vec<(u16, (IpAddr, u32))> {
-    let config = node.config.with_resolved();
+fn configured_backends(agent: &Agent) -> Vec<(u16, (IpAddr, u32))> {
+    let config = agent.config.with_resolved();
     let backends = config.pools.iter().flat_map(|pool| pool.backends.iter().map(move |one| (pool, one)));
-    let id = |pool: &str, backend: &str| node.data_plane.desired.backend_id(pool, backend);
+    let id = |pool: &str, backend: &str| agent.data_plane.desired.backend_id(pool, backend);
     backends.filter_map(|(pool, one)| Some((id(&pool.name, &one.name)?, (one.address, one.weight)))).collect()
 }
 
 /// Stores the agent's state, for clients that ask while the agent is busy. Returns when to do that again.
-pub(super) fn publish(node: &Agent, snapshot: &Snapshot) -> Time {
+pub(super) fn publish(agent: &Agent, snapshot: &Snapshot) -> Time {
     let started = Time::now();
-    Status::ALL.into_iter().for_each(|kind| snapshot.store(kind, status(node, kind)));
+    Status::ALL.into_iter().for_each(|kind| snapshot.store(kind, status(agent, kind)));
     started + started.elapsed() * PUBLISH_PAUSE
 }
 
-fn unchanged(node: &Agent) -> Changed {
-    Changed::nothing(node.config.running.node.name.clone(), node.config.saved.version)
+fn unchanged(agent: &Agent) -> Changed {
+    Changed::nothing(agent.config.running.node.name.clone(), agent.config.saved.version)
 }
 
 /// Responds to a call of the agent's [`Handle`].
-pub(crate) async fn respond(node: &mut Agent, message: Message) {
+pub(crate) async fn respond(agent: &mut Agent, message: Message) {
     match message {
         Message::Status(Status::History, reply) => {
             // The observed time must reach until now.
-            node.update_history();
-            node.history.respond_with_events(node.history.summary(&node.config.running, &node.cluster.node), reply);
+            agent.update_history();
+            agent.history.respond_with_events(agent.history.summary(&agent.config.running, &agent.cluster.node), reply);
         }
         Message::Status(part, reply) => {
             if part == Status::Findings {
-                node.config.check_files();
+                agent.config.check_files();
             }
-            send(reply, status(node, part));
+            send(reply, status(agent, part));
         }
-        Message::Execute { operation, user, reply } => execute(node, operation, &user, reply).await,
-        Message::IsDraining(id, reply) => send(reply, is_draining(node, id)),
-        Message::Managed(reply) => send(reply, Ok(node.managed_view())),
-        Message::ManagedRevision(reply) => send(reply, Ok(node.managed_revision())),
+        Message::Execute { operation, user, reply } => execute(agent, operation, &user, reply).await,
+        Message::IsDraining(id, reply) => send(reply, is_draining(agent, id)),
+        Message::Managed(reply) => send(reply, Ok(agent.proposer().managed_view())),
+        Message::ManagedRevision(reply) => send(reply, Ok(agent.proposer().managed_revision())),
         Message::ControllerHeartbeat(reply) => {
-            node.controller_seen_at = Time::now();
+            agent.controller_seen_at = Time::now();
             send(reply, Ok(()));
         }
-        Message::Backup(reply) => send(reply, backup(node)),
+        Message::Backup(reply) => send(reply, backup(agent)),
     }
 }
 
-fn is_draining(node: &Agent, id: NodeId) -> Result<bool, Rejection> {
-    let state = node.cluster.state().ok_or_else(|| Rejection::from_error(ApplyError::NoCluster))?;
+fn is_draining(agent: &Agent, id: NodeId) -> Result<bool, Rejection> {
+    let state = agent.cluster.state().ok_or_else(|| Rejection::from_error(ApplyError::NoCluster))?;
     Ok(state.members.get(&id).is_some_and(|member| member.draining))
 }
 
-fn backup(node: &Agent) -> Result<Backup, Rejection> {
-    let state = node.cluster.state().ok_or_else(|| Rejection::from_error(ApplyError::NoCluster))?;
-    Ok(Backup::of(node.config.running.cluster.id, &state))
+fn backup(agent: &Agent) -> Result<Backup, Rejection> {
+    let state = agent.cluster.state().ok_or_else(|| Rejection::from_error(ApplyError::NoCluster))?;
+    Ok(Backup::of(agent.config.running.cluster.id, &state))
 }
 
 /// Carries out an operation. If the cluster has to decide, a separate task responds later.
-async fn execute(node: &mut Agent, operation: Operation, user: &str, reply: Reply<Changed>) {
-    let by = format!("{user} on {}", node.config.running.node.name);
+async fn execute(agent: &mut Agent, operation: Operation, user: &str, reply: Reply<Changed>) {
+    let by = format!("{user} on {}", agent.config.running.node.name);
     let change = match operation {
         Operation::Apply { name, text, expect, confirm, force } => {
-            node.apply_file(&name, &text, expect, confirm, force, &by).await.map(without_warnings)
+            agent.proposer().apply_file(&name, &text, expect, confirm, force, &by).await.map(without_warnings)
         }
-        Operation::Edit { edits, expect, force } => node.edit(&edits, expect, force, &by).await,
-        Operation::Reload => node.reload(&by).await,
-        Operation::Rollback { version, expect, force } => node.roll_back(version, expect, force, &by).await,
-        Operation::Confirm { expect } => node.confirm(expect, &by).await.map(without_warnings),
-        Operation::Manage { change } => node.manage(change).await.map(proposed),
-        Operation::Drain { unless_last: true, .. } if !node.cluster.others_serve() => {
+        Operation::Edit { edits, expect, force } => agent.proposer().edit(&edits, expect, force, &by).await,
+        Operation::Reload => agent.proposer().reload(&by).await,
+        Operation::Rollback { version, expect, force } => agent.proposer().roll_back(version, expect, force, &by).await,
+        Operation::Confirm { expect } => agent.proposer().confirm(expect, &by).await.map(without_warnings),
+        Operation::Manage { change } => agent.proposer().manage(change).await.map(proposed),
+        Operation::Drain { unless_last: true, .. } if !agent.cluster.others_serve() => {
             let reason = "cannot drain the last node: no other node is alive and serves";
             return send(reply, Err(Rejection::permanent(reason)));
         }
-        Operation::Drain { node: id, .. } => node.cluster.drain(id, true).map(proposed),
-        Operation::Undrain { node: id } => node.cluster.drain(id, false).map(proposed),
-        Operation::Upgrade { request } => node.request_upgrade(request).map(proposed),
-        Operation::FinishUpgrade => node.finish_upgrade().map(proposed),
-        Operation::MoveVip { vip, node: id } => node.move_vip(vip, id).map(proposed),
-        Operation::Switchover { group, node: id, force, accept_damage } => {
-            node.cluster.switch_over(group, id, Force::from_options(force, accept_damage)).map(proposed)
+        Operation::Drain { node, .. } => agent.cluster.drain(node, true).map(proposed),
+        Operation::Undrain { node } => agent.cluster.drain(node, false).map(proposed),
+        Operation::Upgrade { request } => agent.proposer().request_upgrade(request).map(proposed),
+        Operation::FinishUpgrade => agent.proposer().finish_upgrade().map(proposed),
+        Operation::MoveVip { vip, node } => {
+            let groups: Vec<_> = agent.floating_groups().iter().map(|local| local.group.clone()).collect();
+            agent.proposer().move_vip(&groups, vip, node).map(proposed)
         }
-        Operation::ReportDrill { node: id, result } => node.report_drill(id, result).map(proposed),
-        Operation::RotateKeys => node.rotate_keys().map(proposed),
-        Operation::Drill { node: id, options } => return node.start_drill(id, options, by, reply),
-        Operation::Diff { name, text } => return diff(node, &name, &text, reply).await,
+        Operation::Switchover { group, node, force, accept_damage } => {
+            agent.cluster.switch_over(group, node, Force::from_options(force, accept_damage)).map(proposed)
+        }
+        Operation::ReportDrill { node, result } => agent.proposer().report_drill(node, result).map(proposed),
+        Operation::RotateKeys => agent.proposer().rotate_keys().map(proposed),
+        Operation::Drill { node, options } => return agent.drill_starter().start_drill(node, options, by, reply),
+        Operation::Diff { name, text } => return diff(agent, &name, &text, reply).await,
         Operation::ReloadCapacity => {
-            node.host.load_shedder.learn(&node.config.running);
-            return send(reply, Ok(unchanged(node)));
+            agent.host.load_shedder.learn(&agent.config.running);
+            return send(reply, Ok(unchanged(agent)));
         }
         Operation::Restart => {
-            node.ending = Some(Ending::restart());
-            return send(reply, Ok(unchanged(node)));
+            agent.ending = Some(Ending::restart());
+            return send(reply, Ok(unchanged(agent)));
         }
         Operation::Bootstrap => {
-            let bootstrap = node.bootstrap();
-            let warnings = node.cluster.bootstrap_warning(&node.config.running).into_iter().collect();
-            return respond_when_done(bootstrap, Changed { warnings, ..unchanged(node) }, reply);
+            let bootstrap = agent.proposer().bootstrap();
+            let warnings = agent.cluster.bootstrap_warning(&agent.config.running).into_iter().collect();
+            return respond_when_done(bootstrap, Changed { warnings, ..unchanged(agent) }, reply);
         }
         Operation::Restore { backup } => {
-            let version = backup.version.max(node.config.saved.version).next();
-            let restore = node.restore(&backup).await;
-            return respond_when_done(restore, Changed { version, ..unchanged(node) }, reply);
+            let version = backup.version.max(agent.config.saved.version).next();
+            let restore = agent.proposer().restore(&backup).await;
+            return respond_when_done(restore, Changed { version, ..unchanged(agent) }, reply);
         }
         Operation::Recover { lost, only_check } => {
-            let consensus = node.cluster.check_lost(&lost).and_then(|()| node.cluster.consensus());
+            let consensus = agent.cluster.check_lost(&lost).and_then(|()| agent.cluster.consensus());
             let recovery = consensus.map(|consensus| consensus.recover(lost, only_check));
-            return respond_when_done(recovery, unchanged(node), reply);
+            return respond_when_done(recovery, unchanged(agent), reply);
         }
     };
-    respond_to_change(node, change, by, reply);
+    respond_to_change(agent, change, by, reply);
 }
 
 fn without_warnings(change: Change) -> (Change, Warnings) {
@@ -203,12 +206,12 @@ fn proposed(pending: PendingChange) -> (Change, Warnings) {
 }
 
 /// Responds with what a configuration would change, as soon as its warnings are collected.
-async fn diff(node: &Agent, name: &str, text: &str, reply: Reply<Changed>) {
-    let (changes, warnings) = match node.review_file(name, text).await {
+async fn diff(agent: &mut Agent, name: &str, text: &str, reply: Reply<Changed>) {
+    let (changes, warnings) = match agent.proposer().review_file(name, text).await {
         Ok(review) => review,
         Err(error) => return send(reply, Err(Rejection::from_error(error))),
     };
-    let unchanged = unchanged(node);
+    let unchanged = unchanged(agent);
     tokio::spawn(async move {
         let warnings = warnings.collect().await;
         send(reply, Ok(Changed { changes, warnings, ..unchanged }));
@@ -216,29 +219,32 @@ async fn diff(node: &Agent, name: &str, text: &str, reply: Reply<Changed>) {
 }
 
 /// Responds to a request that has passed the gate.
-pub(super) async fn respond_to_peer(node: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
-    let Some(messaging) = &node.cluster.messaging else { return };
+pub(super) async fn respond_to_peer(agent: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
+    let Some(messaging) = &agent.cluster.messaging else { return };
     let transport = messaging.transport();
-    let cluster = &node.config.running.cluster;
+    let cluster = &agent.config.running.cluster;
     match request {
         PeerRequest::Status(status) => handle.serve_status(status, caller),
-        PeerRequest::Config(request) => node.serve_config_request(request, caller).await,
-        PeerRequest::Drill(request) => node.serve_drill_request(request, caller),
+        PeerRequest::Config(request) => {
+            let response = agent.config_response();
+            agent.proposer().serve_config_request(request, caller, response).await;
+        }
+        PeerRequest::Drill(request) => agent.drill_starter().serve_drill_request(request, caller),
         PeerRequest::Signing(request) => credentials::serve_signing_request(cluster, transport, request, caller),
         PeerRequest::CaKey(request) => {
-            credentials::serve_ca_key(cluster, &node.cluster.state().unwrap_or_default(), request, caller);
+            credentials::serve_ca_key(cluster, &agent.cluster.state().unwrap_or_default(), request, caller);
         }
         PeerRequest::MemberKeys(request) => caller.responder(&request).send(&transport.member_keys()),
     }
 }
 
 /// Responds to a change: at once, or when the cluster has decided.
-fn respond_to_change(node: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, reply: Reply<Changed>) {
+fn respond_to_change(agent: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, reply: Reply<Changed>) {
     match change {
         Ok((Change::Done(Applied { version, changes, .. }), warnings)) => {
-            send(reply, Ok(Changed { version, changes, warnings: warnings.known, ..unchanged(node) }));
+            send(reply, Ok(Changed { version, changes, warnings: warnings.known, ..unchanged(agent) }));
         }
-        Ok((Change::Asked(pending), warnings)) => respond_when_committed(node, *pending, warnings, by, reply),
+        Ok((Change::Asked(pending), warnings)) => respond_when_committed(agent, *pending, warnings, by, reply),
         Err(error) => send(reply, Err(not_applied(error))),
     }
 }
@@ -260,9 +266,15 @@ fn respond_when_done<E: std::error::Error + Send + Sync + 'static>(
 }
 
 /// Responds when the cluster has decided.
-fn respond_when_committed(node: &Agent, pending: PendingChange, warnings: Warnings, by: String, reply: Reply<Changed>) {
-    let event_log = node.event_log.clone();
-    let node = node.config.running.node.name.clone();
+fn respond_when_committed(
+    agent: &Agent,
+    pending: PendingChange,
+    warnings: Warnings,
+    by: String,
+    reply: Reply<Changed>,
+) {
+    let event_log = agent.event_log.clone();
+    let node = agent.config.running.node.name.clone();
     tokio::spawn(async move {
         let warnings = warnings.collect().await;
         match pending.decide().await {

@@ -18,7 +18,6 @@ mod dns;
 pub mod drill;
 pub mod event_log;
 mod event_loop;
-mod floating;
 mod handle;
 pub mod history;
 pub mod hooks;
@@ -74,7 +73,6 @@ use redirector_node::addresses::liveness::ClusterLiveness;
 pub use redirector_node::path_health::passive_check::PassiveCheckStatus;
 pub use redirector_policy::backend::drain::DrainStatus;
 use redirector_policy::event::Event;
-use redirector_policy::summary::summary;
 use redirector_status::consensus::ConsensusStatus;
 use redirector_status::redundancy::MemberReport;
 use redirector_types::time::Time;
@@ -87,7 +85,14 @@ use tokio::task::JoinSet;
 use unsent_replies::ReplySender;
 use upgrade::{Ending, Upgrade};
 
+use crate::change::Proposer;
+use crate::change::traffic::TrafficSamples;
+use crate::drill::DrillStarter;
 use crate::reconcile::table_growth::TableGrowth;
+use crate::vip::floating::{FloatingStatus, LocalGroup};
+
+/// Most addresses of an interface that a node reports to its peers. It may hold thousands of floating VIPs.
+const ADDRESSES_MAX: usize = 16;
 
 /// A running agent.
 struct Agent {
@@ -96,6 +101,7 @@ struct Agent {
     host: HostHealth,
     cluster: Cluster,
     last_abort: LastAbort,
+    traffic: TrafficSamples,
     drills: Drills,
     drops: DropWatch,
     host_policy: PolicyWatch,
@@ -233,5 +239,48 @@ impl Agent {
         for change in self.vips.iter().flat_map(vip::Vips::changes) {
             self.history.handle_holder_change(change, &self.config.running, &self.cluster);
         }
+    }
+
+    /// Returns which version this node uses, and why it could not use a newer one.
+    pub(crate) fn config_response(&self) -> ConfigResponse {
+        let interfaces = || self.data_plane.desired.host_interfaces.values();
+        ConfigResponse {
+            report: self.member_report(),
+            macs: interfaces().map(|interface| interface.mac).collect(),
+            addresses: interfaces()
+                .flat_map(|interface| interface.addresses.iter().take(ADDRESSES_MAX))
+                .copied()
+                .collect(),
+            rates: self.host.rates.latest(self.cluster.peer_versions.interval(), Time::now()),
+        }
+    }
+
+    fn proposer(&mut self) -> Proposer<'_> {
+        Proposer {
+            config: &mut self.config,
+            cluster: &self.cluster,
+            data_plane: &self.data_plane,
+            traffic: &self.traffic,
+        }
+    }
+
+    fn drill_starter(&mut self) -> DrillStarter<'_> {
+        DrillStarter {
+            consensus: self.consensus_status(&self.config_response()),
+            floating: self.floating_status(),
+            drills: &mut self.drills,
+            config: &self.config,
+            cluster: &self.cluster,
+            desired: &self.data_plane.desired,
+            event_log: &self.event_log,
+        }
+    }
+
+    fn floating_groups(&self) -> &[LocalGroup] {
+        self.vips.as_ref().map_or(&[], Vips::floating_groups)
+    }
+
+    fn floating_status(&self) -> Vec<FloatingStatus> {
+        vip::floating::statuses(self.floating_groups(), &self.data_plane.maps, self.view().eligibility)
     }
 }

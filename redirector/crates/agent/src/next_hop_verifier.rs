@@ -25,13 +25,12 @@ use redirector_base::net::packet_socket;
 use redirector_base::netlink::{self, Neighbour, NeighbourState};
 use redirector_dataplane::maps::open_array;
 use redirector_ebpf::tables::next_hop_place;
+use redirector_node::Node;
 use redirector_policy::backend::down_cause::DownCause;
 use redirector_tables::address::address;
 use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_types::time::Time;
 use socket2::{Socket, Type};
-
-use crate::Agent;
 
 /// Interval of the rounds. It is also the time that a next hop has for its reply.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
@@ -47,19 +46,6 @@ const UNICASTS_MAX: usize = 100;
 
 /// Most requests to a whole segment in a round.
 const BROADCASTS_MAX: usize = 10;
-
-impl Agent {
-    /// Collects the next hops that have stopped responding, and runs one round of the verifier.
-    pub(crate) async fn verify_next_hops(&mut self) {
-        let desired = &self.data_plane.desired;
-        let failed = self.cluster.node.backends().checks.failed.iter();
-        let unreachable = failed.filter(|(_, cause)| **cause == DownCause::Unreachable);
-        let paths = unreachable.filter_map(|(id, _)| desired.backends.get(&id.0)).flat_map(|backend| backend.paths);
-        let hops = paths.filter_map(|path| desired.neighbours.get(&desired.paths.get(&path)?.neighbour));
-        let unresponsive = hops.map(|hop| hop.address).chain(self.cluster.node.links().unreachable_targets()).collect();
-        self.next_hop_verifier.verify(desired, &unresponsive).await;
-    }
-}
 
 /// Sends the requests.
 pub(crate) struct NextHopVerifier {
@@ -78,8 +64,9 @@ impl NextHopVerifier {
         Ok(Self { used_at_ns: open_array(directory, "NEXT_HOP_USE")?, socket: None, schedule: Schedule::default() })
     }
 
-    /// Runs one round, if this node translates replies or a next hop is `unresponsive`.
-    async fn verify(&mut self, desired: &DesiredTables, unresponsive: &BTreeSet<IpAddr>) {
+    /// Runs one round, if this node translates replies or a next hop is unresponsive.
+    pub(crate) async fn verify(&mut self, node: &Node, desired: &DesiredTables) {
+        let unresponsive = &unresponsive_hops(node, desired);
         if desired.node.has_nat == 0 && desired.node.snat_sources.is_empty() && unresponsive.is_empty() {
             return;
         }
@@ -174,6 +161,14 @@ impl Schedule {
     }
 }
 
+/// Returns the next hops of the backends and routers that have stopped responding.
+fn unresponsive_hops(node: &Node, desired: &DesiredTables) -> BTreeSet<IpAddr> {
+    let failed = node.backends().checks.failed.iter();
+    let unreachable = failed.filter(|(_, cause)| **cause == DownCause::Unreachable);
+    let paths = unreachable.filter_map(|(id, _)| desired.backends.get(&id.0)).flat_map(|backend| backend.paths);
+    let hops = paths.filter_map(|path| desired.neighbours.get(&desired.paths.get(&path)?.neighbour));
+    hops.map(|hop| hop.address).chain(node.links().unreachable_targets()).collect()
+}
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

@@ -81,14 +81,19 @@ impl Agent {
                 }
             }
             Output::LossyLink(is_lossy) => self.cluster.liveness.paths.set_lossy_link(is_lossy),
-            Output::Revert(revert) => self.revert_unconfirmed(revert).await,
+            Output::Revert(revert) => {
+                let before = self.proposer().revert_unconfirmed(revert)?;
+                if let Err(error) = self.begin_local_revert(before).await {
+                    tracing::error!("cannot revert on this node: {}", with_causes(&error));
+                }
+            }
             Output::WriteOverlay(before) => self.data_plane.write_overlay(before.as_deref()),
             Output::StateApplied(problem) => {
                 consensus?.publish_progress(self.cluster.node.reconciler(), problem);
-                self.propose_lost_version();
+                self.proposer().propose_lost_version();
             }
             Output::ReadNextHops => self.data_plane.read_next_hops().await,
-            Output::ConfigurePlanner => self.update_consensus(),
+            Output::ConfigurePlanner => self.proposer().update_consensus(),
             Output::ConfigureAddresses => self.configure_vips().await,
             Output::PublishStates => self.publish_states().await,
             Output::Unserved(addresses) => self.vips.as_mut()?.set_unserved(addresses).await,

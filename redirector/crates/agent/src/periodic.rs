@@ -8,15 +8,17 @@ use redirector_policy::state::MigrationPhase;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
+use crate::change::Proposer;
+use crate::dns::DnsUpdate;
 use crate::member::RESPONDING;
-use crate::upgrade::Ending;
+use crate::upgrade::{Ending, NodeReadiness};
 use crate::{Agent, handle};
 
 impl Agent {
     pub(crate) async fn run_periodic_tasks(&mut self, timer: Timer) {
         match timer {
             Timer::Tick => {
-                self.update_drill();
+                self.drills.update(&self.cluster, &self.event_log);
                 self.update_membership();
                 self.table_growth.update(&self.data_plane, &self.event_log);
                 self.update_last_resorts();
@@ -43,8 +45,7 @@ impl Agent {
         // During a change, the maps may have a newer configuration than the state that they are compared with.
         let is_settled = !self.is_busy();
         if is_settled {
-            self.check_canaries().await;
-            self.update_dns().await;
+            self.propose_as_leader().await;
             if self.data_plane.check_routes(&self.event_log).await {
                 self.cluster.handle(Input::InterfacesChanged);
             }
@@ -54,7 +55,7 @@ impl Agent {
             self.cluster.handle(Input::AddressesStale);
         }
         self.data_plane.fenced.update(&self.cluster.node.backends().checks);
-        self.sample_traffic();
+        self.traffic.update(&self.data_plane);
         self.drops.update(&self.data_plane.desired, &self.data_plane.maps);
         self.host_policy.update(&self.data_plane.desired, &self.data_plane.maps);
         self.replies.update(&self.data_plane.desired, &self.data_plane.maps);
@@ -72,9 +73,7 @@ impl Agent {
         self.log_events();
         self.cluster.log_counters(&mut self.counters);
         self.data_plane.log_counters(&mut self.counters);
-        if self.history.awaits_redundancy(&self.cluster.node)
-            && self.consensus_status(&self.config_response()).is_some_and(|status| status.redundant)
-        {
+        if self.history.awaits_redundancy(&self.cluster.node) && self.is_redundant() {
             self.history.publish(Event::Redundant);
         }
         self.history.save_if_due(&self.cluster.node);
@@ -82,6 +81,46 @@ impl Agent {
         if is_settled {
             self.check_restart();
         }
+    }
+
+    /// Proposes to abort failed canaries, and new backends from DNS.
+    async fn propose_as_leader(&mut self) {
+        let Self { config, cluster, data_plane, traffic, dns, last_abort, event_log, .. } = self;
+        Proposer { config, cluster, data_plane, traffic }.check_canaries(last_abort, event_log).await;
+        DnsUpdate { dns, config, data_plane }.run(cluster.consensus.as_ref()).await;
+    }
+
+    fn is_redundant(&self) -> bool {
+        self.consensus_status(&self.config_response()).is_some_and(|status| status.redundant)
+    }
+
+    fn update_last_resorts(&mut self) {
+        let transport = self.cluster.messaging.as_ref().map(|messaging| messaging.transport());
+        if let Some(vips) = &mut self.vips
+            && vips.update_last_resorts(self.config.running.node.id, transport)
+        {
+            self.cluster.handle(Input::AddressesStale);
+        }
+    }
+
+    /// Takes this node's next step of a rolling upgrade.
+    fn update_upgrade(&mut self) {
+        let state = self.cluster.state().unwrap_or_default();
+        if !self.upgrade.is_due(&state) {
+            return;
+        }
+        let readiness = NodeReadiness {
+            facts: self.facts(),
+            report: self.member_report(),
+            cluster: &self.cluster,
+            data_plane: &self.data_plane,
+            floating: self.floating_status(),
+            is_redundant: self.is_redundant(),
+            is_attached: self.host.is_attached,
+        };
+        let condition = readiness.condition(&state);
+        let packet_test = readiness.packet_test(&state);
+        self.upgrade.update(&state, condition, packet_test);
     }
 
     /// Forwarding goes on during a restart.

@@ -37,6 +37,7 @@ use super::request::Snapshot;
 use super::unsent_replies::ReplySender;
 use super::upgrade::Upgrade;
 use super::{Agent, Handle, credentials, join};
+use crate::change::traffic::TrafficSamples;
 use crate::event_log::EventLog;
 use crate::event_log::counters::CounterWatch;
 use crate::reconcile::table_growth::TableGrowth;
@@ -56,7 +57,7 @@ impl Agent {
         let next_hop_verifier = NextHopVerifier::open(&data_plane.directory)?;
         let route_ranges = RangeWatch::start(&data_plane.directory)?;
         let host = HostHealth::start(&config.running, breakers, disk)?;
-        let cluster = Cluster::start(&config, &data_plane, &host, &event_log)?;
+        let cluster = Cluster::start(&config, &data_plane, &host.disk, &event_log)?;
         let history = HistoryRecorder::start(&config.running, &host.breakers, &event_log)?;
         let upgrade = Upgrade::start(node_file, &config.running.node, &event_log);
         Ok(Self {
@@ -65,6 +66,7 @@ impl Agent {
             host,
             cluster,
             last_abort: None,
+            traffic: TrafficSamples::default(),
             drills: Drills::default(),
             drops: DropWatch::default(),
             host_policy: PolicyWatch::default(),

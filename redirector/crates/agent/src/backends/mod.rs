@@ -2,6 +2,5 @@
 
 pub(crate) mod drain_counts;
 pub(crate) mod status;
-mod warnings;
 
 pub use status::BackendStatus;

@@ -24,7 +24,6 @@ use super::error::ApplyError;
 use super::operator_files::OperatorFiles;
 use super::startup::Startup;
 use super::store;
-use super::traffic::TrafficSamples;
 use super::writer::ConfigWriter;
 
 /// The configuration of this node.
@@ -44,7 +43,6 @@ pub(crate) struct ActiveConfig {
     /// `apply` sends a text twice, to compare and to apply it. A large one takes long to read.
     last_read: Mutex<Option<LastRead>>,
     pub(crate) writer: ConfigWriter,
-    pub(super) traffic: TrafficSamples,
     pub(super) files: OperatorFiles,
     /// Whether the node runs its file, since the committed configuration does not fit its own tables.
     pub(crate) is_provisional: bool,
@@ -79,7 +77,6 @@ impl ActiveConfig {
             mode,
             last_read: Mutex::default(),
             writer: ConfigWriter::new(&running.node.data_dir, disk),
-            traffic: TrafficSamples::default(),
             files: OperatorFiles::start(node_file, &running.node.data_dir, first_file)?,
             is_provisional,
             lost: None,

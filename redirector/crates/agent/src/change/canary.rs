@@ -9,8 +9,9 @@ use redirector_policy::event::Event;
 use redirector_policy::raft_status::Role;
 use redirector_types::time::Time;
 
+use super::Proposer;
 use super::outcome::Change;
-use crate::Agent;
+use crate::event_log::EventLog;
 
 /// Time until the next proposal for the same version. The last one may still be decided.
 const RETRY: Duration = Duration::from_secs(5);
@@ -18,22 +19,22 @@ const RETRY: Duration = Duration::from_secs(5);
 /// The version for which this node has last proposed an abort, and when.
 pub(crate) type LastAbort = Option<(ConfigVersion, Time)>;
 
-impl Agent {
+impl Proposer<'_> {
     /// On the leader: proposes to remove a canary that fails its checks.
-    pub(crate) async fn check_canaries(&mut self) {
+    pub(crate) async fn check_canaries(&self, last_abort: &mut LastAbort, event_log: &EventLog) {
         let Some((service, failed)) = self.cluster.node.backends().policy.failed_canary() else { return };
         let service = service.to_owned();
         let version = self.config.saved.version;
         let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
-        let is_pending = self.last_abort.is_some_and(|(tried, at)| tried == version && at.elapsed() < RETRY);
+        let is_pending = last_abort.is_some_and(|(tried, at)| tried == version && at.elapsed() < RETRY);
         if is_pending || !status.is_some_and(|status| status.role == Role::Leader && status.has_quorum) {
             return;
         }
-        self.last_abort = Some((version, Time::now()));
+        *last_abort = Some((version, Time::now()));
         let action = EditAction::Set(vec!["canary=".to_owned()]);
         let edits = [ObjectEdit { kind: ObjectKind::Service, name: service.clone(), action }];
         let change = self.edit(&edits, Some(version), true, &format!("failed check of {failed}")).await;
-        let event_log = self.event_log.clone();
+        let event_log = event_log.clone();
         tokio::spawn(async move {
             let decided = match change {
                 Ok((Change::Asked(pending), _)) => pending.decide().await,

@@ -11,12 +11,15 @@ use redirector_config::{Bundle, BundleChanges, Config, ConfigVersion, Prefix};
 use redirector_dataplane::host_addresses::{decide_advertise, subnets};
 use redirector_policy::state::{Command, CommandError};
 use redirector_status::problem::{ClusterProblem, ProblemKind};
+use redirector_tables::desired::DesiredTables;
+use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Proposer;
 use super::error::ApplyError;
 use super::outcome::PendingChange;
-use crate::Agent;
+use crate::change::active::ActiveConfig;
 
 /// Time without a heartbeat after which a controller counts as missing. The restart of a pod takes less.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -64,7 +67,7 @@ pub struct ManagedChange {
     pub bundles: BTreeMap<String, Option<String>>,
 }
 
-impl Agent {
+impl Proposer<'_> {
     pub(crate) fn managed_revision(&self) -> ManagedRevision {
         let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
         ManagedRevision {
@@ -82,7 +85,8 @@ impl Agent {
         };
         let peers = self.cluster.peer_versions.last_known().values();
         let of_peers = peers.flat_map(|peer| peer.addresses.iter().copied().map(Prefix::from));
-        let reserved = self.config.configured.used_addresses().chain(self.own_addresses()).chain(of_peers);
+        let reserved =
+            self.config.configured.used_addresses().chain(own_addresses(&self.data_plane.desired)).chain(of_peers);
         let subnets = subnets(&self.config.running).into_iter().map(|(_, subnet)| subnet).filter(has_neighbours);
         ManagedView {
             revision: state.managed.revision,
@@ -90,31 +94,6 @@ impl Agent {
             reserved: reserved.map(|prefix| prefix.to_string()).collect(),
             subnets: subnets.map(|subnet| subnet.to_string()).collect(),
         }
-    }
-
-    fn own_addresses(&self) -> impl Iterator<Item = Prefix> {
-        let interfaces = self.data_plane.desired.host_interfaces.values();
-        interfaces.flat_map(|interface| interface.addresses.iter().copied().map(Prefix::from))
-    }
-
-    /// Returns a problem for each managed VIP that is an address of this host. XDP leaves its packets to the host.
-    pub(crate) fn managed_vip_conflicts(&self) -> impl Iterator<Item = ClusterProblem> {
-        let me = &self.config.running.node.name;
-        self.own_addresses().filter(|own| self.data_plane.desired.managed_vips.contains(own)).map(move |vip| {
-            let cause = format!("it is an address of the node {me}: use another VIP, or remove the address there");
-            ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip address   # on {me}"))
-        })
-    }
-
-    /// Returns a problem if this node has managed objects, and no controller that could update them.
-    pub(crate) fn controller_problem(&self) -> Option<ClusterProblem> {
-        if self.config.saved.managed.bundles.is_empty() || self.controller_seen_at.elapsed() < CONTROLLER_TIMEOUT {
-            return None;
-        }
-        let cause = "its controller does not run, or cannot reach the API server: Services change only while another \
-                     node has a working one";
-        let next = "kubectl get pods -A -o wide -l app.kubernetes.io/name=redirector";
-        Some(ClusterProblem::new(ProblemKind::ControllerMissing, &self.config.running.node.name, cause, next))
     }
 
     /// Checks a controller's change on this node, and prepares its proposal.
@@ -156,4 +135,28 @@ impl Agent {
 /// Returns whether backends or VIPs can be in a subnet.
 fn has_neighbours(subnet: &Prefix) -> bool {
     !subnet.is_single() && !matches!(subnet.address(), IpAddr::V6(address) if address.is_unicast_link_local())
+}
+
+fn own_addresses(desired: &DesiredTables) -> impl Iterator<Item = Prefix> {
+    let interfaces = desired.host_interfaces.values();
+    interfaces.flat_map(|interface| interface.addresses.iter().copied().map(Prefix::from))
+}
+
+/// Returns a problem for each managed VIP that is an address of this host. XDP leaves its packets to the host.
+pub(crate) fn managed_vip_conflicts(me: &str, desired: &DesiredTables) -> impl Iterator<Item = ClusterProblem> {
+    own_addresses(desired).filter(|own| desired.managed_vips.contains(own)).map(move |vip| {
+        let cause = format!("it is an address of the node {me}: use another VIP, or remove the address there");
+        ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip address   # on {me}"))
+    })
+}
+
+/// Returns a problem if this node has managed objects, and no controller that could update them.
+pub(crate) fn controller_problem(config: &ActiveConfig, controller_seen_at: Time) -> Option<ClusterProblem> {
+    if config.saved.managed.bundles.is_empty() || controller_seen_at.elapsed() < CONTROLLER_TIMEOUT {
+        return None;
+    }
+    let cause = "its controller does not run, or cannot reach the API server: Services change only while another \
+                     node has a working one";
+    let next = "kubectl get pods -A -o wide -l app.kubernetes.io/name=redirector";
+    Some(ClusterProblem::new(ProblemKind::ControllerMissing, &config.running.node.name, cause, next))
 }

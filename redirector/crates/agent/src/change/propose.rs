@@ -1,44 +1,34 @@
-//! Proposes changes to the cluster: a configuration, and its first, last and draining members. Responds to the same
-//! requests of other nodes.
+//! Checks and proposes a configuration. Runs the same checks for the proposals of other nodes.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::ProposeError;
-use redirector_cluster::raft::node::{BootstrapError, ProposalError};
+use redirector_cluster::raft::node::ProposalError;
 use redirector_config::{Config, ConfigFiles, ConfigVersion, EditAction, ObjectEdit, ObjectKind, text};
 use redirector_dataplane::host_addresses;
-use redirector_ebpf::tables::names::kind;
 use redirector_health::backend::probe::authorities;
 use redirector_health::doctor::latency_check;
 use redirector_policy::change::rules::{self, Removals};
-use redirector_policy::change::{SavedConfig, UnsafeChange, warnings};
-use redirector_policy::state::backup::Backup;
-use redirector_policy::state::{Command, CommandError, Content, ContentChange, History, KeySeed};
+use redirector_policy::change::{UnsafeChange, warnings};
+use redirector_policy::state::{Content, ContentChange};
 use redirector_policy::summary::summary;
 use redirector_tables::committed;
-use redirector_transport::pki::CaKeys;
-use redirector_types::time::Time;
 use tokio::sync::oneshot;
 
+use super::Proposer;
 use super::applied::Applied;
 use super::error::ApplyError;
 use super::outcome::{Change, PendingChange};
 use super::warnings::{Warnings, lost_pools, new_next_hops};
-use crate::Agent;
 use crate::reconcile::new_programs::NewPrograms;
 use crate::reconcile::routes;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;
 
-/// Most addresses of an interface that a node reports to its peers. It may hold thousands of floating VIPs.
-const ADDRESSES_MAX: usize = 16;
-
-impl Agent {
+impl Proposer<'_> {
     /// Proposes an operator's file, which may be stale or partial. The members that it does not list stay. `force`
     /// allows it to remove floating VIPs, all services, or some that have traffic. The nodes return to the version
     /// before unless the operator confirms it within the time `confirm`.
@@ -46,7 +36,7 @@ impl Agent {
     /// # Errors
     /// Fails if the file is invalid or lacks a floating VIP, or [`Self::apply`] rejects it. The running configuration stays.
     pub(crate) async fn apply_file(
-        &mut self,
+        &self,
         name: &str,
         text: &str,
         expect: Option<ConfigVersion>,
@@ -91,7 +81,7 @@ impl Agent {
     /// Fails if an edit cannot be made in the text, or [`Self::apply`] rejects the result. The running configuration
     /// stays.
     pub(crate) async fn edit(
-        &mut self,
+        &self,
         edits: &[ObjectEdit],
         expect: Option<ConfigVersion>,
         force: bool,
@@ -210,7 +200,7 @@ impl Agent {
 
     /// Checks that a configuration removes neither all services nor one that has traffic on this node.
     fn check_services(&self, next: &Config) -> Result<(), ApplyError> {
-        let has_traffic = |service: &str| self.config.traffic.has_traffic(&self.data_plane, service);
+        let has_traffic = |service: &str| self.traffic.has_traffic(self.data_plane, service);
         Ok(rules::check_services(&self.config.configured, next, has_traffic)?)
     }
 
@@ -248,8 +238,12 @@ impl Agent {
     }
 
     /// Responds to another agent's request about this node's configuration.
-    pub(crate) async fn serve_config_request(&self, request: ConfigRequest, caller: Caller) {
-        let mut response = self.config_response();
+    pub(crate) async fn serve_config_request(
+        &self,
+        request: ConfigRequest,
+        caller: Caller,
+        mut response: ConfigResponse,
+    ) {
         let responder = caller.responder(&request);
         let ConfigRequest::Check { base, change, force } = &request else {
             responder.send(&response);
@@ -264,20 +258,6 @@ impl Agent {
             response.report.problem = loaded.err().map(|error| with_causes(&error));
             responder.send(&response);
         });
-    }
-
-    /// Returns which version this node uses, and why it could not use a newer one.
-    pub(crate) fn config_response(&self) -> ConfigResponse {
-        let interfaces = || self.data_plane.desired.host_interfaces.values();
-        ConfigResponse {
-            report: self.member_report(),
-            macs: interfaces().map(|interface| interface.mac).collect(),
-            addresses: interfaces()
-                .flat_map(|interface| interface.addresses.iter().take(ADDRESSES_MAX))
-                .copied()
-                .collect(),
-            rates: self.host.rates.latest(self.cluster.peer_versions.interval(), Time::now()),
-        }
     }
 
     /// Proposes the running configuration again, if the Raft log has lost it.
@@ -313,11 +293,6 @@ impl Agent {
         }
     }
 
-    /// Samples the packet counters of the services, if that is due.
-    pub(crate) fn sample_traffic(&mut self) {
-        self.config.traffic.update(&self.data_plane);
-    }
-
     /// Proposes changes that are due.
     pub(crate) fn update_consensus(&mut self) {
         self.propose_lost_version();
@@ -327,83 +302,15 @@ impl Agent {
         }
     }
 
-    /// Creates a cluster from this node's configuration and slot table. Alive nodes keep their slots. Migrating Maglev
-    /// entries become final, since no other node knows about the migration.
-    pub(crate) fn bootstrap(
-        &self,
-    ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
-        self.cluster.check_messaging()?;
-        let SavedConfig { version, is_committed, .. } = self.config.saved;
-        // After the loss of all Raft logs, the nodes still have their running configuration.
-        let is_lost = is_committed && self.cluster.state().is_none();
-        let former = if is_lost { self.cluster.config_peers(&self.config.running) } else { None };
-        let desired = &self.data_plane.desired;
-        let sizes = committed::sizes(&self.data_plane.maps, desired)?;
-        let name = |id: u16| desired.registry.name(kind::POOL, u32::from(id)).map(str::to_owned);
-        let sizes = sizes.into_iter().filter_map(|(id, maglev_entries)| Some((name(id)?, maglev_entries))).collect();
-        let consensus = self.cluster.consensus()?;
-        let peers = self.cluster.alive_peers();
-        let begun = self.cluster.peers_with_state();
-        let bootstrap =
-            consensus.bootstrap(&self.config.configured, &self.config.saved, sizes, &peers, &desired.slots, begun);
-        Ok(async move {
-            if let Some(former) = former {
-                former.check_newest(version).await?;
-            }
-            bootstrap.await
+    /// Returns a warning for each pool that a new configuration would bring into panic mode.
+    fn panic_warnings(&self, next: &Config) -> impl Iterator<Item = String> {
+        next.pools.iter().filter_map(|pool| {
+            let share = self.cluster.node.backends().policy.panic_after(pool)?;
+            let name = &pool.name;
+            Some(format!(
+                "{share} % of pool {name} would be healthy, since backends are down: panic mode would use those too"
+            ))
         })
-    }
-
-    /// Creates a cluster from a backup.
-    pub(crate) async fn restore(
-        &self,
-        backup: &Backup,
-    ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
-        self.cluster.check_messaging()?;
-        let next = self.config.merge("the backup", &backup.text)?;
-        // Fails here if this host cannot run the configuration.
-        self.data_plane.compile(&self.config.saved.resolved.add_to(&next), self.config.key).await?;
-        let version = backup.version.max(self.config.saved.version).next();
-        let restored = SavedConfig {
-            version,
-            content: Content::of(&next, &backup.text),
-            history: History::default(),
-            ..self.config.saved.clone()
-        };
-        let begun = self.cluster.peers_with_state();
-        Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], begun))
-    }
-
-    /// Proposes to replace the heartbeat key, and before that the CA if this node has its key. The leader then takes each
-    /// step when the members are ready for it.
-    pub(crate) fn rotate_keys(&self) -> Result<PendingChange, ApplyError> {
-        self.cluster.check_membership()?;
-        let consensus = self.cluster.consensus()?;
-        let state = consensus.state().ok_or(ApplyError::NoCluster)?;
-        if !state.can_rotate_keys() {
-            return Err(ProposeError::Rejected(CommandError::KeyIsChanging).into());
-        }
-        let ca = match &self.config.running.cluster.ca_key {
-            Some(ca_key) => {
-                self.cluster.check_all_connected(&state)?;
-                Some(CaKeys::at(ca_key).create_next(self.config.running.cluster.id)?)
-            }
-            None => None,
-        };
-
-        let current = self.config.heartbeat_key(state.heartbeat_keys.current);
-        let salt = loop {
-            let mut random = [0; 16];
-            getrandom::fill(&mut random).map_err(std::io::Error::other)?;
-            let seed = KeySeed { salt: u128::from_le_bytes(random), ca: ca.as_ref().map(|ca| ca.key) };
-            // Receivers tell keys apart by their numbers.
-            if self.config.heartbeat_key(seed).number() != current.number() {
-                break seed.salt;
-            }
-        };
-        let what =
-            if ca.is_some() { "a new CA, new certificates, and a new heartbeat key" } else { "a new heartbeat key" };
-        Ok(PendingChange::of(consensus.proposal(Some(Command::RotateKeys { salt, ca })), what.to_owned()))
     }
 }
 

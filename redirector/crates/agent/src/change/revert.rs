@@ -6,41 +6,43 @@ use redirector_node::configuration::confirm::Revert;
 use redirector_policy::change::SavedConfig;
 use redirector_policy::change::rules::Removals;
 
+use super::Proposer;
 use super::error::ApplyError;
 use super::outcome::{Change, PendingChange};
-use crate::Agent;
 
 /// Who asked for a version that undoes one without a confirmation.
 const NOT_CONFIRMED: &str = "missing confirmation";
 
-impl Agent {
-    /// Reverts the running version, which was not confirmed in time.
-    pub(crate) async fn revert_unconfirmed(&mut self, revert: Revert) {
-        if revert == Revert::ProposeRunning {
-            return self.propose_local_revert();
+impl Proposer<'_> {
+    /// Reverts the running version, which was not confirmed in time. Returns the earlier record if this node must
+    /// install it by itself.
+    pub(crate) fn revert_unconfirmed(&self, revert: Revert) -> Option<SavedConfig> {
+        match revert {
+            Revert::ProposeRunning => self.propose_local_revert(),
+            Revert::Propose => self.propose_revert(&self.revert_target()?),
+            Revert::Locally => return self.revert_target(),
         }
-        let version = self.config.saved.version;
-        let Some(before) = self.config.saved.before() else {
-            return tracing::error!(%version, "cannot revert the unconfirmed version: the history has no earlier one");
-        };
-        tracing::warn!(%version, "version not confirmed in time, reverting to the previous one");
-        if revert == Revert::Propose {
-            let next = self.config.config_of(&before).map_err(ApplyError::from);
-            let removals = Removals { force: true, members: &[] };
-            match next.and_then(|next| self.change(&next, &before.content.text, Some(version), removals, NOT_CONFIRMED))
-            {
-                Ok(change) => drop(tokio::spawn(change.log("unconfirmed version reverted"))),
-                Err(error) => tracing::error!("cannot propose the revert: {}", with_causes(&error)),
-            }
-        } else if let Err(error) = self.revert_locally(before).await {
-            tracing::error!("cannot revert on this node: {}", with_causes(&error));
-        }
+        None
     }
 
-    /// Applies an earlier text on this node alone, until the cluster commits another version.
-    async fn revert_locally(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
-        let next = self.config.config_of(&saved)?;
-        self.begin_local_revert(next, saved).await
+    fn revert_target(&self) -> Option<SavedConfig> {
+        let version = self.config.saved.version;
+        let before = self.config.saved.before();
+        match before {
+            Some(_) => tracing::warn!(%version, "version not confirmed in time, reverting to the previous one"),
+            None => tracing::error!(%version, "cannot revert the unconfirmed version: the history has no earlier one"),
+        }
+        before
+    }
+
+    fn propose_revert(&self, before: &SavedConfig) {
+        let expected = Some(self.config.saved.version);
+        let next = self.config.config_of(before).map_err(ApplyError::from);
+        let removals = Removals { force: true, members: &[] };
+        match next.and_then(|next| self.change(&next, &before.content.text, expected, removals, NOT_CONFIRMED)) {
+            Ok(change) => drop(tokio::spawn(change.log("unconfirmed version reverted"))),
+            Err(error) => tracing::error!("cannot propose the revert: {}", with_causes(&error)),
+        }
     }
 
     /// Proposes the running text, to which this node has reverted by itself.

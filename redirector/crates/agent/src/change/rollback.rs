@@ -5,12 +5,12 @@ use redirector_policy::change::HistoryError;
 use redirector_policy::change::rollback::{previous_distinct_version, text_to_restore};
 use redirector_policy::change::rules::Removals;
 
+use super::Proposer;
 use super::error::ApplyError;
 use super::outcome::Change;
 use super::warnings::Warnings;
-use crate::Agent;
 
-impl Agent {
+impl Proposer<'_> {
     /// Proposes an earlier version again, by default the last one that differs from the running one. Also returns what
     /// an operator should know about the change.
     ///
@@ -18,7 +18,7 @@ impl Agent {
     /// Fails if `expect` is not the running version, the history has no such version, or [`Self::apply`] rejects its
     /// text. The running configuration stays.
     pub(crate) async fn roll_back(
-        &mut self,
+        &self,
         to: Option<ConfigVersion>,
         expect: Option<ConfigVersion>,
         force: bool,
@@ -42,7 +42,7 @@ impl Agent {
     /// # Errors
     /// Fails if `expect` is not the running version, no version awaits confirmation on this node, or [`Self::apply`]
     /// fails. The time for the confirmation keeps running.
-    pub(crate) async fn confirm(&mut self, expect: Option<ConfigVersion>, by: &str) -> Result<Change, ApplyError> {
+    pub(crate) async fn confirm(&self, expect: Option<ConfigVersion>, by: &str) -> Result<Change, ApplyError> {
         let present = self.config.check_version(expect)?;
         if self.config.running.confirm_within.is_zero() {
             let newest = self.cluster.state().map_or(present, |state| state.config.version);

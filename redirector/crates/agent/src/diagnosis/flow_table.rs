@@ -6,12 +6,12 @@ use redirector_base::clock;
 use redirector_ebpf::tables::names::kind;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
 
-use crate::Agent;
+use super::HostDiagnosis;
 
 /// From this part of its capacity, a table counts as full. Rejections would not show it, since new flows evict others.
 const FULL_USAGE: f64 = 0.85;
 
-impl Agent {
+impl HostDiagnosis<'_> {
     pub(super) fn flow_table_problem(&self) -> Option<ClusterProblem> {
         let cause = match (self.table_growth.failure(), self.describe_full_table()) {
             (Some(failure), Some(full)) => format!("{full}, which cannot grow: {failure}"),

@@ -20,7 +20,7 @@ use redirector_tables::desired::{CompileError, DesiredTables};
 use redirector_types::time::Time;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::Agent;
+use super::HostDiagnosis;
 use crate::unsent_replies::{Rejection, RejectionCause};
 
 /// Time between two samples.
@@ -118,7 +118,7 @@ impl Sample {
     }
 }
 
-impl Agent {
+impl HostDiagnosis<'_> {
     pub(super) fn host_policy_problems(&self) -> Vec<ClusterProblem> {
         let problems = [
             self.forwarding_problem(),
@@ -132,8 +132,7 @@ impl Agent {
 
     /// Forwarding was on when the configuration was accepted, but such a setting may not outlast a boot.
     fn forwarding_problem(&self) -> Option<ClusterProblem> {
-        let Err(CompileError::NoForwarding { pool, setting }) = host_addresses::check_forwarding(&self.config.running)
-        else {
+        let Err(CompileError::NoForwarding { pool, setting }) = host_addresses::check_forwarding(self.config) else {
             return None;
         };
         let cause = format!("{setting} is 0, so it drops the replies of the pool {pool} in mode `nat`. {PERSIST}");
@@ -149,7 +148,7 @@ impl Agent {
 
     fn reverse_path_problem(&self) -> Option<ClusterProblem> {
         self.host_policy.reverse_path_dropped_at.filter(|at| is_recent(*at))?;
-        let interfaces = self.config.running.interfaces.iter().map(|interface| &interface.name);
+        let interfaces = self.config.interfaces.iter().map(|interface| &interface.name);
         let strict = interfaces.filter(|name| rp_filter(name).max(rp_filter("all")) == Some(1));
         let settings: String =
             strict.map(|name| format!(" net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/"))).collect();

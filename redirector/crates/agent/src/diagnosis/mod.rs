@@ -3,6 +3,7 @@
 
 mod drops;
 mod flow_table;
+mod host;
 mod host_policy;
 mod rejections;
 mod replies;
@@ -13,13 +14,14 @@ mod veths;
 use std::net::IpAddr;
 
 pub(super) use drops::DropWatch;
+pub(super) use host::HostDiagnosis;
 pub(super) use host_policy::PolicyWatch;
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::groups::Groups;
 use redirector_config::{DnsName, PoolConfig};
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_status::local::{LinkFacts, NodeFacts, PathFacts, SnapshotFacts};
-use redirector_status::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, keep_first};
+use redirector_status::problem::{ClusterProblem, ProblemKind, keep_first};
 use redirector_status::snapshot::NodeSnapshot;
 use redirector_types::time::Time;
 pub(super) use replies::ReplyWatch;
@@ -27,6 +29,7 @@ pub(crate) use transport::add_transport;
 pub(super) use veths::VethWatch;
 
 use super::{Agent, dns};
+use crate::change::managed::{controller_problem, managed_vip_conflicts};
 use crate::vip;
 
 impl Agent {
@@ -38,7 +41,7 @@ impl Agent {
             desired: &self.data_plane.desired,
             view: self.view(),
             held_vips: vip::held(&self.data_plane.maps).unwrap_or_default(),
-            floating: self.floating_facts(),
+            floating: vip::floating::facts(self.floating_groups(), self.config.running.node.id),
             now: Time::now(),
         }
     }
@@ -63,15 +66,20 @@ impl Agent {
         problems.extend(self.config.file_problem());
         problems.extend(self.interface_problems());
         problems.extend(self.veths.problem(me));
-        problems.extend(self.host_policy_problems());
-        problems.extend(self.drops.problems(me));
-        problems.extend(self.flow_table_problem());
-        problems.extend(self.snat_problems());
+        let host = HostDiagnosis {
+            config: &self.config.running,
+            data_plane: &self.data_plane,
+            drops: &self.drops,
+            host_policy: &self.host_policy,
+            port_usage: &self.port_usage,
+            reply_sender: &self.reply_sender,
+            table_growth: &self.table_growth,
+        };
+        problems.extend(host.problems());
         problems.extend(self.dns_problems());
-        problems.extend(self.controller_problem());
+        problems.extend(controller_problem(&self.config, self.controller_seen_at));
         problems.extend(self.vip_conflicts());
-        problems.extend(self.managed_vip_conflicts());
-        problems.extend(self.exposure());
+        problems.extend(managed_vip_conflicts(me, &self.data_plane.desired));
         keep_first(problems);
         snapshot
     }
@@ -106,16 +114,16 @@ impl Agent {
         }
     }
 
-    /// Returns a problem of this node. `command` must run on it.
-    fn own_problem(&self, kind: ProblemKind, cause: impl Into<String>, command: &str) -> ClusterProblem {
-        ClusterProblem::on_node(kind, &self.config.running.node.name, cause, command)
-    }
-
     fn interface_problems(&self) -> Vec<ClusterProblem> {
         let mut problems = Vec::new();
         let unattached = (!self.host.is_attached).then_some("XDP is not attached to all of its interfaces");
         if let Some(cause) = self.host.links.as_ref().and_then(|links| links.port_problem.as_deref()).or(unattached) {
-            problems.push(self.own_problem(ProblemKind::DataPlaneMissing, cause, "redirector doctor"));
+            problems.push(ClusterProblem::on_node(
+                ProblemKind::DataPlaneMissing,
+                &self.config.running.node.name,
+                cause,
+                "redirector doctor",
+            ));
         }
         problems
     }
@@ -132,26 +140,6 @@ impl Agent {
             ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip neighbour | grep {mac}"))
         };
         self.vips.iter().flat_map(vip::Vips::foreign_hosts).map(problem).collect()
-    }
-
-    fn exposure(&self) -> Option<ClusterProblem> {
-        let open_ports = &self.data_plane.desired.host_filter.open_ports;
-        let cause = match &self.data_plane.host_filter.failure {
-            Some(failure) => format!(
-                "its nftables rules are not applied, so neighbours can bypass `clients` and `default_action`, and \
-                 cluster ports may answer at VIPs: {failure}"
-            ),
-            None if open_ports.is_empty() => return None,
-            None => {
-                let ports: Vec<String> = open_ports.iter().take(PROBLEMS_PER_KIND).map(ToString::to_string).collect();
-                format!(
-                    "all its neighbours can reach {}, since nodes probe there from unlisted addresses: list these in \
-                     `clients` of a service with that port",
-                    ports.join(", ")
-                )
-            }
-        };
-        Some(self.own_problem(ProblemKind::VipExposed, cause, "nft list table inet redirector"))
     }
 
     /// Only the leader asks DNS, so only it has such problems.

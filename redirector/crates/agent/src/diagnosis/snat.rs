@@ -12,8 +12,8 @@ use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
+use super::HostDiagnosis;
 use super::rejections::Rejections;
-use crate::Agent;
 
 const MAIN_PORTS: u32 = PortRange::MAIN.size();
 const BOOT_PORTS: u32 = PortRange::boot(0).size();
@@ -48,10 +48,10 @@ impl SnatWatch {
     }
 }
 
-impl Agent {
+impl HostDiagnosis<'_> {
     pub(super) fn snat_problems(&self) -> Vec<ClusterProblem> {
-        let status = self.cluster.liveness.maps.local_status();
-        let config = &self.config.running;
+        let status = self.data_plane.maps.liveness.local_status();
+        let config = self.config;
         let now = Time::now();
         let SnatWatch { ports, flow_entries } = &self.drops.snat;
         let ports = ports.problem(&config.node.name, || {
@@ -68,7 +68,7 @@ impl Agent {
         let desired = &self.data_plane.desired;
         let (backend, protocol) = self.port_usage.fullest()?;
         let pool = desired.registry.name(kind::POOL, desired.backends.get(&backend)?.pool.into())?;
-        let services = self.config.running.snat_services().filter(|one| one.pool == pool && one.protocol == protocol);
+        let services = self.config.snat_services().filter(|one| one.pool == pool && one.protocol == protocol);
         let names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
         (!names.is_empty()).then(|| format!(". Service {} uses the most ports", names.join(" or ")))
     }

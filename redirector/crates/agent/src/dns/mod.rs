@@ -17,10 +17,13 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::{BackendConfig, Config, ConfigVersion, DnsName, DnsRecord, PoolConfig, ResolvedBackends};
 use redirector_policy::raft_status::Role;
+use redirector_policy::summary::summary;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
-use super::Agent;
+use crate::change::active::ActiveConfig;
+use crate::member::raft_client::ConsensusClient;
+use crate::reconcile::installer::DataPlane;
 
 /// Shortest time between two lookups of a name. Each new answer starts a migration.
 const TTL_MIN: Duration = Duration::from_secs(2);
@@ -62,6 +65,7 @@ impl DnsWatch {
 
     /// Watches the names of these pools, and starts the lookups that are due. A pool that has changed is due at once.
     fn start_lookups(&mut self, pools: &[Arc<PoolConfig>], now: Time) {
+        debug_assert!(self.lookups.len() <= LOOKUPS_MAX, "only free places get new lookups");
         let mut known = std::mem::take(&mut self.names);
         for pool in pools {
             for key in DnsName::all_of(pool) {
@@ -102,15 +106,21 @@ impl DnsWatch {
     }
 }
 
-impl Agent {
+/// Checks the answers of a [`DnsWatch`] against this node, and proposes them.
+pub(crate) struct DnsUpdate<'a> {
+    pub(crate) dns: &'a mut DnsWatch,
+    pub(crate) config: &'a ActiveConfig,
+    pub(crate) data_plane: &'a DataPlane,
+}
+
+impl DnsUpdate<'_> {
     /// On the leader: proposes new answers, and starts the lookups that are due.
-    pub(super) async fn update_dns(&mut self) {
+    pub(super) async fn run(mut self, consensus: Option<&ConsensusClient>) {
         let has_names = self.config.running.pools.iter().any(|pool| pool.uses_dns());
-        let consensus = self.cluster.consensus.as_ref();
         let leader = consensus.filter(|consensus| has_names && consensus.overview().status.role == Role::Leader);
         let Some(state) = leader.and_then(|leader| leader.state()) else {
             if !self.dns.names.is_empty() {
-                self.dns = DnsWatch::default();
+                *self.dns = DnsWatch::default();
             }
             return;
         };
@@ -121,7 +131,7 @@ impl Agent {
             self.dns.names.values_mut().for_each(|name| name.usable = None);
         }
         let changed = self.poll_dns_lookups(&state.resolved).await;
-        if let Some(consensus) = self.cluster.consensus.as_ref().filter(|_| !changed.is_empty()) {
+        if let Some(consensus) = leader.filter(|_| !changed.is_empty()) {
             consensus.resolve(state.config.version, changed);
         }
         self.dns.start_lookups(&self.config.running.pools, Time::now());
@@ -197,7 +207,7 @@ impl Agent {
             return Err(rejections.swap_remove(0));
         }
         if !known.eq(&backends) && !rejections.is_empty() {
-            tracing::warn!(pool = pool.name, "ignoring unusable addresses from DNS: {}", super::summary(&rejections));
+            tracing::warn!(pool = pool.name, "ignoring unusable addresses from DNS: {}", summary(&rejections));
         }
         if let Some(name) = self.dns.names.get_mut(key) {
             name.usable = rejections.is_empty().then(|| (records, backends.clone()));

@@ -15,6 +15,7 @@ use anyhow::Result;
 use connections::PeerMessaging;
 use heartbeats::Liveness;
 use raft_client::ConsensusClient;
+use redirector_base::breaker::Breaker;
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{Config, ConfigVersion};
@@ -40,7 +41,6 @@ use super::change::active::ActiveConfig;
 use super::change::error::ApplyError;
 use super::change::outcome::PendingChange;
 use super::change::preflight::{ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
-use super::host::HostHealth;
 use super::reconcile::installer::DataPlane;
 use super::request::config::ConfigResponse;
 use super::vip::ReportedMacs;
@@ -73,7 +73,7 @@ impl Cluster {
     pub(crate) fn start(
         config: &ActiveConfig,
         data_plane: &DataPlane,
-        host: &HostHealth,
+        disk: &Arc<Breaker>,
         event_log: &EventLog,
     ) -> Result<Self> {
         let running = &config.running;
@@ -96,7 +96,7 @@ impl Cluster {
         };
         let version = if config.saved.is_committed { config.saved.version } else { ConfigVersion::NONE };
         let incarnation = liveness.incarnation()?;
-        let consensus = ConsensusClient::start(running, messaging.as_mut(), incarnation, version, host.disk.clone())
+        let consensus = ConsensusClient::start(running, messaging.as_mut(), incarnation, version, disk.clone())
             .map_err(|error| format!("this node takes no part in the cluster: {error:#}"))
             .inspect_err(|problem| tracing::error!("{problem}"));
         let problem = problem.or(consensus.as_ref().err().cloned());

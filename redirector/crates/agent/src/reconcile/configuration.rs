@@ -119,6 +119,7 @@ impl Agent {
         let Prepared { saved, compiled, result } = prepared;
         let refreshed = result?;
         let version = saved.version;
+        debug_assert_eq!(version, state.config.version, "slots and Maglev entries must be those of this version");
         let Some(compiled) = compiled else {
             self.config.saved = saved;
             return Ok(Installed::Unchanged);
@@ -146,7 +147,8 @@ impl Agent {
     }
 
     /// Starts to apply an earlier configuration on this node alone.
-    pub(crate) async fn begin_local_revert(&mut self, next: Config, saved: SavedConfig) -> Result<(), ApplyError> {
+    pub(crate) async fn begin_local_revert(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
+        let next = self.config.config_of(&saved)?;
         self.prepare(Some(next), saved, Finished::Reverted).await
     }
 
@@ -171,6 +173,7 @@ impl Agent {
         saved: SavedConfig,
         finished: fn(Box<Prepared>) -> Finished,
     ) -> Result<(), ApplyError> {
+        debug_assert!(!self.is_busy(), "two jobs could write their records to disk in the wrong order");
         let mut compiled = None;
         let mut hops = Vec::new();
         let mut programs = None;
@@ -218,7 +221,7 @@ impl Agent {
         if !commands::is_alone(&self.config.running) {
             return;
         }
-        let Ok(bootstrap) = self.bootstrap() else { return };
+        let Ok(bootstrap) = self.proposer().bootstrap() else { return };
         self.jobs.spawn(async move {
             match timeout(BOOTSTRAP_TIMEOUT, bootstrap).await {
                 Ok(Ok(()) | Err(BootstrapError::Begun)) => {}

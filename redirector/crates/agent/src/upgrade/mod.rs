@@ -33,6 +33,7 @@ use std::path::Path;
 
 pub use check::check_own_binary;
 pub use guard::launch;
+pub(crate) use node::NodeReadiness;
 pub use process::Ending;
 use process::Role;
 use redirector_config::NodeConfig;

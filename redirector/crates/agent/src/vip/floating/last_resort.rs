@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
-use redirector_node::Input;
 use redirector_node::addresses::floating::last_resort::{PeerReport, after_failure};
 use redirector_node::addresses::floating::{FloatingGroup, HostEligibility};
 use redirector_node::addresses::liveness::ClusterLiveness;
@@ -15,8 +14,8 @@ use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
 use super::FloatingStatus;
-use crate::Agent;
 use crate::request::{PeerResponse, Status, StatusPeers};
+use crate::vip::Vips;
 
 /// Time between two requests. A peer that recovers gets the VIPs this much later.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
@@ -71,20 +70,18 @@ impl LastResorts {
     }
 }
 
-impl Agent {
-    /// Decides for which VIP groups this node is the last resort.
-    pub(crate) fn update_last_resorts(&mut self) {
-        let Some(vips) = &mut self.vips else { return };
-        let failing = vips.floating.iter().filter(|local| local.as_last_resort.is_some() && local.fails_a_check());
+impl Vips {
+    /// Decides for which VIP groups this node is the last resort. Returns whether that has changed.
+    pub(crate) fn update_last_resorts(&mut self, me: NodeId, transport: Option<&Transport>) -> bool {
+        let failing = self.floating.iter().filter(|local| local.as_last_resort.is_some() && local.fails_a_check());
         let failing: Vec<&FloatingGroup> = failing.map(|local| &local.group).collect();
-        let last_resorts = &mut vips.local_checks.last_resorts;
-        if last_resorts.update(self.config.running.node.id, &failing, &vips.view) {
-            self.cluster.handle(Input::AddressesStale);
-        }
+        let last_resorts = &mut self.local_checks.last_resorts;
+        let has_changed = last_resorts.update(me, &failing, &self.view);
         if !failing.is_empty()
-            && let Some(messaging) = &self.cluster.messaging
+            && let Some(transport) = transport
         {
-            last_resorts.ask_if_due(messaging.transport());
+            last_resorts.ask_if_due(transport);
         }
+        has_changed
     }
 }

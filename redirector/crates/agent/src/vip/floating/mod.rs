@@ -22,13 +22,17 @@ use redirector_base::error::with_causes;
 use redirector_base::net;
 use redirector_base::netlink::subnet::SubnetAddress;
 use redirector_config::{Config, Prefix, VipConfig};
+use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::host_setup;
 use redirector_health::backend::probe::{ProbeResults, Prober};
 use redirector_node::addresses::floating::{FloatingGroup, HostEligibility, floating_vips};
+use redirector_node::addresses::liveness::Eligibility;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::down_cause::{CheckFailure, DownCause};
 use redirector_policy::state::VipMove;
+use redirector_status::local::FloatingFacts;
 use redirector_tables::desired::checks::Target;
+use redirector_types::node::NodeId;
 pub use status::FloatingStatus;
 
 /// A VIP group, and what this host's eligibility for it depends on.
@@ -201,4 +205,36 @@ impl LocalChecks {
         };
         FloatingGroup::of(config).into_iter().map(local).collect()
     }
+}
+
+/// Returns the status of each VIP group, on a node with this eligibility.
+pub(crate) fn statuses(groups: &[LocalGroup], maps: &Maps, eligibility: Eligibility) -> Vec<FloatingStatus> {
+    if groups.is_empty() {
+        return Vec::new();
+    }
+    let held = super::held(maps).unwrap_or_default();
+    let of_node = match eligibility {
+        Eligibility::Ready => None,
+        Eligibility::LastResort | Eligibility::Draining => Some("it is drained or unhealthy"),
+        Eligibility::Lossy => Some("its link loses frames"),
+        Eligibility::Ineligible => Some("it still syncs, or XDP is not attached"),
+    };
+    let status = |local: &LocalGroup| FloatingStatus {
+        group: local.group.clone(),
+        passes_checks: local.passes_checks(),
+        is_held: held.contains(&local.group.vips[0]),
+        ineligible_reason: local.ineligible_reason().or(of_node.map(str::to_owned)),
+    };
+    groups.iter().map(status).collect()
+}
+
+/// Describes the VIP groups that this node may hold.
+pub(crate) fn facts(groups: &[LocalGroup], me: NodeId) -> Vec<FloatingFacts> {
+    let facts = groups.iter().filter(|local| local.group.nodes.contains(&me)).map(|local| FloatingFacts {
+        vip: local.group.vips[0],
+        nodes: local.group.nodes.clone(),
+        check_fault: local.check_fault().map(|fault| fault.to_string()),
+        ineligible_reason: local.ineligible_reason().filter(|_| !local.has_healthy_replica()),
+    });
+    facts.collect()
 }
