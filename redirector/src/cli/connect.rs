@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use redirector_agent::LaggingNode;
-use redirector_agent::change::store;
+use redirector_agent::config::store;
 use redirector_agent::request::NodesStatus;
 use redirector_base::clock::TimeExt as _;
 use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};

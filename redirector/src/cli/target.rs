@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use redirector_agent::change::load_running;
+use redirector_agent::config::load_running;
 use redirector_agent::request::{PeerResponse, Status, StatusResponse};
 use redirector_config::{Config, LogFormat, NodeConfig};
 use redirector_dataplane::maps::Maps;

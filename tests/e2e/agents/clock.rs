@@ -76,7 +76,7 @@ fn no_decision_reads_the_wall_clock() -> Result<()> {
         "crates/transport/src/quic/clock.rs",
         "crates/transport/src/quic/identity.rs",
         "crates/health/src/host/collector.rs",
-        "crates/agent/src/change/store.rs",
+        "crates/agent/src/config/store.rs",
     ];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("redirector");
     let mut folders = vec![root.clone()];

@@ -25,15 +25,15 @@ use redirector_types::time::Time;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::change::error::ApplyError;
 use super::request::drill::{DrillOptions, DrillRequest, DrillResponse};
 use super::request::peer::{CallError, Caller, call};
 use super::request::{Changed, Rejection, Reply, send};
-use crate::change::active::ActiveConfig;
+use crate::config::active::ActiveConfig;
+use crate::error::ApplyError;
 use crate::event_log::EventLog;
 use crate::member::Cluster;
-use crate::member::liveness_status::LivenessStatus;
-use crate::vip::floating::FloatingStatus;
+use crate::request::floating::FloatingStatus;
+use crate::request::liveness_status::LivenessStatus;
 
 /// How long a drill may keep a node unreachable.
 const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(60);

@@ -10,15 +10,16 @@
 #![deny(missing_docs, unsafe_code)]
 
 pub mod backends;
-pub mod change;
+mod change;
+pub mod config;
 mod credentials;
+mod daemon;
 mod data_dir;
 mod diagnosis;
 mod dns;
 pub mod drill;
+mod error;
 pub mod event_log;
-mod event_loop;
-mod handle;
 pub mod history;
 pub mod hooks;
 mod host;
@@ -28,259 +29,24 @@ pub mod logging;
 pub mod member;
 mod moment;
 mod next_hop_verifier;
-mod outputs;
-mod periodic;
 mod port_usage;
 pub mod rates;
 mod reconcile;
 pub mod request;
 mod speedup;
-mod start;
 mod unsent_replies;
 pub mod upgrade;
 pub mod vip;
 pub mod witness;
 
 pub use backends::BackendStatus;
-use change::active::ActiveConfig;
-pub use change::applied::{Applied, Durability, LaggingNode};
-use change::canary::LastAbort;
-pub use change::error::ApplyError;
-use diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
-use dns::DnsWatch;
-use drill::Drills;
-use event_log::EventLog;
-use event_log::counters::CounterWatch;
-pub use event_loop::run;
-use history::HistoryRecorder;
-use host::HostHealth;
-use member::Cluster;
-pub use member::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
-use next_hop_verifier::NextHopVerifier;
-use port_usage::PortUsageWatch;
-use reconcile::configuration::{Finished, Prepared};
-use reconcile::host_repair::HostRepair;
-use reconcile::installer::DataPlane;
-use redirector_base::clock::TimeExt as _;
-use redirector_base::error::with_causes;
-use redirector_base::netlink;
-use redirector_config::ConfigVersion;
-use redirector_dataplane::maps::route_ranges::RangeWatch;
+pub use daemon::{Loaded, load_alone, run};
+pub use error::ApplyError;
 pub use redirector_health::backend::checker::status::PathStatus;
 pub use redirector_health::shedding::shedder::LoadStatus;
-use redirector_node::Input;
-use redirector_node::addresses::liveness::ClusterLiveness;
 pub use redirector_node::path_health::passive_check::PassiveCheckStatus;
 pub use redirector_policy::backend::drain::DrainStatus;
-use redirector_policy::event::Event;
-use redirector_status::consensus::ConsensusStatus;
-use redirector_status::redundancy::MemberReport;
-use redirector_types::time::Time;
-use request::Snapshot;
-use request::config::ConfigResponse;
+pub use request::applied::{Applied, Durability, LaggingNode};
 pub use request::drill::DrillOptions;
+pub use request::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 pub use request::{Handle, HealthStatus, PeerResponse, Status};
-pub use start::{Loaded, load_alone};
-use tokio::task::JoinSet;
-use unsent_replies::ReplySender;
-use upgrade::{Ending, Upgrade};
-
-use crate::change::Proposer;
-use crate::change::traffic::TrafficSamples;
-use crate::drill::DrillStarter;
-use crate::reconcile::table_growth::TableGrowth;
-use crate::vip::floating::{FloatingStatus, LocalGroup};
-
-/// Most addresses of an interface that a node reports to its peers. It may hold thousands of floating VIPs.
-const ADDRESSES_MAX: usize = 16;
-
-/// A running agent.
-struct Agent {
-    config: ActiveConfig,
-    data_plane: DataPlane,
-    host: HostHealth,
-    cluster: Cluster,
-    last_abort: LastAbort,
-    traffic: TrafficSamples,
-    drills: Drills,
-    drops: DropWatch,
-    host_policy: PolicyWatch,
-    dns: DnsWatch,
-    /// When the last heartbeat of a controller came, or the agent started.
-    controller_seen_at: Time,
-    replies: ReplyWatch,
-    port_usage: PortUsageWatch,
-    reply_sender: ReplySender,
-    next_hop_verifier: NextHopVerifier,
-    _route_ranges: RangeWatch,
-    veths: VethWatch,
-    event_log: EventLog,
-    counters: CounterWatch,
-    history: HistoryRecorder,
-    upgrade: Upgrade,
-    /// `None` until the maps have the committed state that this node knows at its start.
-    vips: Option<vip::Vips>,
-    host_repair: HostRepair,
-    table_growth: TableGrowth,
-    /// The status that the API returns while the agent is busy, and when it is published next.
-    snapshot: Snapshot,
-    snapshot_due: Time,
-    /// Slow work that a change waits for.
-    jobs: JoinSet<Finished>,
-    /// The committed configuration, between the end of its slow work and its installation.
-    prepared: Option<Box<Prepared>>,
-    /// The last version that all parts had, while the checks lack a change of the maps.
-    unchecked_since: Option<ConfigVersion>,
-    /// Whether the disk lacks a change of the heartbeat keys.
-    is_unsaved: bool,
-    /// Set when the agent must stop, or start again.
-    ending: Option<Ending>,
-}
-
-impl Agent {
-    /// Returns whether a background job prepares a change.
-    fn is_busy(&self) -> bool {
-        !self.jobs.is_empty()
-    }
-
-    /// Returns what this node knows about the cluster, for VIP failover.
-    fn view(&self) -> ClusterLiveness {
-        let maps = &self.cluster.liveness.maps;
-        self.cluster.node.controller().view(maps, &self.config.running, self.host.is_attached, Time::now())
-    }
-
-    /// Returns the status of consensus. `own` is what this node reports about its configuration.
-    fn consensus_status(&self, own: &ConfigResponse) -> Option<ConsensusStatus> {
-        let status = self.cluster.consensus_status(self.config.running.node.id, own, &self.view())?;
-        let running = self.config.running_version();
-        let time_left =
-            self.cluster.node.confirmation().time_left(running.version, running.confirm_within, Time::now());
-        let unconfirmed_s = time_left.map(|left| left.as_secs());
-        Some(ConsensusStatus { unconfirmed_s, is_unreplicated: !self.config.running.replication.enabled, ..status })
-    }
-
-    /// Returns what this node regularly reports to its peers.
-    fn member_report(&self) -> MemberReport {
-        let mut report = self.facts().report(&self.cluster.state().unwrap_or_default(), &self.cluster.sync_status());
-        let disk = self.host.disk_problem();
-        report.version = self.unchecked_since.unwrap_or(self.config.saved.running_version());
-        report.cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
-        report.problem = report.problem.or(disk).or_else(|| self.cluster.problem.clone());
-        if self.table_growth.failure().is_some() {
-            report.partial_failures.push("cannot enlarge its flow table".to_owned());
-        }
-        report
-    }
-
-    /// Records the state of the configured interfaces.
-    fn set_links(&mut self, links: Option<vip::Links>) {
-        // Not the veth of local clients: its drops say nothing about this node's links.
-        let nics = self.data_plane.desired.host_interfaces.values().filter(|link| link.vlan.is_none());
-        let mut indices: Vec<u32> = nics.map(|link| link.index).collect();
-        indices.sort_unstable();
-        self.host.set_interfaces(self.config.running.interfaces.len(), indices, links);
-    }
-
-    /// Handles a change of an interface: records whether it has a carrier, and checks its XDP program soon.
-    fn interface_changed(&mut self, index: u32, carrier: bool) {
-        if let Some(interface) = self.data_plane.interface_changed(index) {
-            self.cluster.set_carrier(interface, carrier);
-            // A node without a carrier may hand over. A new MAC address is announced when the carrier is back.
-            if !carrier || self.host.links.as_ref().is_some_and(|links| !links.without_carrier.is_empty()) {
-                self.cluster.handle(Input::AddressesStale);
-            }
-        }
-    }
-
-    /// Handles the removal of an interface. Without its program, this node takes no VIPs.
-    fn interface_gone(&mut self, index: u32) {
-        if let Some(interface) = self.data_plane.interface_gone(index) {
-            self.cluster.set_carrier(interface, false);
-            self.cluster.handle(Input::AddressesStale);
-        }
-    }
-
-    /// Reads the state of all interfaces from the kernel.
-    async fn read_interfaces(&mut self) {
-        match netlink::interfaces().await {
-            Ok(all) => all.iter().for_each(|interface| self.interface_changed(interface.index, interface.carrier)),
-            Err(error) => tracing::error!(%error, "cannot read the kernel's list of interfaces"),
-        }
-    }
-
-    /// Checks whether changed interfaces still run their XDP programs.
-    async fn check_programs(&mut self) {
-        if let Some(frames) = self.host.frames() {
-            self.data_plane.check_programs(&frames, &self.event_log).await;
-        }
-    }
-
-    /// Stops load shedding, consensus and the connections to peers.
-    async fn end(&mut self) {
-        if let Err(error) = self.host.load_shedder.restore_minimum(&self.config.running, &mut self.data_plane.maps) {
-            tracing::error!("cannot reset the shed level, the kernel timer will do it: {}", with_causes(&error));
-        }
-        self.cluster.end().await;
-    }
-
-    /// Logs what XDP, consensus and the VIP thread have done by themselves.
-    fn log_events(&mut self) {
-        self.data_plane.log.flush();
-        self.data_plane.log_reroutes(&mut self.counters);
-        self.counters.observe_paused_rounds(self.cluster.liveness.maps.timer_state().frozen.load());
-        for event in self.cluster.consensus.iter_mut().flat_map(|consensus| consensus.events()) {
-            self.event_log.record(Event::Raft(event));
-        }
-        self.update_history();
-    }
-
-    fn update_history(&mut self) {
-        self.history.update(&self.config, &self.cluster.node, &self.data_plane.maps);
-        for change in self.vips.iter().flat_map(vip::Vips::changes) {
-            self.history.handle_holder_change(change, &self.config.running, &self.cluster);
-        }
-    }
-
-    /// Returns which version this node uses, and why it could not use a newer one.
-    pub(crate) fn config_response(&self) -> ConfigResponse {
-        let interfaces = || self.data_plane.desired.host_interfaces.values();
-        ConfigResponse {
-            report: self.member_report(),
-            macs: interfaces().map(|interface| interface.mac).collect(),
-            addresses: interfaces()
-                .flat_map(|interface| interface.addresses.iter().take(ADDRESSES_MAX))
-                .copied()
-                .collect(),
-            rates: self.host.rates.latest(self.cluster.peer_versions.interval(), Time::now()),
-        }
-    }
-
-    fn proposer(&mut self) -> Proposer<'_> {
-        Proposer {
-            config: &mut self.config,
-            cluster: &self.cluster,
-            data_plane: &self.data_plane,
-            traffic: &self.traffic,
-        }
-    }
-
-    fn drill_starter(&mut self) -> DrillStarter<'_> {
-        DrillStarter {
-            consensus: self.consensus_status(&self.config_response()),
-            floating: self.floating_status(),
-            drills: &mut self.drills,
-            config: &self.config,
-            cluster: &self.cluster,
-            desired: &self.data_plane.desired,
-            event_log: &self.event_log,
-        }
-    }
-
-    fn floating_groups(&self) -> &[LocalGroup] {
-        self.vips.as_ref().map_or(&[], Vips::floating_groups)
-    }
-
-    fn floating_status(&self) -> Vec<FloatingStatus> {
-        vip::floating::statuses(self.floating_groups(), &self.data_plane.maps, self.view().eligibility)
-    }
-}

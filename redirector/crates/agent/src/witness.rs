@@ -32,8 +32,6 @@ use redirector_types::node;
 use tokio::sync::mpsc;
 use tokio::time::interval;
 
-use super::change::load_running;
-use super::change::writer::ConfigWriter;
 use super::credentials;
 use super::data_dir::{self, DISK};
 use super::diagnosis::add_transport;
@@ -44,6 +42,8 @@ use super::request::{
     self, Changed, Message, NodesStatus, Operation, Rejection, Snapshot, Status, StatusResponse, send,
 };
 use super::upgrade::{Ending, Upgrade};
+use crate::config::load_running;
+use crate::config::writer::ConfigWriter;
 use crate::event_log::EventLog;
 use crate::event_log::counters::CounterWatch;
 

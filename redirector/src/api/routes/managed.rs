@@ -2,8 +2,8 @@
 
 use axum::Json;
 use axum::http::StatusCode;
-use redirector_agent::change::managed::{ManagedChange, ManagedRevision, ManagedView};
 use redirector_agent::request::Operation;
+use redirector_agent::request::managed::{ManagedChange, ManagedRevision, ManagedView};
 use utoipa_axum::routes;
 
 use super::changes::{Outcome, User, change};

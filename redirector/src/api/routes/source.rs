@@ -75,7 +75,7 @@ impl Source for Inside {
 
     fn config(&self) -> Result<Option<Config>, Problem> {
         // The error would quote the file, which has keys.
-        Ok(redirector_agent::change::load_running(&self.node.file).ok())
+        Ok(redirector_agent::config::load_running(&self.node.file).ok())
     }
 
     fn node_id(&self) -> Result<Option<NodeId>, Problem> {

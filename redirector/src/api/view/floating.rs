@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
+use redirector_agent::request::floating::FloatingStatus;
 use redirector_agent::vip;
-use redirector_agent::vip::floating::FloatingStatus;
 use redirector_dataplane::maps::Maps;
 use redirector_node::addresses::floating::FloatingGroup;
 use redirector_types::node::NodeId;

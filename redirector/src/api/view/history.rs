@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
-use redirector_agent::change::store;
+use redirector_agent::config::store;
 use redirector_config::ConfigVersion;
 use redirector_policy::change::{HistoryError, SavedConfig};
 use redirector_policy::state::{Content, Origin};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context as _, Result};
-use redirector_agent::change::MEMBERS_FILE;
+use redirector_agent::config::MEMBERS_FILE;
 use redirector_base::file::{self, PUBLIC, SECRET};
 use redirector_config::{CLUSTER_FILE, Config, NodeConfig, text};
 use redirector_policy::access::MemberKeys;

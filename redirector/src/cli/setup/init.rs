@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::StatusCode;
-use redirector_agent::change::store;
+use redirector_agent::config::store;
 use redirector_base::netlink;
 use redirector_cluster::raft::commands::is_alone;
 use redirector_config::{

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 
 use anyhow::{Context as _, Result, bail};
-use redirector_agent::change::store;
+use redirector_agent::config::store;
 use redirector_base::netlink;
 use redirector_config::{CLUSTER_FILE, ConfigVersion, NodeConfig};
 use redirector_policy::state::MemberState;

@@ -10,7 +10,7 @@ use redirector_policy::state::{Content, History};
 use redirector_tables::committed;
 
 use super::Proposer;
-use super::error::ApplyError;
+use crate::error::ApplyError;
 
 impl Proposer<'_> {
     /// Creates a cluster from this node's configuration and slot table. Alive nodes keep their slots. Migrating Maglev

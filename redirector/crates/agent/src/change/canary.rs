@@ -10,8 +10,8 @@ use redirector_policy::raft_status::Role;
 use redirector_types::time::Time;
 
 use super::Proposer;
-use super::outcome::Change;
 use crate::event_log::EventLog;
+use crate::member::outcome::Change;
 
 /// Time until the next proposal for the same version. The last one may still be decided.
 const RETRY: Duration = Duration::from_secs(5);

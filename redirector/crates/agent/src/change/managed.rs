@@ -1,71 +1,26 @@
 //! Requests of a controller, which keeps [its objects](redirector_config::ManagedObjects) beside the configuration.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::raft::driver::ProposeError;
-use redirector_config::{Bundle, BundleChanges, Config, ConfigVersion, Prefix};
+use redirector_config::{Bundle, BundleChanges, Config, Prefix};
 use redirector_dataplane::host_addresses::{decide_advertise, subnets};
 use redirector_policy::state::{Command, CommandError};
 use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::Proposer;
-use super::error::ApplyError;
-use super::outcome::PendingChange;
-use crate::change::active::ActiveConfig;
+use crate::config::active::ActiveConfig;
+use crate::error::ApplyError;
+use crate::member::outcome::PendingChange;
+use crate::request::managed::{BundleView, ManagedChange, ManagedRevision, ManagedView};
 
 /// Time without a heartbeat after which a controller counts as missing. The restart of a pod takes less.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// What a controller polls.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct ManagedRevision {
-    /// Grows with each change of the managed objects. A successful request adds one.
-    pub revision: u64,
-    /// The running version of the configuration.
-    pub version: ConfigVersion,
-    /// Whether this node is part of a quorum, and so can commit changes.
-    pub has_quorum: bool,
-}
-
-/// The committed objects of the controller.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct ManagedView {
-    /// Their revision.
-    pub revision: u64,
-    /// The bundles, by name.
-    pub bundles: BTreeMap<String, BundleView>,
-    /// Addresses and prefixes that the configuration or a member uses.
-    pub reserved: Vec<String>,
-    /// The subnets of this node's interfaces, as prefixes. A backend in mode `l2` must be in one of them.
-    pub subnets: Vec<String>,
-}
-
-/// Objects that a controller puts and deletes together.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct BundleView {
-    /// The TOML that the controller has sent.
-    pub text: String,
-    /// The backends of its pools that have not passed their first check yet.
-    pub joining: Vec<String>,
-}
-
-/// A change of the managed objects.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ManagedChange {
-    /// The revision that the change is based on.
-    pub expect: u64,
-    /// TOML with VIPs, services and pools, by the name of its bundle. `null` deletes a bundle. Other bundles stay.
-    pub bundles: BTreeMap<String, Option<String>>,
-}
 
 impl Proposer<'_> {
     pub(crate) fn managed_revision(&self) -> ManagedRevision {

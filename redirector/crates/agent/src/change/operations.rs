@@ -10,8 +10,8 @@ use redirector_transport::pki::CaKeys;
 use redirector_types::node::{NodeId, name};
 
 use super::Proposer;
-use super::error::ApplyError;
-use super::outcome::PendingChange;
+use crate::error::ApplyError;
+use crate::member::outcome::PendingChange;
 
 impl Proposer<'_> {
     /// Proposes to replace the heartbeat key, and before that the CA if this node has its key. The leader then takes each

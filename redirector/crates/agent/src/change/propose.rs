@@ -15,16 +15,15 @@ use redirector_policy::change::rules::{self, Removals};
 use redirector_policy::change::{UnsafeChange, warnings};
 use redirector_policy::state::{Content, ContentChange};
 use redirector_policy::summary::summary;
-use redirector_tables::committed;
 use tokio::sync::oneshot;
 
 use super::Proposer;
-use super::applied::Applied;
-use super::error::ApplyError;
-use super::outcome::{Change, PendingChange};
 use super::warnings::{Warnings, lost_pools, new_next_hops};
+use crate::error::ApplyError;
+use crate::member::outcome::{Change, PendingChange};
 use crate::reconcile::new_programs::NewPrograms;
 use crate::reconcile::routes;
+use crate::request::applied::Applied;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;
 

@@ -7,8 +7,8 @@ use redirector_policy::change::SavedConfig;
 use redirector_policy::change::rules::Removals;
 
 use super::Proposer;
-use super::error::ApplyError;
-use super::outcome::{Change, PendingChange};
+use crate::error::ApplyError;
+use crate::member::outcome::{Change, PendingChange};
 
 /// Who asked for a version that undoes one without a confirmation.
 const NOT_CONFIRMED: &str = "missing confirmation";

@@ -6,9 +6,9 @@ use redirector_policy::change::rollback::{previous_distinct_version, text_to_res
 use redirector_policy::change::rules::Removals;
 
 use super::Proposer;
-use super::error::ApplyError;
-use super::outcome::Change;
 use super::warnings::Warnings;
+use crate::error::ApplyError;
+use crate::member::outcome::Change;
 
 impl Proposer<'_> {
     /// Proposes an earlier version again, by default the last one that differs from the running one. Also returns what

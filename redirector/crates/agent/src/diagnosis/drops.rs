@@ -106,12 +106,12 @@ impl DropWatch {
         self.last = Some(sample);
     }
 
-    pub(super) fn has_wrong_heartbeats(&self) -> bool {
+    pub(crate) fn has_wrong_heartbeats(&self) -> bool {
         self.has_wrong_heartbeats
     }
 
     /// Returns the losses of the node with this name.
-    pub(super) fn problems(&self, node: &str) -> impl Iterator<Item = ClusterProblem> {
+    pub(crate) fn problems(&self, node: &str) -> impl Iterator<Item = ClusterProblem> {
         let unreadable = self.has_unreadable_frames.then(|| {
             let cause = "a driver gives XDP frames whose headers it cannot read, so they are not balanced";
             let fix = "ethtool --set-priv-flags IFACE rx_striding_rq off";

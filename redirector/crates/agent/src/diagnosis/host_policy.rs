@@ -73,7 +73,7 @@ pub(crate) struct PolicyWatch {
 
 impl PolicyWatch {
     /// Returns whether the packets of clients have arrived between the last two samples.
-    pub(super) fn has_traffic(&self) -> bool {
+    pub(crate) fn has_traffic(&self) -> bool {
         self.has_traffic
     }
 

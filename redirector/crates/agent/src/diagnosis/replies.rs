@@ -93,7 +93,7 @@ impl ReplyWatch {
     }
 
     /// Returns the backends with recent traffic by name, and whether this node has translated replies of each.
-    pub(super) fn findings(&self, desired: &DesiredTables) -> BTreeMap<String, bool> {
+    pub(crate) fn findings(&self, desired: &DesiredTables) -> BTreeMap<String, bool> {
         let now = Time::now();
         let name = |id: u16| desired.registry.name(kind::BACKEND, id.into()).map(str::to_owned);
         let recent =

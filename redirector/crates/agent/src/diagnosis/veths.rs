@@ -53,7 +53,7 @@ impl VethWatch {
     }
 
     /// Returns the first veth with unfinished checksums as a problem of the node with this name.
-    pub(super) fn problem(&self, node: &str) -> Option<ClusterProblem> {
+    pub(crate) fn problem(&self, node: &str) -> Option<ClusterProblem> {
         self.0.iter().find_map(|((name, _), veth)| {
             let veth = veth.as_ref().filter(|veth| veth.unfinished_at.is_some_and(|at| at.elapsed() < LIFETIME))?;
             let next = checksum_command(veth.peer.as_ref());

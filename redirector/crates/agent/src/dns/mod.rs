@@ -21,7 +21,7 @@ use redirector_policy::summary::summary;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
-use crate::change::active::ActiveConfig;
+use crate::config::active::ActiveConfig;
 use crate::member::raft_client::ConsensusClient;
 use crate::reconcile::installer::DataPlane;
 

@@ -18,7 +18,7 @@ use super::off_time::LastSeenWriter;
 use super::reader::EventReader;
 use super::store::{self, OutageLogWriter};
 use super::takeovers::Takeovers;
-use crate::change::active::ActiveConfig;
+use crate::config::active::ActiveConfig;
 use crate::data_dir::DISK;
 use crate::event_log::EventLog;
 use crate::hooks::Hooks;

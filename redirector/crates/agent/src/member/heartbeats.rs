@@ -25,9 +25,9 @@ use redirector_types::time::Time;
 use tokio::sync::watch;
 
 use super::Cluster;
-use super::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
-use crate::change::store;
+use crate::config::store;
 use crate::event_log::EventLog;
+use crate::request::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 use crate::vip;
 
 /// Liveness of peers and paths.

@@ -3,7 +3,8 @@
 
 pub(crate) mod connections;
 pub(crate) mod heartbeats;
-pub(crate) mod liveness_status;
+pub(crate) mod outcome;
+pub(crate) mod preflight;
 pub(crate) mod raft_client;
 pub(crate) mod status;
 
@@ -37,13 +38,13 @@ use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use tokio::sync::watch;
 
-use super::change::active::ActiveConfig;
-use super::change::error::ApplyError;
-use super::change::outcome::PendingChange;
-use super::change::preflight::{ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
+use self::outcome::PendingChange;
+use self::preflight::{ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
 use super::reconcile::installer::DataPlane;
 use super::request::config::ConfigResponse;
 use super::vip::ReportedMacs;
+use crate::config::active::ActiveConfig;
+use crate::error::ApplyError;
 use crate::event_log::EventLog;
 use crate::event_log::counters::CounterWatch;
 

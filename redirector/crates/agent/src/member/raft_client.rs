@@ -26,7 +26,7 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::timeout;
 
 use super::connections::PeerMessaging;
-use crate::change::applied::Durability;
+use crate::request::applied::Durability;
 
 /// Time limit for this node to apply a committed change before the client gets its response.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);

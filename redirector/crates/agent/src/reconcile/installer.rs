@@ -49,7 +49,7 @@ use super::reattach::{Attachments, Programs};
 use super::routes::{RouteWatch, Routed};
 use super::saved_sources::SavedSources;
 use super::{next_hops, routes};
-use crate::change::error::ApplyError;
+use crate::error::ApplyError;
 use crate::event_log::EventLog;
 use crate::event_log::counters::CounterWatch;
 use crate::vip;
@@ -300,7 +300,7 @@ impl DataPlane {
     }
 
     /// Returns the programs that must be loaded before the maps get these tables.
-    pub(super) fn new_programs(&self, next: &DesiredTables) -> NewPrograms {
+    pub(crate) fn new_programs(&self, next: &DesiredTables) -> NewPrograms {
         let programs = ProgramSet::needed_by(next) - ProgramSet::needed_by(&self.desired);
         NewPrograms { programs, directory: self.directory.clone(), mode: self.mode() }
     }
@@ -340,7 +340,7 @@ impl DataPlane {
     ///
     /// # Errors
     /// The kernel's list of interfaces cannot be read.
-    pub(super) async fn changed_interfaces(&self, config: &Config) -> Result<Option<BTreeSet<Prefix>>, netlink::Error> {
+    pub(crate) async fn changed_interfaces(&self, config: &Config) -> Result<Option<BTreeSet<Prefix>>, netlink::Error> {
         let all = routes::interfaces(config, &self.desired).await?;
         let has_new = all.iter().any(|interface| self.attachments.is_new(interface));
         let now = links(all);
@@ -539,7 +539,7 @@ impl DataPlane {
     }
 
     /// Attaches the programs of interfaces that were created again. Returns whether there were any.
-    pub(super) async fn attach_new_interfaces(&mut self, event_log: &EventLog) -> Result<bool, netlink::Error> {
+    pub(crate) async fn attach_new_interfaces(&mut self, event_log: &EventLog) -> Result<bool, netlink::Error> {
         Ok(self.attachments.attach_new(&self.directory, &netlink::interfaces().await?, event_log))
     }
 

@@ -1,7 +1,6 @@
 //! Brings this host to the running configuration: its maps, XDP programs, next hops, routes and filters.
 
 mod arp_flux;
-pub(super) mod configuration;
 mod fenced;
 mod host_filter;
 pub(crate) mod host_repair;

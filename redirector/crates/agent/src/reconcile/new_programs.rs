@@ -7,7 +7,7 @@ use redirector_base::bpf::link::Mode;
 use redirector_dataplane::program::loader;
 use redirector_dataplane::program::shared::ProgramSet;
 
-use crate::change::error::ApplyError;
+use crate::error::ApplyError;
 
 /// The shared programs that new tables need, and the present ones do not.
 #[must_use]

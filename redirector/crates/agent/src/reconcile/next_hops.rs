@@ -23,13 +23,13 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_millis(500);
 static RESOLVING: Mutex<()> = Mutex::const_new(());
 
 /// Returns the next hops of `next` that `known` lacks, or has under another id.
-pub(super) fn added(known: &BTreeMap<u32, NextHop>, next: &BTreeMap<u32, NextHop>) -> Vec<NextHop> {
+pub(crate) fn added(known: &BTreeMap<u32, NextHop>, next: &BTreeMap<u32, NextHop>) -> Vec<NextHop> {
     next.iter().filter(|(id, hop)| known.get(id) != Some(hop)).map(|(_, hop)| hop.clone()).collect()
 }
 
 /// Asks the kernel to keep next hops resolved, and waits for their responses. Returns those that the agent must refresh
 /// itself.
-pub(super) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
+pub(crate) async fn resolve(hops: &[NextHop]) -> Vec<NextHop> {
     if hops.is_empty() {
         return Vec::new();
     }

@@ -14,7 +14,7 @@ use redirector_types::net::route::Destination;
 
 use super::path_mtus::PathMtus;
 use super::saved_sources::SavedSources;
-use crate::change::error::ApplyError;
+use crate::error::ApplyError;
 
 /// Most routes that one check asks for. So a large site does not delay the agent's loop.
 const ROUTES_PER_CHECK: usize = 64;

@@ -13,9 +13,9 @@ use super::survey::{PeerResponse, StatusPeers};
 use super::{
     Changed, Operation, RatesStatus, Rejection, Reply, Snapshot, Status, StatusPart, StatusReply, StatusResponse,
 };
-use crate::change::managed::{ManagedRevision, ManagedView};
 use crate::moment;
 use crate::rates::{RateMeter, ServedRates};
+use crate::request::managed::{ManagedRevision, ManagedView};
 
 /// Most requests that wait for the agent.
 const QUEUE_MAX: usize = 16;

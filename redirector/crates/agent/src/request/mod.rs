@@ -2,9 +2,13 @@
 //!
 //! Each method of [`Handle`] sends one [`Message`], which carries a channel for the type of its response.
 
+pub(crate) mod applied;
 pub(crate) mod config;
 pub(crate) mod drill;
+pub mod floating;
 mod handle;
+pub(crate) mod liveness_status;
+pub mod managed;
 mod operation;
 pub mod peer;
 mod reply;

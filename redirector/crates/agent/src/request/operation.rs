@@ -10,7 +10,7 @@ use redirector_policy::state::{DrillResult, RolloutRequest};
 use redirector_types::node::NodeId;
 
 use super::drill::DrillOptions;
-use crate::change::managed::ManagedChange;
+use crate::request::managed::ManagedChange;
 
 /// A change of the node or the cluster, or a dry run of one. The response is always [`super::Changed`].
 ///

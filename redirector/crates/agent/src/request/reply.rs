@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use utoipa::ToSchema;
 
-use crate::change::applied::{Durability, LaggingNode};
+use super::applied::{Durability, LaggingNode};
 
 /// The channel for the result of a request.
 pub type Reply<T> = oneshot::Sender<Result<T, Rejection>>;

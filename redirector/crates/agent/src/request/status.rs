@@ -26,11 +26,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use utoipa::ToSchema;
 
+use super::liveness_status::LivenessStatus;
 use super::reply::{Changed, Rejection};
 use crate::backends::BackendStatus;
-use crate::member::liveness_status::LivenessStatus;
 use crate::rates::ServedRates;
-use crate::vip::floating::FloatingStatus;
+use crate::request::floating::FloatingStatus;
 
 /// A part of the agent's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::process;
 use super::store::{OWN_BINARY, Store, digest};
-use crate::change::store as saved_config;
+use crate::config::store as saved_config;
 
 /// Time limit of the check. The kernel's verifier needs half a minute on a slow CPU.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,7 +30,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// # Errors
 /// It cannot read the files or the running configuration, or the kernel rejects its programs.
 pub fn check_own_binary(file: &Path) -> Result<Build> {
-    let mut config = crate::change::load_running(file)?;
+    let mut config = crate::config::load_running(file)?;
     if !config.is_witness() {
         match saved_config::peek(&config.node.data_dir) {
             Ok(saved) => config = saved.content.for_node(&config, "the running configuration")?,

@@ -13,7 +13,7 @@ use redirector_types::node::name;
 
 use crate::member::Cluster;
 use crate::reconcile::installer::DataPlane;
-use crate::vip::floating::FloatingStatus;
+use crate::request::floating::FloatingStatus;
 
 /// The reasons that count a packet as forwarded.
 const FORWARDED: [Reason; 5] =

@@ -13,7 +13,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
-use super::FloatingStatus;
+use crate::request::floating::FloatingStatus;
 use crate::request::{PeerResponse, Status, StatusPeers};
 use crate::vip::Vips;
 

@@ -10,7 +10,6 @@
 //! they are.
 
 mod last_resort;
-mod status;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -33,7 +32,8 @@ use redirector_policy::state::VipMove;
 use redirector_status::local::FloatingFacts;
 use redirector_tables::desired::checks::Target;
 use redirector_types::node::NodeId;
-pub use status::FloatingStatus;
+
+use crate::request::floating::FloatingStatus;
 
 /// A VIP group, and what this host's eligibility for it depends on.
 #[derive(Clone, Debug)]

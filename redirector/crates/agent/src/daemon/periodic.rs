@@ -8,14 +8,14 @@ use redirector_policy::state::MigrationPhase;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 
+use super::{Agent, respond};
 use crate::change::Proposer;
 use crate::dns::DnsUpdate;
 use crate::member::RESPONDING;
 use crate::upgrade::{Ending, NodeReadiness};
-use crate::{Agent, handle};
 
 impl Agent {
-    pub(crate) async fn run_periodic_tasks(&mut self, timer: Timer) {
+    pub(super) async fn run_periodic_tasks(&mut self, timer: Timer) {
         match timer {
             Timer::Tick => {
                 self.drills.update(&self.cluster, &self.event_log);
@@ -142,7 +142,7 @@ impl Agent {
             self.save();
         }
         if Time::now() >= self.snapshot_due {
-            self.snapshot_due = handle::publish(self, &self.snapshot);
+            self.snapshot_due = respond::publish(self, &self.snapshot);
         }
     }
 

@@ -2,12 +2,12 @@
 
 use redirector_base::error::with_causes;
 
-use super::applied::{Applied, LaggingNode};
-use super::error::ApplyError;
 use super::preflight::{CHECK_TIMEOUT, ConfigPeers, VERIFIER_TIMEOUT};
-use super::writer::ConfigWriter;
-use crate::member::raft_client::Proposal;
+use super::raft_client::Proposal;
+use crate::config::writer::ConfigWriter;
+use crate::error::ApplyError;
 use crate::reconcile::new_programs::NewPrograms;
+use crate::request::applied::{Applied, LaggingNode};
 use crate::request::config::ConfigRequest;
 
 /// The result of a request for a change.
@@ -42,11 +42,11 @@ pub(crate) struct PendingChange {
     pub(crate) proposal: Proposal,
     pub(crate) changes: Vec<String>,
     /// The request to check a new configuration, and the nodes that must be able to use it.
-    pub(super) configuration: Option<(ConfigRequest, ConfigPeers)>,
+    pub(crate) configuration: Option<(ConfigRequest, ConfigPeers)>,
     /// Tests this host's disk first. Without it, this host could not keep the change.
     pub(crate) disk: Option<ConfigWriter>,
     /// They are loaded before the proposal, so that a rejection by the verifier fails the change and not the traffic.
-    pub(super) programs: Option<NewPrograms>,
+    pub(crate) programs: Option<NewPrograms>,
 }
 
 impl PendingChange {

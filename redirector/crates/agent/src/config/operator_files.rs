@@ -11,19 +11,19 @@ use redirector_status::problem::ClusterProblem;
 use super::{MEMBERS_FILE, store};
 
 /// What the agent remembers about the operator's files.
-pub(super) struct OperatorFiles {
+pub(crate) struct OperatorFiles {
     /// Path of the node file.
-    pub(super) node_file: PathBuf,
+    pub(crate) node_file: PathBuf,
     /// The text of the file when all its edits were last applied. `None` if the data directory has lost it.
-    pub(super) base: Option<Arc<str>>,
+    pub(crate) base: Option<Arc<str>>,
     /// The member tables that this agent has last written to [`MEMBERS_FILE`].
-    pub(super) members: String,
+    pub(crate) members: String,
     /// Passes texts to the thread that writes them, since the disk may hang.
-    pub(super) writer: mpsc::Sender<Note>,
+    pub(crate) writer: mpsc::Sender<Note>,
     /// The files at the last check, and the running version then. Large files take long to compare.
-    pub(super) checked: Option<(ConfigFiles, ConfigVersion)>,
+    pub(crate) checked: Option<(ConfigFiles, ConfigVersion)>,
     /// The edit that the last check has found not applied.
-    pub(super) problem: Option<ClusterProblem>,
+    pub(crate) problem: Option<ClusterProblem>,
 }
 
 impl OperatorFiles {
@@ -31,7 +31,7 @@ impl OperatorFiles {
     ///
     /// # Errors
     /// The thread that writes the base cannot start.
-    pub(super) fn start(node_file: &Path, data: &Path, first_file: Option<String>) -> io::Result<Self> {
+    pub(crate) fn start(node_file: &Path, data: &Path, first_file: Option<String>) -> io::Result<Self> {
         let base = store::applied_file(data).map(Arc::from);
         let (writer, notes) = mpsc::channel();
         let data = data.to_owned();
@@ -55,7 +55,7 @@ impl OperatorFiles {
         Ok(files)
     }
 
-    pub(super) fn set_base(&mut self, text: &str) {
+    pub(crate) fn set_base(&mut self, text: &str) {
         if self.base.as_deref() != Some(text) {
             // The thread ends only after this sender.
             let _ = self.writer.send(Note::Base(self.base.insert(text.into()).clone()));
@@ -64,7 +64,7 @@ impl OperatorFiles {
 }
 
 /// A text that the agent keeps on disk.
-pub(super) enum Note {
+pub(crate) enum Note {
     Base(Arc<str>),
     Members(String),
 }

@@ -19,16 +19,16 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::applied::LaggingNode;
 use crate::event_log::EventLog;
+use crate::request::applied::LaggingNode;
 use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::{CallError, call};
 
 /// How long a node may take to check a configuration. A node that times out does not prevent a change.
-pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The same if its kernel must verify programs for the configuration.
-pub(super) const VERIFIER_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const VERIFIER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// [`ConfigPeers::install_timeout`] of a change that needs no confirmation.
 pub(crate) const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +77,7 @@ pub(crate) struct ConfigPeers {
 impl ConfigPeers {
     /// Asks all nodes whether they can run a configuration. Returns the first that cannot, and the names of those that
     /// do not respond.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &mut self,
         request: &ConfigRequest,
         timeout: Duration,
@@ -99,7 +99,7 @@ impl ConfigPeers {
     ///
     /// # Errors
     /// [`BootstrapError::Outdated`] if a node runs a newer version. Also fails if [`driver::wait_for_peers`] does.
-    pub(super) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
+    pub(crate) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
         for (node, response) in self.versions(self.nodes.keys().copied().collect()).await {
             if let Some(newer) = response.ok().map(|response| response.report.version).filter(|newer| *newer > version)
@@ -136,7 +136,7 @@ impl ConfigPeers {
 
     /// Waits until the agent of a node that is not down turns out to be dead. The cluster then cannot finish a migration
     /// until it marks that node down.
-    pub(super) async fn wait_for_dead_agent(&mut self) {
+    pub(crate) async fn wait_for_dead_agent(&mut self) {
         loop {
             let is_live = |id: &NodeId| self.nodes.contains_key(id) && !self.down.contains(id);
             let unreachable: BTreeSet<NodeId> =
@@ -150,7 +150,7 @@ impl ConfigPeers {
     }
 
     /// Waits until the removed nodes have left the cluster. Returns those that have not.
-    pub(super) async fn wait_for_removal(&self) -> Vec<LaggingNode> {
+    pub(crate) async fn wait_for_removal(&self) -> Vec<LaggingNode> {
         let mut decisions = self.decisions.clone();
         let has_left = |state: &Arc<ClusterState>| self.leaving.keys().all(|id| !state.members.contains_key(id));
         // If the time is over, the state says which nodes are still there.

@@ -18,12 +18,13 @@ use redirector_types::time::Time;
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 
-use super::member::connections::PeerMessaging;
-use super::request::peer::Gate;
-use super::request::{Changed, Handle, Operation, Rejection, StatusPeers};
-use super::upgrade::Ending;
-use super::{Agent, data_dir, handle, next_hop_verifier};
+use super::{Agent, respond};
+use crate::member::connections::PeerMessaging;
+use crate::request::peer::Gate;
+use crate::request::{Changed, Handle, Operation, Rejection, StatusPeers};
+use crate::upgrade::Ending;
 use crate::vip::Vips;
+use crate::{data_dir, next_hop_verifier};
 
 /// Time limit for closing the connections to peers at the end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -88,12 +89,12 @@ pub async fn run<S>(
                 handle_netlink_event(&mut agent, event.unwrap_or(NetlinkEvent::Missed)).await;
             }
             Some(message) = messages.recv(), if is_settled => {
-                handle::respond(&mut agent, message).await;
+                respond::respond_to_client(&mut agent, message).await;
                 agent.cluster.handle(Input::AddressesStale);
             }
             Some(incoming) = next_peer_request(&mut peer_requests), if is_settled => {
                 if let Some((request, caller)) = gate.admit(incoming) {
-                    handle::respond_to_peer(&mut agent, &requests, request, caller).await;
+                    respond::respond_to_peer(&mut agent, &requests, request, caller).await;
                 }
             }
             Ok(()) = commits.changed() => agent.cluster.handle(Input::Committed),

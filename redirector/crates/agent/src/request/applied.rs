@@ -20,7 +20,7 @@ pub struct Applied {
 
 impl Applied {
     /// The result if nothing had to change.
-    pub(super) fn unchanged(version: ConfigVersion) -> Self {
+    pub(crate) fn unchanged(version: ConfigVersion) -> Self {
         Self { version, changes: Vec::new(), durability: None, lagging: Vec::new() }
     }
 }

@@ -119,12 +119,12 @@ mod tests {
     use std::fs::{self, File};
     use std::process::Command;
 
-    use crate::event_log::EventLog;
     use redirector_config::ConfigVersion;
     use redirector_policy::state::Content;
 
     use super::*;
     use crate::data_dir::DISK;
+    use crate::event_log::EventLog;
 
     fn version(version: u64) -> SavedConfig {
         SavedConfig { version: ConfigVersion(version), content: Content::of_text("# one"), ..SavedConfig::default() }

@@ -20,11 +20,11 @@ use redirector_transport::pki::CaKeys;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::error::ApplyError;
 use super::operator_files::OperatorFiles;
 use super::startup::Startup;
 use super::store;
 use super::writer::ConfigWriter;
+use crate::error::ApplyError;
 
 /// The configuration of this node.
 pub(crate) struct ActiveConfig {
@@ -43,13 +43,13 @@ pub(crate) struct ActiveConfig {
     /// `apply` sends a text twice, to compare and to apply it. A large one takes long to read.
     last_read: Mutex<Option<LastRead>>,
     pub(crate) writer: ConfigWriter,
-    pub(super) files: OperatorFiles,
+    pub(crate) files: OperatorFiles,
     /// Whether the node runs its file, since the committed configuration does not fit its own tables.
     pub(crate) is_provisional: bool,
     /// The running text, if the Raft log has lost it.
-    pub(super) lost: Option<String>,
+    pub(crate) lost: Option<String>,
     /// Tells whether the cluster has committed the lost text again.
-    pub(super) pending_proposal: Option<oneshot::Receiver<bool>>,
+    pub(crate) pending_proposal: Option<oneshot::Receiver<bool>>,
 }
 
 /// The last text that was read. It is valid until the running configuration changes.
@@ -125,7 +125,7 @@ impl ActiveConfig {
 
     /// Adds the members that a file does not list. Those that an unconfirmed version adds do not count yet, so the
     /// earlier file still undoes that version.
-    pub(super) fn keep_unlisted(&self, file: &str) -> CompletedText {
+    pub(crate) fn keep_unlisted(&self, file: &str) -> CompletedText {
         redirector_config::keep_unlisted(file, self.before_unconfirmed().as_ref().unwrap_or(&self.configured))
     }
 
@@ -154,7 +154,7 @@ impl ActiveConfig {
     }
 
     /// Returns the shared tables of a text that was read before.
-    pub(super) fn shared_text(&self, text: &str) -> String {
+    pub(crate) fn shared_text(&self, text: &str) -> String {
         let last_read = self.last_read.lock();
         if last_read.as_ref().is_some_and(|last| last.is_shared && last.text == text) {
             text::without_version(text.trim_start()).to_owned()
@@ -186,7 +186,7 @@ impl ActiveConfig {
     }
 
     /// Returns the running version, unless a client expects another one.
-    pub(super) fn check_version(&self, expect: Option<ConfigVersion>) -> Result<ConfigVersion, ApplyError> {
+    pub(crate) fn check_version(&self, expect: Option<ConfigVersion>) -> Result<ConfigVersion, ApplyError> {
         let present = self.saved.running_version();
         match expect {
             Some(expected) if expected != present => Err(ApplyError::Version { present, expected }),
@@ -195,7 +195,7 @@ impl ActiveConfig {
     }
 
     /// Checks that a configuration has the same tables of this node as the running one.
-    pub(super) fn check_own_tables(&self, next: &Config) -> Result<(), ApplyError> {
+    pub(crate) fn check_own_tables(&self, next: &Config) -> Result<(), ApplyError> {
         let now = &self.running;
         let own = [
             ("node", now.node == next.node),
@@ -208,7 +208,7 @@ impl ActiveConfig {
     }
 
     /// Checks that the node file has the same tables of this node as the running configuration.
-    pub(super) fn check_own_files(&self) -> Result<(), ApplyError> {
+    pub(crate) fn check_own_files(&self) -> Result<(), ApplyError> {
         let mut next = redirector_config::load_own(&self.files.node_file)?;
         override_mode(&mut next, self.mode);
         self.check_own_tables(&next)
@@ -229,7 +229,7 @@ impl ActiveConfig {
     }
 
     /// Returns the lost text, unless the cluster has committed it or still decides.
-    pub(super) fn lost_text_to_propose(&mut self) -> Option<String> {
+    pub(crate) fn lost_text_to_propose(&mut self) -> Option<String> {
         if let Some(pending_proposal) = &mut self.pending_proposal {
             match pending_proposal.try_recv() {
                 Err(TryRecvError::Empty) => return None,
@@ -242,7 +242,7 @@ impl ActiveConfig {
     }
 
     /// Returns the version before the running one, if that awaits its confirmation.
-    pub(super) fn before_unconfirmed(&self) -> Option<Config> {
+    pub(crate) fn before_unconfirmed(&self) -> Option<Config> {
         if self.running.confirm_within.is_zero() {
             return None;
         }

@@ -26,16 +26,16 @@ use redirector_types::time::Time;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
-use super::next_hops;
-use crate::Agent;
-use crate::change::active::ActiveConfig;
-use crate::change::error::ApplyError;
+use super::Agent;
+use crate::config::active::ActiveConfig;
+use crate::error::ApplyError;
+use crate::reconcile::next_hops;
 
 /// How long the agent waits for the first write to the Raft log.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of slow work.
-pub(crate) enum Finished {
+pub(super) enum Finished {
     /// The attempt to create a cluster of one has ended.
     Bootstrap,
     /// The running configuration was written to disk again.
@@ -47,7 +47,7 @@ pub(crate) enum Finished {
 }
 
 /// A configuration after the slow steps.
-pub(crate) struct Prepared {
+pub(super) struct Prepared {
     saved: SavedConfig,
     /// `None` if the maps have its content already.
     compiled: Option<Compiled>,
@@ -93,7 +93,7 @@ impl Agent {
     }
 
     /// Takes the next step with the committed configuration: starts the slow work, or uses its result.
-    pub(crate) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
+    pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
         // The cluster may have committed another version, or other additions, during the slow work.
         let is_current = |saved: &SavedConfig| {
             saved.version == state.config.version && saved.resolved == state.resolved && saved.managed == state.managed
@@ -138,7 +138,7 @@ impl Agent {
     }
 
     /// Writes the tables of a variant of the running configuration to the maps, and nothing to disk.
-    pub(crate) async fn install_variant(&mut self, config: &Config, state: &ClusterState) -> Result<(), ApplyError> {
+    pub(super) async fn install_variant(&mut self, config: &Config, state: &ClusterState) -> Result<(), ApplyError> {
         let mut desired = self.data_plane.compile(config, self.config.key).await?;
         self.cluster.node.reconciler().add_committed(state, &self.data_plane.desired, &mut desired);
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
@@ -147,7 +147,7 @@ impl Agent {
     }
 
     /// Starts to apply an earlier configuration on this node alone.
-    pub(crate) async fn begin_local_revert(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
+    pub(super) async fn begin_local_revert(&mut self, saved: SavedConfig) -> Result<(), ApplyError> {
         let next = self.config.config_of(&saved)?;
         self.prepare(Some(next), saved, Finished::Reverted).await
     }
@@ -209,7 +209,7 @@ impl Agent {
     }
 
     /// Writes the running configuration to disk again, in the background.
-    pub(crate) fn save(&mut self) {
+    pub(super) fn save(&mut self) {
         // This write replaces a prepared configuration on disk.
         self.prepared = None;
         let written = self.config.writer.commit(&self.config.saved);
@@ -217,7 +217,7 @@ impl Agent {
     }
 
     /// Starts to make a node without peers a cluster of one.
-    pub(crate) fn form_cluster_of_one(&mut self) {
+    pub(super) fn form_cluster_of_one(&mut self) {
         if !commands::is_alone(&self.config.running) {
             return;
         }
@@ -240,7 +240,7 @@ impl Agent {
     }
 
     /// Takes the result of slow work, and resumes the steps that have waited for it.
-    pub(crate) async fn finish_job(&mut self, finished: Result<Finished, JoinError>) {
+    pub(super) async fn finish_job(&mut self, finished: Result<Finished, JoinError>) {
         match finished {
             // Nobody aborts a job, so it has panicked.
             Err(error) => std::panic::resume_unwind(error.into_panic()),
@@ -264,7 +264,7 @@ impl Agent {
     }
 
     /// Computes the tables again if this host's addresses or routes have changed. Returns whether they have.
-    pub(crate) async fn install_for_changed_interfaces(&mut self) -> Result<bool, ApplyError> {
+    pub(super) async fn install_for_changed_interfaces(&mut self) -> Result<bool, ApplyError> {
         let Some(addresses) = self.data_plane.changed_interfaces(&self.config.running).await? else {
             return Ok(false);
         };

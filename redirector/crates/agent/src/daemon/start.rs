@@ -19,35 +19,36 @@ use redirector_types::node::set_names;
 use redirector_types::time::Time;
 use tokio::task::JoinSet;
 
-use super::change::active::ActiveConfig;
-use super::change::startup::{Startup, load_running};
-use super::change::store;
-use super::data_dir::{self, DISK};
-use super::diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
-use super::dns::DnsWatch;
-use super::drill::Drills;
-use super::history::{HistoryRecorder, record_off_time};
-use super::host::HostHealth;
-use super::member::{Cluster, connections};
-use super::next_hop_verifier::NextHopVerifier;
-use super::port_usage::PortUsageWatch;
-use super::reconcile::host_repair::HostRepair;
-use super::reconcile::installer::DataPlane;
-use super::request::Snapshot;
-use super::unsent_replies::ReplySender;
-use super::upgrade::Upgrade;
-use super::{Agent, Handle, credentials, join};
+use super::Agent;
 use crate::change::traffic::TrafficSamples;
+use crate::config::active::ActiveConfig;
+use crate::config::startup::{Startup, load_running};
+use crate::config::store;
+use crate::data_dir::{self, DISK};
+use crate::diagnosis::{DropWatch, PolicyWatch, ReplyWatch, VethWatch};
+use crate::dns::DnsWatch;
+use crate::drill::Drills;
 use crate::event_log::EventLog;
 use crate::event_log::counters::CounterWatch;
+use crate::history::{HistoryRecorder, record_off_time};
+use crate::host::HostHealth;
+use crate::member::{Cluster, connections};
+use crate::next_hop_verifier::NextHopVerifier;
+use crate::port_usage::PortUsageWatch;
+use crate::reconcile::host_repair::HostRepair;
+use crate::reconcile::installer::DataPlane;
 use crate::reconcile::table_growth::TableGrowth;
+use crate::request::{Handle, Snapshot};
+use crate::unsent_replies::ReplySender;
+use crate::upgrade::Upgrade;
+use crate::{credentials, join};
 
 impl Agent {
     /// Starts a node from its committed configuration, or from its files if there is none. `mode` overrides the XDP mode.
     ///
     /// # Errors
     /// Fails if the data plane cannot be loaded, or a thread cannot start.
-    pub(crate) async fn start(node_file: &Path, mode: Option<XdpMode>) -> Result<Self> {
+    pub(super) async fn start(node_file: &Path, mode: Option<XdpMode>) -> Result<Self> {
         let breakers = Breakers::default();
         let disk = breakers.breaker("data directory", DISK);
         let (mut config, data_plane, event_log) = load(node_file, mode, &breakers, &disk).await?;

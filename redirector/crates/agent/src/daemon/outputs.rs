@@ -17,10 +17,11 @@ use redirector_policy::state::ClusterState;
 use redirector_types::node::{self, NodeId};
 use redirector_types::time::Time;
 
+use super::Agent;
 use crate::member::Cluster;
 use crate::member::raft_client::{ConsensusClient, LogLoss};
 use crate::reconcile::installer::DataPlane;
-use crate::{Agent, rates, vip};
+use crate::{rates, vip};
 
 struct KernelMaps;
 
@@ -31,7 +32,7 @@ impl MapTypes for KernelMaps {
 
 impl Agent {
     /// Carries out the node's outputs until it has none left.
-    pub(crate) async fn execute_outputs(&mut self) {
+    pub(super) async fn execute_outputs(&mut self) {
         while let Some(output) = self.poll_output() {
             if let Some(result) = self.execute(output).await {
                 self.cluster.handle(result);

@@ -248,12 +248,8 @@ pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
 
 #[cfg(test)]
 mod tests {
-    use redirector_config::ConfigVersion;
-    use redirector_config::ManagedObjects;
-    use redirector_config::ResolvedBackends;
-    use redirector_policy::state::Content;
-    use redirector_policy::state::HeartbeatKeys;
-    use redirector_policy::state::History;
+    use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
+    use redirector_policy::state::{Content, HeartbeatKeys, History};
 
     use super::*;
 

@@ -12,21 +12,21 @@ use redirector_policy::summary::summary;
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 
-use super::change::applied::Applied;
-use super::change::error::ApplyError;
-use super::change::outcome::{Change, PendingChange};
-use super::change::warnings::Warnings;
-use super::member::connections::PeerMessaging;
-use super::rates::ServedRates;
-use super::request::peer::{Caller, PeerRequest};
-use super::request::{
+use super::Agent;
+use crate::backends::status::backend_statuses;
+use crate::change::warnings::Warnings;
+use crate::error::ApplyError;
+use crate::member::connections::PeerMessaging;
+use crate::member::outcome::{Change, PendingChange};
+use crate::rates::ServedRates;
+use crate::request::applied::Applied;
+use crate::request::peer::{Caller, PeerRequest};
+use crate::request::{
     BackendsStatus, Changed, Configuration, Handle, Message, NodesStatus, Operation, RatesStatus, Rejection, Reply,
     ServicesStatus, Snapshot, Status, StatusResponse, send,
 };
-use super::upgrade::Ending;
-use super::{Agent, credentials};
-use crate::backends::status::backend_statuses;
-use crate::moment;
+use crate::upgrade::Ending;
+use crate::{credentials, moment};
 
 /// Pause before the next snapshot, as a multiple of the time that the last one took. So they take half a percent of a core.
 const PUBLISH_PAUSE: u32 = 200;
@@ -104,7 +104,7 @@ fn unchanged(agent: &Agent) -> Changed {
 }
 
 /// Responds to a call of the agent's [`Handle`].
-pub(crate) async fn respond(agent: &mut Agent, message: Message) {
+pub(super) async fn respond_to_client(agent: &mut Agent, message: Message) {
     match message {
         Message::Status(Status::History, reply) => {
             // The observed time must reach until now.

@@ -19,13 +19,13 @@ use redirector_policy::summary::summary;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
 
 use super::active::ActiveConfig;
-use super::error::ApplyError;
 use super::operator_files::Note;
+use crate::error::ApplyError;
 
 /// The edits of a file that are not applied. They undo nothing.
-pub(super) struct Edits {
+pub(crate) struct Edits {
     /// The text to apply.
-    pub(super) text: String,
+    pub(crate) text: String,
     changes: Vec<String>,
     /// Whether `reload` may refuse them, for example since they remove a service.
     may_be_refused: bool,
@@ -49,7 +49,7 @@ impl ActiveConfig {
     ///
     /// # Errors
     /// The file is missing, empty or invalid, or would undo a change that was made elsewhere.
-    pub(super) fn find_edits(&mut self, files: &ConfigFiles) -> Result<Option<Edits>, ApplyError> {
+    pub(crate) fn find_edits(&mut self, files: &ConfigFiles) -> Result<Option<Edits>, ApplyError> {
         let file = files.shared();
         if self.is_provisional {
             return Err(ApplyError::Provisional { file: file.name.clone(), version: self.saved.version });
@@ -94,7 +94,7 @@ impl ActiveConfig {
     }
 
     /// Returns a warning if a file without edits differs from the running configuration.
-    pub(super) fn warning_if_behind(&self, file: &NamedText) -> Option<String> {
+    pub(crate) fn warning_if_behind(&self, file: &NamedText) -> Option<String> {
         let NamedText { name, text } = file;
         let (text, _) = without_old_members(text, Some(text.as_str().into()), &self.saved.content.text);
         let next = Config { confirm_within: self.running.confirm_within, ..self.merge(name, &text).ok()? };

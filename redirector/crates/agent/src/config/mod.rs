@@ -1,0 +1,12 @@
+//! This node's configuration: the running one, its copy on disk, and the operator's files.
+
+pub(crate) mod active;
+mod file;
+#[cfg(test)]
+mod golden;
+mod operator_files;
+pub(crate) mod startup;
+pub mod store;
+pub(crate) mod writer;
+
+pub use startup::{MEMBERS_FILE, load_running};
