@@ -111,25 +111,22 @@ unsafe fn read(map: &MapData, range: Range<u32>, values: *mut u8, size: usize) -
 }
 
 /// Reads all entries of a hash map. One system call returns hundreds.
-///
-/// # Errors
-/// [`MapsError::System`].
 pub(crate) fn read_hash<K: Pod, V: Pod>(map: &MapData, name: &'static str) -> Result<Vec<(K, V)>, MapsError> {
     let mut entries = Vec::new();
     let mut position = None;
     // The kernel returns whole hash buckets, so one bucket must fit.
-    let mut room = 1 << 9;
+    let mut capacity = 1 << 9;
     loop {
         // Zeros are a valid `K` and `V`, so entries that the kernel does not fill are valid too.
-        let mut keys: Vec<K> = std::iter::repeat_with(zeroed).take(room).collect();
-        let mut values: Vec<V> = std::iter::repeat_with(zeroed).take(room).collect();
+        let mut keys: Vec<K> = std::iter::repeat_with(zeroed).take(capacity).collect();
+        let mut values: Vec<V> = std::iter::repeat_with(zeroed).take(capacity).collect();
         let mut next = 0u32;
         let mut attr = Attr {
             in_batch: position.as_ref().map_or(0, |position: &u32| std::ptr::from_ref(position) as u64),
             out_batch: &raw mut next as u64,
             keys: keys.as_mut_ptr() as u64,
             values: values.as_mut_ptr() as u64,
-            count: room as u32,
+            count: capacity as u32,
             map_fd: map.fd().as_fd().as_raw_fd() as u32,
             ..Attr::default()
         };
@@ -137,7 +134,7 @@ pub(crate) fn read_hash<K: Pod, V: Pod>(map: &MapData, name: &'static str) -> Re
             Ok(()) => false,
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
             Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
-                room *= 2;
+                capacity *= 2;
                 continue;
             }
             Err(source) => return Err(MapsError::System { name, doing: "read", source }),
@@ -159,16 +156,13 @@ pub struct Counters<V> {
     values: PhantomData<V>,
 }
 
-/// Counters that are read at once. Hosts with many CPUs have a lot of them.
+/// Counters per system call. This bounds the buffer, which has a value of each counter for each CPU.
 const COUNTERS_AT_ONCE: u32 = 1024;
 
 impl<V: Pod> Counters<V> {
     const ALIGNED: () = assert!(size_of::<V>().is_multiple_of(8), "the kernel would pad each value");
 
     /// Opens the pinned map of that name.
-    ///
-    /// # Errors
-    /// [`MapsError`].
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
         let error =
             |source: MapError| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) };
@@ -239,9 +233,6 @@ pub fn new_array<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, Ma
 }
 
 /// Creates an array for a map of maps whose inner maps all have the same size. The verifier then inlines lookups.
-///
-/// # Errors
-/// [`MapsError`].
 pub(crate) fn new_array_of_size<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, MapsError> {
     create_array(values, name, 0)
 }
@@ -279,11 +270,8 @@ pub fn write_array<V: Pod>(map: &MapData, values: &[V], name: &'static str) -> R
     update(map, &keys, values, name)
 }
 
-/// Replaces arrays in a map of maps by one call. A single replacement waits until no packet uses the old array. From
-/// Linux 6.8 on, one call waits once for all.
-///
-/// # Errors
-/// [`MapsError`].
+/// Replaces arrays in a map of maps with one call. Each replacement waits until no packet uses the old array. From
+/// Linux 6.8 on, one call waits only once for all.
 pub(crate) fn replace_arrays(outer: &MapData, arrays: &[(u32, MapData)], name: &'static str) -> Result<(), MapsError> {
     let keys: Vec<u32> = arrays.iter().map(|(key, _)| *key).collect();
     let arrays: Vec<u32> = arrays.iter().map(|(_, array)| array.fd().as_fd().as_raw_fd() as u32).collect();

@@ -11,7 +11,7 @@ use super::batch::{self, BPF_F_MMAPABLE};
 use super::mmap::Mapped;
 use super::pinned::{open, open_data, read};
 
-/// The view of one such array.
+/// A typed view of one inner array.
 pub(crate) trait InnerArray {
     /// The type and the number of its values.
     type Value;
@@ -44,40 +44,40 @@ impl<A: InnerArray> InnerArrays<A> {
         Ok(Self { outer: Some(outer), ..Self::in_memory(info.max_entries() as usize) })
     }
 
-    /// Creates room for so many arrays in private memory.
-    pub(crate) fn in_memory(places: usize) -> Self {
-        Self { arrays: (0..places).map(|_| OnceLock::new()).collect(), outer: None }
+    /// Creates an outer array of this length in private memory.
+    pub(crate) fn in_memory(length: usize) -> Self {
+        Self { arrays: (0..length).map(|_| OnceLock::new()).collect(), outer: None }
     }
 
     /// Returns an array. `None` if it does not exist, or cannot be mapped.
     #[inline]
-    pub(crate) fn get(&self, place: usize) -> Option<&A> {
-        match self.arrays.get(place)?.get() {
+    pub(crate) fn get(&self, index: usize) -> Option<&A> {
+        match self.arrays.get(index)?.get() {
             Some(array) => Some(array),
-            None if self.outer.is_some() => self.map(place).ok(),
+            None if self.outer.is_some() => self.map(index).ok(),
             None => None,
         }
     }
 
     /// Maps an array that exists.
-    pub(crate) fn map(&self, place: usize) -> Result<&A, MapsError> {
+    pub(crate) fn map(&self, index: usize) -> Result<&A, MapsError> {
         let values = match &self.outer {
-            Some(outer) => Mapped::share((outer.id, place), A::LENGTH, || {
-                let array = outer.map.get(&(place as u32), 0).map_err(read(outer.name))?;
+            Some(outer) => Mapped::share((outer.id, index), A::LENGTH, || {
+                let array = outer.map.get(&(index as u32), 0).map_err(read(outer.name))?;
                 Mapped::of(&array, A::LENGTH, outer.name)
             })?,
             None => Mapped::in_memory(A::LENGTH),
         };
-        Ok(self.arrays[place].get_or_init(|| Box::new(A::new(values))))
+        Ok(self.arrays[index].get_or_init(|| Box::new(A::new(values))))
     }
 
-    /// Creates and maps the missing arrays at these places. Two threads must not do so at once.
-    pub(crate) fn create(&self, mut places: Range<usize>) -> Result<(), MapsError> {
+    /// Creates and maps the missing arrays at these indexes. Only one thread may call this at a time.
+    pub(crate) fn create(&self, mut indexes: Range<usize>) -> Result<(), MapsError> {
         if let Some(Outer { name, map, data, .. }) = &self.outer {
             let mut new = Vec::new();
-            for place in places.start as u32..places.end as u32 {
-                if matches!(map.get(&place, 0), Err::<MapData, _>(MapError::KeyNotFound)) {
-                    new.push((place, batch::zeroed_array::<A::Value>(A::LENGTH, name, BPF_F_MMAPABLE)?));
+            for index in indexes.start as u32..indexes.end as u32 {
+                if matches!(map.get(&index, 0), Err::<MapData, _>(MapError::KeyNotFound)) {
+                    new.push((index, batch::zeroed_array::<A::Value>(A::LENGTH, name, BPF_F_MMAPABLE)?));
                 }
             }
             // The call waits for all CPUs, even if it adds nothing.
@@ -85,6 +85,6 @@ impl<A: InnerArray> InnerArrays<A> {
                 batch::replace_arrays(data, &new, name)?;
             }
         }
-        places.try_for_each(|place| self.map(place).map(drop))
+        indexes.try_for_each(|index| self.map(index).map(drop))
     }
 }

@@ -25,8 +25,8 @@ use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::snat::{PortClaims, SavedSyn};
 use redirector_tables::error::MapsError;
 
-/// The mappings of pinned maps, by the kernel's id of the map, and their length or the place of an inner map. Each further mapping of a map would add its
-/// size to the resident memory, by which `top` and the OOM killer judge a process.
+/// This process's mappings of pinned maps. The key is the map's id, with the mapping's length or the index of an inner
+/// map. Mappings are shared because each one counts as resident memory for `top` and the OOM killer.
 static MAPPINGS: Mutex<BTreeMap<(u32, usize), Weak<MmapRaw>>> = Mutex::new(BTreeMap::new());
 
 /// The values of an array map, mapped into this process.
@@ -110,18 +110,18 @@ impl<V> Mapped<V> {
 impl<V: Pod> Mapped<V> {
     /// Copies a value. If XDP writes it at the same time, the copy is a mix of the old and the new value.
     pub(crate) fn read(&self, index: usize) -> Option<V> {
-        let place = self.at(index)?;
+        let pointer = self.at(index)?;
         #[cfg(feature = "interleave")]
         if interleave::is_active() {
             let mut value = std::mem::MaybeUninit::<V>::uninit();
-            // SAFETY: `place` is within the mapping, all of `value` is written, and any bytes are a valid `Pod`.
+            // SAFETY: `pointer` is within the mapping, all of `value` is written, and any bytes are a valid `Pod`.
             return Some(unsafe {
-                copy_by_words(place, value.as_mut_ptr(), place);
+                copy_by_words(pointer, value.as_mut_ptr(), pointer);
                 value.assume_init()
             });
         }
         // SAFETY: within the mapping, and any bytes are a valid `Pod`.
-        let value = unsafe { place.read_volatile() };
+        let value = unsafe { pointer.read_volatile() };
         // A later check of the copy must not read older memory than the copy did.
         fence(Ordering::Acquire);
         Some(value)
@@ -136,16 +136,16 @@ impl<V: Pod> Mapped<V> {
 
     /// Replaces a value, unless `index` is too large.
     pub(crate) fn write(&self, index: usize, value: V) {
-        if let Some(place) = self.at(index) {
+        if let Some(pointer) = self.at(index) {
             #[cfg(feature = "interleave")]
             if interleave::is_active() {
-                // SAFETY: `place` is within the mapping.
-                return unsafe { copy_by_words(&raw const value, place, place) };
+                // SAFETY: `pointer` is within the mapping.
+                return unsafe { copy_by_words(&raw const value, pointer, pointer) };
             }
             // A flow's record must not become visible before its entry.
             fence(Ordering::Release);
             // SAFETY: within the mapping. Readers take copies only.
-            unsafe { place.write_volatile(value) };
+            unsafe { pointer.write_volatile(value) };
         }
     }
 }
@@ -172,45 +172,45 @@ unsafe fn copy_by_words<V>(from: *const V, to: *mut V, shared: *mut V) {
 /// The type must have no other fields.
 pub(crate) unsafe trait Shared {}
 
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for LocalStatus {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for LinkTx {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for LinkRx {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for TrackedPeerCell {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for SuspectLatch {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for TimerState {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for [SharedU64; 4] {}
-// SAFETY: a word.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for SharedU64 {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for PathMonitorTx {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for PathMonitorRx {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for [PathTcpStats; 4] {}
-// SAFETY: as above.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for SequenceCell {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for Bucket {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for SharedLayout {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for PortClaims {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for BackendLoad {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for PoolClocks {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for SavedSyn {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for FragmentSet {}
-// SAFETY: words.
+// SAFETY: it consists only of `SharedU64`s.
 unsafe impl Shared for SharedRecord {}
 
 impl<V: Shared> Mapped<V> {

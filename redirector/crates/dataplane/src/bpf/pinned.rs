@@ -2,11 +2,15 @@
 
 use std::path::Path as FilePath;
 
-use aya::maps::{Array, Map, MapData, MapError};
+use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
 use redirector_tables::error::MapsError;
 
 /// Opens a pinned map as a typed one. `wrap` is the variant of [`Map`] for its type, such as `Map::Array`.
-pub(crate) fn open<T>(directory: &FilePath, name: &'static str, wrap: fn(MapData) -> Map) -> Result<T, MapsError>
+///
+/// # Errors
+/// The pin is missing or inaccessible, or the map is not a `T`.
+pub fn open<T>(directory: &FilePath, name: &'static str, wrap: fn(MapData) -> Map) -> Result<T, MapsError>
 where
     T: TryFrom<Map, Error = MapError>,
 {
@@ -36,6 +40,25 @@ pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapD
 /// not have the size of `V`.
 pub fn open_array<V: aya::Pod>(directory: &FilePath, name: &'static str) -> Result<Array<MapData, V>, MapsError> {
     open(directory, name, Map::Array)
+}
+
+/// Opens a pinned hash map that only the agent uses. Creates and pins it if it is missing.
+pub(crate) fn open_or_create_hash<K: aya::Pod, V: aya::Pod>(
+    directory: &FilePath,
+    name: &str,
+    entries: u32,
+    flags: u32,
+) -> Result<HashMap<MapData, K, V>, MapError> {
+    let path = directory.join(name);
+    if path.exists() {
+        return HashMap::try_from(Map::HashMap(MapData::from_pin(&path)?));
+    }
+    let key = size_of::<K>() as u32;
+    let value = size_of::<V>() as u32;
+    let shape = aya_obj::Map::new_from_params(BPF_MAP_TYPE_HASH as u32, key, value, entries, flags);
+    let map = MapData::create(shape, name, None)?;
+    map.pin(&path).map_err(|error| MapError::PinError { name: Some(name.to_owned()), error })?;
+    HashMap::try_from(Map::HashMap(map))
 }
 
 /// Returns a function for `map_err` that adds the map's name to a failed read.

@@ -1,7 +1,7 @@
-//! When the flow scan deletes flows with source NAT.
+//! Decides when the flow scan deletes flows with source NAT.
 //!
-//! If it only deleted a TCP connection, both ends would keep it, with its locks and its login. So the port's member resets them, and
-//! keeps the entry for a while as finished. Its replicas then end too, which frees the port.
+//! If a TCP flow were just deleted, both ends would keep the connection open. So the node that has allocated its port
+//! resets both ends, and keeps the entry for a while as finished. The replicas then end too, which frees the port.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,15 +17,16 @@ use redirector_tables::flows::{Flow, Reset};
 
 use super::FlowTables;
 
-/// The idle times at which the client of an unanswered retransmission is tickled, in seconds. TCP retransmits at least every
-/// 120 s, so the backend has given up, unless the client's response has passed another node.
+/// Idle seconds after an unanswered retransmission at which the client gets a tickle ACK. TCP retransmits at least
+/// every 120 s, so the backend has given up by then, unless the client's response has passed another node.
 const TICKLE_IDLE_S: Range<u64> = 130..150;
 
-/// The idle times at which such a connection is reset. Later scans do not read the records of all idle connections again.
+/// Idle seconds at which such a connection is reset. The upper bound saves later scans from reading the record of every
+/// idle connection.
 const ABANDONED_IDLE_S: Range<u64> = TICKLE_IDLE_S.end..600;
 
-/// What the rules need to know.
-pub(super) struct Expiry<'a> {
+/// The inputs of the expiry rules, for one step of a scan.
+pub(super) struct SnatExpiry<'a> {
     pub(super) flows: &'a FlowTables,
     pub(super) node: &'a LocalNode,
     pub(super) registry: &'a Registry,
@@ -33,12 +34,12 @@ pub(super) struct Expiry<'a> {
     pub(super) alive: &'a NodeSet,
     /// Backends whose address or port has changed.
     pub(super) moved: &'a BTreeSet<u16>,
-    /// Monotonic nanoseconds.
+    /// Monotonic time of this step, in ns.
     pub(super) now: u64,
 }
 
-impl Expiry<'_> {
-    /// Returns whether an assured entry needs [`Self::is_over`], and so its record.
+impl SnatExpiry<'_> {
+    /// Returns whether the scan must read an assured entry's record, to call [`Self::is_over`].
     pub(super) fn is_due(&self, entry: FlowEntry) -> bool {
         !self.node.snat_sources.is_empty()
             && (entry.is_closed()
@@ -88,7 +89,8 @@ impl Expiry<'_> {
         is_drained
     }
 
-    /// Returns whether a UDP flow has got all its replies. Thousands of them would evict the flows that still wait.
+    /// Returns whether a UDP flow has received all its replies. Such flows are deleted early, or they would evict those
+    /// that still wait.
     pub(super) fn is_answered(&self, flow: &Flow) -> bool {
         if flow.entry.state() != FlowState::UdpNew || !flow.record.binding.is_bound() {
             return false;

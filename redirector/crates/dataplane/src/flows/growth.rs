@@ -13,14 +13,14 @@ use redirector_tables::flows::TableNeeds;
 
 use super::{CompactRecord, FlowTables, Table};
 
-/// A table starts with this part of its configured size, but with at least [`INITIAL_FLOWS_MIN`].
-const INITIAL_PART: u32 = 16;
+/// A table starts at its configured size divided by this, but at least at [`INITIAL_FLOWS_MIN`].
+const INITIAL_SIZE_DIVISOR: u32 = 16;
 const INITIAL_FLOWS_MIN: u32 = 1 << 16;
 
-/// A table grows when this part of it is used. One bucket in 100,000 is full then.
-const CROWDED_PART: usize = 8;
+/// A table grows when one in this many entries is used. One bucket in 100,000 is full then.
+const GROWTH_LOAD_DIVISOR: usize = 8;
 
-/// Buckets from which that is estimated.
+/// Buckets that are sampled to estimate the load.
 const SAMPLE_BUCKETS: u32 = 64;
 
 /// Segments that are added in one call. Each needs a file descriptor until then.
@@ -41,7 +41,7 @@ impl<R: CompactRecord> Table<R> {
     fn is_crowded(&self) -> bool {
         let newest = self.layout().newest();
         let sample = newest.first as usize..(newest.first + newest.size.min(SAMPLE_BUCKETS)) as usize;
-        self.entries(sample.clone()).count() * CROWDED_PART >= sample.len() * WAYS
+        self.entries(sample.clone()).count() * GROWTH_LOAD_DIVISOR >= sample.len() * WAYS
     }
 
     fn sample_tags(&self, buckets: u32) -> Vec<Option<u32>> {
@@ -58,7 +58,8 @@ impl<R: CompactRecord> Table<R> {
         }
         let old = self.layout();
         let new = old.grown(buckets_for(flows)).ok_or(MapsError::GrowthLimit { flows, size: self.capacity() })?;
-        // The present generation becomes an older one.
+        // The current generation is about to become an old one. The filter does not cover its flows, so lookups would
+        // miss them.
         self.layout.shared(0).absent.iter().for_each(|word| word.store(0));
         for first in (old.segments()..new.segments()).step_by(SEGMENTS_AT_ONCE) {
             self.segments.create(first..new.segments().min(first + SEGMENTS_AT_ONCE))?;
@@ -91,13 +92,13 @@ impl FlowTables {
         self.shared_layout(v6).load()
     }
 
-    /// Returns those of IPv4 and of IPv6.
+    /// Returns the layouts of the IPv4 and the IPv6 table.
     pub fn layouts(&self) -> [FlowLayout; 2] {
         [self.v4.layout(), self.v6.layout()]
     }
 
-    /// Lets lookups skip the older generations for the tags that these lack. The layouts must have been read so long ago that
-    /// nobody inserts by an earlier one. A table that has grown since is left alone.
+    /// Lets lookups skip old generations for tags that are not in them. The layouts must be old enough that no packet
+    /// still inserts by an earlier one. A table that has grown since is skipped.
     pub fn update_filters(&self, [v4, v6]: [FlowLayout; 2]) {
         self.v4.update_filter(v4);
         self.v6.update_filter(v6);
@@ -110,12 +111,12 @@ impl FlowTables {
     pub fn create(&self, needs: &TableNeeds) -> Result<(), MapsError> {
         for (v6, flows) in [(false, needs.flows4), (true, needs.flows6)] {
             if flows > 0 && self.layout(v6) == FlowLayout::default() {
-                self.grow(v6, (flows / INITIAL_PART).max(INITIAL_FLOWS_MIN).min(flows))?;
+                self.grow(v6, (flows / INITIAL_SIZE_DIVISOR).max(INITIAL_FLOWS_MIN).min(flows))?;
             }
         }
-        for (place, is_needed) in [needs.tcp_ports, needs.udp_ports].into_iter().enumerate() {
+        for (index, is_needed) in [needs.tcp_ports, needs.udp_ports].into_iter().enumerate() {
             if is_needed {
-                self.ports.create(place..place + 1)?;
+                self.ports.create(index..index + 1)?;
             }
         }
         Ok(())

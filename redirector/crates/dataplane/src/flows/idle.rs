@@ -17,7 +17,7 @@ use super::FlowTables;
 pub(super) const TICKLES_MAX: usize = 1 << 16;
 /// The idle times at which a client is tickled, in seconds. Two or three scans fall into them.
 const IDLE_S: Range<u64> = 300..315;
-/// The same if the backend has three quarters of its `max_connections`.
+/// The idle times for a backend that has reached three quarters of its `max_connections`.
 const NEARLY_FULL_IDLE_S: Range<u64> = 2..u64::MAX;
 
 /// The idle times for each backend of a scheduled service.
@@ -30,15 +30,9 @@ impl IdleConnections {
             let backup = catalog.pools.get(&service.pool).and_then(|pool| pool.backup);
             [Some(service.pool), backup, service.canary.map(|canary| canary.pool)]
         });
-        let idle_times = |id: u16| {
-            let backend = registry.backends.get(&id)?;
-            let is_nearly_full = backend.is_full_with(flows.open_connections(id) * 4 / 3);
-            let sees_resets = registry.paths.get(&backend.paths[0])?.kind == kind::SNAT;
-            (!sees_resets).then_some((id, if is_nearly_full { NEARLY_FULL_IDLE_S } else { IDLE_S }))
-        };
-        Self(
-            pools.flatten().flat_map(|pool| catalog.backends_of(pool)).filter_map(|(id, _)| idle_times(id.0)).collect(),
-        )
+
+        let backends = pools.flatten().flat_map(|pool| catalog.backends_of(pool));
+        Self(backends.filter_map(|(id, _)| idle_times(id.0, registry, flows)).collect())
     }
 
     /// Returns whether an entry is an open TCP connection that is tickled now. `now` is in monotonic nanoseconds.
@@ -47,4 +41,12 @@ impl IdleConnections {
             && entry.is_open()
             && matches!(entry.state(), FlowState::Established | FlowState::Midstream)
     }
+}
+
+/// Returns when the clients of a backend are tickled. `None` with source NAT, where XDP sees the backend's resets.
+fn idle_times(id: u16, registry: &Registry, flows: &FlowTables) -> Option<(u16, Range<u64>)> {
+    let backend = registry.backends.get(&id)?;
+    let is_nearly_full = backend.is_full_with(flows.open_connections(id) * 4 / 3);
+    let sees_resets = registry.paths.get(&backend.paths[0])?.kind == kind::SNAT;
+    (!sees_resets).then_some((id, if is_nearly_full { NEARLY_FULL_IDLE_S } else { IDLE_S }))
 }

@@ -9,7 +9,7 @@ use redirector_ebpf::tables::eviction::{Eviction, FlowTable, Victim};
 use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
 use redirector_tables::flows::Flow;
 
-use super::{ATTEMPTS, CompactRecord, FlowTables, Table, is_being_written};
+use super::{CAS_ATTEMPTS, CompactRecord, FlowTables, Table, is_being_written};
 
 /// The result of inserting a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +24,8 @@ pub enum InsertResult {
     Full,
 }
 
-/// Why a new entry has got no way.
-enum NoWay {
+/// Why a bucket has no way for a new entry.
+enum NoFreeWay {
     Full,
     /// A packet has just changed the entry that was to be evicted.
     Contended,
@@ -62,8 +62,13 @@ impl<R: CompactRecord> Table<R> {
     }
 
     /// Selects the way for a new entry by the same rules as the flow stage. Also returns the entry that is there.
-    fn find_free_way(&self, index: usize, new: FlowEntry, copy: &FlowInsert<'_>) -> Result<(usize, FlowEntry), NoWay> {
-        let bucket = self.shared_bucket(index).ok_or(NoWay::Full)?;
+    fn find_free_way(
+        &self,
+        index: usize,
+        new: FlowEntry,
+        copy: &FlowInsert<'_>,
+    ) -> Result<(usize, FlowEntry), NoFreeWay> {
+        let bucket = self.shared_bucket(index).ok_or(NoFreeWay::Full)?;
         let mut ways = std::iter::once(preferred(new.tag())).chain(0..WAYS);
         if let Some(empty) = ways.find(|way| bucket.word(*way).load() == 0) {
             return Ok((empty, FlowEntry(0)));
@@ -71,14 +76,14 @@ impl<R: CompactRecord> Table<R> {
 
         let service = copy.record.service;
         let (way, old) = match self.choose_victim(index as u32, service, copy.idle, copy.now) {
-            Victim::NONE => return Err(NoWay::Full),
-            victim => victim.confirm(bucket).ok_or(NoWay::Contended)?,
+            Victim::NONE => return Err(NoFreeWay::Full),
+            victim => victim.confirm(bucket).ok_or(NoFreeWay::Contended)?,
         };
         // Otherwise the nodes would keep replacing each other's handshakes.
         let is_no_better = old.is_handshake_only()
             && (new.is_handshake_only() || !new.is_open())
             && self.record(index * WAYS + way).is_some_and(|record| record.service == service);
-        if is_no_better || is_being_written(old, copy.now) { Err(NoWay::Full) } else { Ok((way, old)) }
+        if is_no_better || is_being_written(old, copy.now) { Err(NoFreeWay::Full) } else { Ok((way, old)) }
     }
 
     fn insert(
@@ -88,7 +93,7 @@ impl<R: CompactRecord> Table<R> {
         entry: impl Fn(u32) -> FlowEntry,
         should_replace: impl Fn(&Flow) -> bool,
     ) -> InsertResult {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..CAS_ATTEMPTS {
             let Some((bucket, tag)) = self.locate(key, &copy.record.tuple) else { break };
             let new = entry(tag);
             let (way, old, ambiguous, result) = match self.find_in(bucket, tag, key, &copy.record.tuple) {
@@ -98,8 +103,8 @@ impl<R: CompactRecord> Table<R> {
                     let ambiguous = self.mark_ambiguous(bucket, tag);
                     match self.find_free_way(bucket, new, copy) {
                         Ok((way, old)) => (way, old, ambiguous, InsertResult::Inserted),
-                        Err(NoWay::Contended) => continue,
-                        Err(NoWay::Full) => break,
+                        Err(NoFreeWay::Contended) => continue,
+                        Err(NoFreeWay::Full) => break,
                     }
                 }
             };
@@ -146,7 +151,7 @@ impl<R: CompactRecord> FlowTable for WithTimeouts<'_, R> {
 
 /// A flow from another node, with what is needed to evaluate the entries in its bucket.
 pub struct FlowInsert<'a> {
-    /// Its flow record.
+    /// The record to store, with this node's id of the service.
     pub record: &'a FlowRecord,
     /// Whether it is IPv6.
     pub v6: bool,

@@ -9,244 +9,43 @@ mod ports;
 pub mod scan;
 pub mod scan_thread;
 mod segment;
+mod table;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::Path as FilePath;
 use std::sync::Arc;
 
 pub use insert::{FlowInsert, InsertResult};
 pub use ports::{PortHolder, PortUsage, Ports};
-use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::peer_liveness::IDLE_ROUND;
 use redirector_ebpf::tables::flow::{
     Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, LASTING, SharedRecord, WAYS,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
-use redirector_ebpf::tables::flow_layout::{FlowLayout, Generation, SEGMENTS, SharedLayout, tag_of};
-use redirector_ebpf::tables::load::BackendLoad;
+use redirector_ebpf::tables::flow_layout::{SEGMENTS, SharedLayout};
 use redirector_ebpf::tables::snat::PortClaims;
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::{Flow, FlowCounts, Occupancy, TableNeeds};
 
-use self::segment::Segment;
+use self::table::{CompactRecord, Table};
 use super::bpf::inner_arrays::InnerArrays;
 use super::bpf::mmap::Mapped;
 use super::bpf::read_pod;
 
-/// Attempts to change a word while packets change it too.
-const ATTEMPTS: usize = 8;
+/// Most compare-and-swap attempts on a word that XDP changes too.
+const CAS_ATTEMPTS: usize = 8;
 
 /// XDP writes a new entry before its record. So the record of an entry that is younger than this, in milliseconds, may
 /// still be that of the previous flow. Its stamp may be one round of the timer old.
 const RECORD_DELAY_MS: u64 = 10 + IDLE_ROUND / 1_000_000;
 
-/// The flow table of one address family.
-struct Table<R> {
-    v6: bool,
-    layout: Mapped<SharedLayout>,
-    segments: InnerArrays<Segment<R>>,
-    /// Both tables count in the same loads.
-    loads: Arc<Mapped<BackendLoad>>,
-}
-
-/// Conversion between a flow record and the compact form of one address family.
-trait CompactRecord: aya::Pod {
-    fn of(record: &FlowRecord) -> Self;
-    fn record(&self) -> FlowRecord;
-}
-
-impl CompactRecord for FlowRecord4 {
-    fn of(record: &FlowRecord) -> Self {
-        Self::of(record)
-    }
-
-    fn record(&self) -> FlowRecord {
-        Self::record(self)
-    }
-}
-
-impl CompactRecord for FlowRecord6 {
-    fn of(record: &FlowRecord) -> Self {
-        Self::of(record)
-    }
-
-    fn record(&self) -> FlowRecord {
-        Self::record(self)
-    }
-}
-
-impl<R: CompactRecord> Table<R> {
-    fn new(
-        v6: bool,
-        layouts: &Mapped<SharedLayout>,
-        segments: InnerArrays<Segment<R>>,
-        loads: Arc<Mapped<BackendLoad>>,
-    ) -> Self {
-        Self { v6, layout: layouts.part(usize::from(v6) * size_of::<SharedLayout>(), 1), segments, loads }
-    }
-
-    /// Maps all segments. One that cannot be mapped would look empty.
-    fn map_segments(&self) -> Result<(), MapsError> {
-        (0..self.layout().segments()).try_for_each(|place| self.segments.map(place).map(drop))
-    }
-
-    fn layout(&self) -> FlowLayout {
-        self.layout.shared(0).load()
-    }
-
-    fn capacity(&self) -> usize {
-        self.layout().newest().size as usize * WAYS
-    }
-
-    /// Returns the number of buckets in all generations.
-    fn buckets(&self) -> usize {
-        self.layout().newest().end() as usize
-    }
-
-    fn generation_of(&self, bucket: usize) -> Option<Generation> {
-        self.layout().generations().find(|generation| bucket < generation.end() as usize)
-    }
-
-    /// Returns the bucket and the tag of a flow, by the same rules as the flow stage. `None` if the table does not exist.
-    fn locate(&self, key: &HashKey, tuple: &Tuple) -> Option<(usize, u32)> {
-        let bits = FlowHash::of(key, tuple, self.v6).flow_bits();
-        let layout = Some(self.layout()).filter(|layout| *layout != FlowLayout::default())?;
-        let bucket = |index: u32| self.shared_bucket(index as usize);
-        let main = layout.newest().main_bucket(bits);
-        let index = if bucket(main)?.has_tag(tag_of(bits)) {
-            main
-        } else {
-            SharedLayout::search(|| self.layout.get(0), bits, bucket)?
-        };
-        Some((index as usize, tag_of(bits)))
-    }
-
-    /// Returns the main and the spare bucket of a flow.
-    fn both_buckets(&self, key: &HashKey, tuple: &Tuple) -> [usize; 2] {
-        let bits = FlowHash::of(key, tuple, self.v6).flow_bits();
-        let generation = self.locate(key, tuple).and_then(|(bucket, _)| self.generation_of(bucket));
-        generation.map_or([0; 2], |generation| generation.buckets_of(bits).map(|index| index as usize))
-    }
-
-    fn word(&self, bucket: usize, way: usize) -> Option<&SharedU64> {
-        Some(self.shared_bucket(bucket)?.word(way))
-    }
-
-    fn flow(&self, key: &HashKey, bucket: usize, way: usize) -> Option<Flow> {
-        let entry = FlowEntry(self.word(bucket, way)?.load());
-        if entry.is_empty() {
-            return None;
-        }
-        // If a packet changes the record during the read, its hash does not match the entry.
-        let record = self.record(bucket * WAYS + way)?;
-        let bits = FlowHash::of(key, &record.tuple, self.v6).flow_bits();
-        let fits =
-            tag_of(bits) == entry.tag() && self.generation_of(bucket)?.buckets_of(bits).contains(&(bucket as u32));
-        fits.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
-    }
-
-    /// Returns the entries of some buckets, with bucket and way. Most buckets are usually empty, so each is checked as
-    /// a whole first.
-    fn entries(&self, buckets: Range<usize>) -> impl Iterator<Item = (usize, usize, FlowEntry)> + '_ {
-        let occupied = |bucket: usize| {
-            let words = self.words(bucket)?;
-            words.iter().any(|word| *word != 0).then_some((bucket, words))
-        };
-        let entries = |(bucket, words): (usize, [u64; WAYS])| {
-            words.into_iter().enumerate().map(move |(way, word)| (bucket, way, FlowEntry(word)))
-        };
-        buckets.filter_map(occupied).flat_map(entries).filter(|(.., entry)| !entry.is_empty())
-    }
-
-    fn words(&self, bucket: usize) -> Option<[u64; WAYS]> {
-        let bucket = self.shared_bucket(bucket)?;
-        Some(std::array::from_fn(|way| bucket.word(way).load()))
-    }
-
-    /// Returns the buckets of part `part` of `parts`. A bucket stays in its part when the table grows, so a scan misses none.
-    fn part(&self, part: usize, parts: usize) -> impl Iterator<Item = Range<usize>> {
-        self.layout().generations().flat_map(move |generation| part_of(generation, part, parts))
-    }
-
-    /// Counts the selected entries in part `part` of `parts` of the newest generation.
-    /// Spare buckets add entries, but no capacity.
-    fn occupancy(&self, part: usize, parts: usize, is_counted: &impl Fn(FlowEntry) -> bool) -> Occupancy {
-        let [main, spare] = part_of(self.layout().newest(), part, parts);
-        let capacity = (main.len() * WAYS) as u64;
-        let used = self.entries(main).chain(self.entries(spare)).filter(|&(_, _, entry)| is_counted(entry)).count();
-        Occupancy { used: capacity.min(used as u64), capacity }
-    }
-
-    /// Estimates the part of the capacity that the selected entries of each service take, from about so many `entries`.
-    fn usage(&self, entries: usize, is_counted: &impl Fn(FlowEntry) -> bool) -> BTreeMap<u16, f64> {
-        let [main, spare] = part_of(self.layout().newest(), 0, self.capacity().div_ceil(entries).max(1));
-        let capacity = (main.len() * WAYS) as f64;
-        let counted = self.entries(main).chain(self.entries(spare)).filter(|&(.., entry)| is_counted(entry));
-        let mut usage = BTreeMap::new();
-        for record in counted.filter_map(|(bucket, way, _)| self.record(bucket * WAYS + way)) {
-            *usage.entry(record.service).or_default() += 1.0 / capacity;
-        }
-        usage
-    }
-
-    /// See [`FlowTables::sweep`].
-    fn sweep(
-        &self,
-        buckets: Range<usize>,
-        key: &HashKey,
-        needs_record: &impl Fn(FlowEntry) -> bool,
-        is_over: &impl Fn(FlowEntry, Option<&Flow>) -> bool,
-        on_kept: &mut impl FnMut(bool, FlowEntry, Option<Flow>),
-    ) -> usize {
-        let mut swept = 0;
-        for (bucket, way, entry) in self.entries(buckets.clone()) {
-            self.recount(bucket * WAYS + way);
-            let (entry, flow) = if entry.is_assured() && !needs_record(entry) {
-                (entry, None)
-            } else {
-                match self.flow(key, bucket, way) {
-                    Some(flow) => (flow.entry, Some(flow)),
-                    None => continue,
-                }
-            };
-            let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
-            if is_over(entry, flow.as_ref()) && clear() { swept += 1 } else { on_kept(self.v6, entry, flow) }
-        }
-        self.uncount_deleted(buckets);
-        swept
-    }
-
-    fn coarsen_stamps(&self, buckets: Range<usize>, idle: &[u32; 8], now: u64) {
-        for (bucket, way, entry) in self.entries(buckets) {
-            let idle_s = entry.idle(now);
-            if entry.needs_coarse_stamp(idle_s, idle)
-                && let Some(word) = self.word(bucket, way)
-            {
-                word.compare_exchange(entry.0, entry.coarsened(idle_s, now).0);
-            }
-        }
-    }
-
-    fn flows<'a>(&'a self, key: &'a HashKey) -> impl Iterator<Item = Flow> + 'a {
-        self.entries(0..self.buckets()).filter_map(|(bucket, way, _)| self.flow(key, bucket, way))
-    }
-}
-
-/// Returns the main and the spare buckets of part `part` of `parts` of a generation.
-fn part_of(generation: Generation, part: usize, parts: usize) -> [Range<usize>; 2] {
-    let [first, size, end] = [generation.first, generation.size, generation.end()].map(|index| index as usize);
-    [(first, size), (first + size, end - first - size)]
-        .map(|(first, count)| first + count * part / parts..first + count * (part + 1) / parts)
-}
-
 /// The flow tables of both address families, and the source ports of their flows.
 pub struct FlowTables {
     v4: Table<FlowRecord4>,
     v6: Table<FlowRecord6>,
-    /// For TCP and for UDP.
+    /// The source NAT port tables: TCP, then UDP.
     ports: InnerArrays<Mapped<PortClaims>>,
 }
 

@@ -10,7 +10,7 @@ use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, Places};
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
 use redirector_tables::flows::Flow;
 
-use super::{ATTEMPTS, FlowTables};
+use super::{CAS_ATTEMPTS, FlowTables};
 use crate::bpf::inner_arrays::InnerArray;
 use crate::bpf::mmap::Mapped;
 
@@ -26,12 +26,12 @@ pub struct PortUsage {
     pub total: u32,
 }
 
-/// Who has a port.
+/// The current user of a source port.
 #[derive(Clone, Copy, Debug)]
 pub enum PortHolder {
     /// No flow, or one whose claim has expired.
     Nobody,
-    /// This flow.
+    /// A flow that is in the flow table.
     Flow(Flow),
     /// A flow that has left the flow table. Its backend may still send.
     Evicted,
@@ -130,7 +130,7 @@ impl<'a> Ports<'a> {
 
     /// Changes the state of a flow's claim. Returns false if the flow has lost its port.
     fn change(&self, flow: &Flow, place: u32, change: impl Fn(ClaimState) -> ClaimState) -> bool {
-        let mut claims = (0..ATTEMPTS).map_while(|_| self.claim_of(flow, place));
+        let mut claims = (0..CAS_ATTEMPTS).map_while(|_| self.claim_of(flow, place));
         claims.any(|(claim, state)| change(state) == state || claim.replace_state(state, change(state)))
     }
 
@@ -194,16 +194,16 @@ impl<'a> Ports<'a> {
         let is_kept = seen.is_some() && (old.has_replicas() || !old.has_flow());
         let base = if is_kept { old } else { ClaimState::new(member, self.now.seconds) };
         let new = base.with_flow(flow.v6, flow.index()).with_phase(Phase::OPEN);
-        is_unchanged && claim.take(old, self.following(flow, new), self.fingerprint(flow))
+        is_unchanged && claim.take(old, self.updated_state(flow, new), self.fingerprint(flow))
     }
 
     /// Brings a flow's claim up to date after a peer has changed the flow. Returns false if it has lost its port.
     pub fn refresh(&self, flow: &Flow, place: u32) -> bool {
-        self.change(flow, place, |state| self.following(flow, state))
+        self.change(flow, place, |state| self.updated_state(flow, state))
     }
 
-    /// Returns the state of a claim for the entry and the binding of its flow.
-    fn following(&self, flow: &Flow, state: ClaimState) -> ClaimState {
+    /// Returns a claim's state, updated from its flow's entry and binding.
+    fn updated_state(&self, flow: &Flow, state: ClaimState) -> ClaimState {
         if state.phase().is_finished() {
             state
         } else if flow.record.binding.has(Binding::ENDED) {

@@ -20,10 +20,10 @@ use redirector_tables::committed::ClusterTables;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
-use redirector_tables::flows::Flow;
+use redirector_tables::flows::{Flow, Reset};
 use redirector_tables::scan_result::{MigratingPool, ScanResult};
 
-use super::expiry::Expiry;
+use super::expiry::SnatExpiry;
 use super::idle::{IdleConnections, TICKLES_MAX};
 use super::{FlowTables, is_over};
 
@@ -31,7 +31,7 @@ use super::{FlowTables, is_over};
 /// direction, and still receive a download.
 const CLOSED_S: u64 = 3;
 
-/// What a scan needs to know.
+/// A copy of the agent's state for one scan, so that the scan can run in its own thread.
 #[derive(Clone, Debug)]
 pub struct ScanTask {
     node: LocalNode,
@@ -83,7 +83,8 @@ impl ScanTask {
         Self { alive, ..self }
     }
 
-    /// Lets the scan apply to flows with source NAT what has changed since the `last` one: backends and timeouts.
+    /// Records which backends and timeouts have changed since the `last` scan. Flows with source NAT must follow these
+    /// changes.
     #[must_use]
     pub fn following(self, last: &Self) -> Self {
         let end = |registry: &Registry, id: &u16| {
@@ -190,7 +191,8 @@ impl ScanTask {
             .slot(self.node.slot_mask)
     }
 
-    /// A scheduled flow is in place on any active backend of its pool. By the Maglev table, no migration would ever end.
+    /// Counts a flow of a scheduled service. Any active backend of its pool is right for it. If it were compared with
+    /// the Maglev table, no migration would ever end.
     fn count_scheduled(&self, flow: &Flow, result: &mut ScanResult) {
         let service = ServiceId(flow.record.service);
         let Some(backend) = self.catalog.backends.get(&BackendId(flow.entry.backend())) else { return };
@@ -248,13 +250,10 @@ pub struct FlowScan {
 }
 
 impl FlowScan {
-    /// Number of parts.
+    /// A scan takes this many steps, between which its thread can pause.
     pub(crate) const PARTS: usize = 128;
 
-    /// Starts a scan.
-    ///
-    /// # Errors
-    /// [`MapsError`].
+    /// Starts a scan. Fails if a pool or its Maglev table cannot be read.
     pub(crate) fn start(task: ScanTask, maps: &impl ClusterTables, flows: &FlowTables) -> Result<Self, MapsError> {
         let backend_ids = usize::from(u16::MAX) + 1;
         let fills = fill_by_service(flows.usage_by_service(FlowEntry::is_assured));
@@ -324,68 +323,48 @@ impl FlowScan {
     /// Returns the result after the last part.
     pub(crate) fn step(&mut self, maps: &impl ClusterTables, flows: &FlowTables, time: u64) -> Option<ScanResult> {
         let Self { task, part, layouts, tables, expiry, fills, idle, is_counted, is_used, result } = self;
-        // The record costs a cache miss, so it is read only when the entry would go if it were redundant.
-        let may_go = |entry| {
-            FlowExpiry::is_in_doubt(entry) && entry.idle(time) > expiry.idle_limit_s(entry, EntryNeed::Redundant)
-        };
-        let has_dropped_open_flow = Cell::new(false);
-        let has_expired_pickups = Cell::new(false);
         let ScanTask { node, registry, overlay, alive, moved, .. } = &*task;
-        let connections = Expiry { flows, node, registry, overlay, alive, moved, now: time };
-        let tables = RefCell::new(tables);
-        let resets = RefCell::new(Vec::new());
+        let rules = DeletionRules {
+            task,
+            expiry,
+            fills,
+            snat: SnatExpiry { flows, node, registry, overlay, alive, moved, now: time },
+            tables: RefCell::new(tables),
+            resets: RefCell::default(),
+            has_dropped_open_flow: Cell::new(false),
+            has_expired_pickups: Cell::new(false),
+        };
         flows.coarsen_stamps((*part, Self::PARTS), &longest_timeouts(&node.idle), time);
         let deleted = flows.sweep(
             (*part, Self::PARTS),
-            &task.node.hash_key,
+            &node.hash_key,
             |entry| {
                 is_counted[usize::from(entry.backend())]
-                    || may_go(entry)
-                    || connections.is_due(entry)
+                    || rules.may_expire_early(entry)
+                    || rules.snat.is_due(entry)
                     || idle.is_due(entry, time)
                     || task.has_new_timeouts
             },
-            |entry, flow| match flow {
-                Some(flow) if Expiry::applies_to(flow) => {
-                    connections.is_over(flow, task.serves(flow), &mut resets.borrow_mut())
-                }
-                Some(flow) if connections.is_answered(flow) => true,
-                _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
-                Some(flow) if may_go(entry) => {
-                    let fill_percent = fills.get(&flow.record.service).copied().unwrap_or(0);
-                    let need = task.need(flow, &mut tables.borrow_mut(), maps);
-                    let is_over = entry.idle(time) > FlowExpiry { fill_percent, ..*expiry }.idle_limit_s(entry, need);
-                    let is_open = !entry.is_closed() && !entry.expired(&task.node.idle, time);
-                    has_dropped_open_flow.update(|before| before || is_open && is_over);
-                    is_over
-                }
-                _ => {
-                    let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.node.idle, time);
-                    if is_over && task.is_pickup_on_draining_backend(entry) {
-                        has_expired_pickups.set(true);
-                    }
-                    is_over
-                }
-            },
+            |entry, flow| rules.is_over(entry, flow, maps),
             |v6, entry, flow| {
                 result.kept.add(v6, entry);
                 is_used[usize::from(entry.backend())] = true;
                 if let Some(flow) = flow.filter(|_| task.has_new_timeouts) {
-                    connections.extend_claim(&flow);
+                    rules.snat.extend_claim(&flow);
                 }
-                let needs_tickle = idle.is_due(entry, time) || flow.is_some_and(|flow| connections.needs_tickle(&flow));
+                let needs_tickle = idle.is_due(entry, time) || flow.is_some_and(|flow| rules.snat.needs_tickle(&flow));
                 if needs_tickle && result.idle.len() < TICKLES_MAX {
                     result.idle.extend(flow.filter(|flow| task.serves(flow)));
                 }
                 if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {
-                    task.count(&flow, time, &tables.borrow(), result);
+                    task.count(&flow, time, &rules.tables.borrow(), result);
                 }
             },
         );
         result.deleted += deleted;
-        result.resets.append(&mut resets.into_inner());
-        result.is_incomplete |= has_dropped_open_flow.get();
-        result.drains.has_expired_pickups |= has_expired_pickups.get();
+        result.resets.append(&mut rules.resets.into_inner());
+        result.is_incomplete |= rules.has_dropped_open_flow.get();
+        result.drains.has_expired_pickups |= rules.has_expired_pickups.get();
         *part += 1;
         if *part < Self::PARTS {
             return None;
@@ -404,6 +383,54 @@ impl FlowScan {
         loop {
             if let Some(result) = scan.step(tables, flows, tables.now()) {
                 return Ok(result);
+            }
+        }
+    }
+}
+
+/// Decides which flows one step of a scan deletes, and collects what follows from that.
+struct DeletionRules<'a> {
+    task: &'a ScanTask,
+    expiry: &'a FlowExpiry,
+    fills: &'a BTreeMap<u16, u32>,
+    snat: SnatExpiry<'a>,
+    tables: RefCell<&'a mut MaglevTables>,
+    resets: RefCell<Vec<Reset>>,
+    has_dropped_open_flow: Cell<bool>,
+    has_expired_pickups: Cell<bool>,
+}
+
+impl DeletionRules<'_> {
+    /// Returns whether an entry expires if it is redundant. Only then is its record read, which costs a cache miss.
+    fn may_expire_early(&self, entry: FlowEntry) -> bool {
+        FlowExpiry::is_in_doubt(entry)
+            && entry.idle(self.snat.now) > self.expiry.idle_limit_s(entry, EntryNeed::Redundant)
+    }
+
+    /// Returns whether to delete an entry. `flow` is `None` if its record was not read.
+    fn is_over(&self, entry: FlowEntry, flow: Option<&Flow>, maps: &impl ClusterTables) -> bool {
+        let task = self.task;
+        let time = self.snat.now;
+        match flow {
+            Some(flow) if SnatExpiry::applies_to(flow) => {
+                self.snat.is_over(flow, task.serves(flow), &mut self.resets.borrow_mut())
+            }
+            Some(flow) if self.snat.is_answered(flow) => true,
+            _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
+            Some(flow) if self.may_expire_early(entry) => {
+                let fill_percent = self.fills.get(&flow.record.service).copied().unwrap_or(0);
+                let need = task.need(flow, &mut self.tables.borrow_mut(), maps);
+                let is_over = entry.idle(time) > FlowExpiry { fill_percent, ..*self.expiry }.idle_limit_s(entry, need);
+                let is_open = !entry.is_closed() && !entry.expired(&task.node.idle, time);
+                self.has_dropped_open_flow.update(|before| before || is_open && is_over);
+                is_over
+            }
+            _ => {
+                let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.node.idle, time);
+                if is_over && task.is_pickup_on_draining_backend(entry) {
+                    self.has_expired_pickups.set(true);
+                }
+                is_over
             }
         }
     }

@@ -21,7 +21,7 @@ use crate::maps::Maps;
 
 /// Pause between two parts of a scan. A whole scan takes 5 s.
 const PAUSE: Duration = Duration::from_millis(40);
-/// The same while a short migration runs, a backend drains, or closed flows fill the table. A whole scan takes 1 s.
+/// The pause while a short migration runs, a backend drains, or closed flows fill the table. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
 
 /// Pauses accumulate up to this length while the parts take little time, so that an idle agent seldom wakes up.
@@ -33,7 +33,7 @@ const LONGEST_BURST: Duration = Duration::from_millis(2);
 /// Interval at which the claims on source ports are aged.
 const CLAIM_AGEING_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The thread. It ends soon after this value is dropped.
+/// Handle of the scan thread. Dropping it stops the thread.
 pub struct FlowScanner {
     thread: Thread,
     shared: Arc<Mutex<Shared>>,
@@ -42,7 +42,7 @@ pub struct FlowScanner {
 /// What the thread shares with views, so that they need not map and walk the flow tables again.
 #[derive(Clone)]
 pub struct Scanned {
-    /// The open maps.
+    /// The scan thread's own handles of the maps.
     pub maps: Arc<Maps>,
     /// The counts of the last scan.
     pub flows: Arc<FlowCounts>,
@@ -65,7 +65,7 @@ impl LastScan {
 
 #[derive(Default)]
 struct Shared {
-    /// The next scan.
+    /// The next scan. The agent sets it, and the thread takes it.
     task: Option<ScanTask>,
     /// Whether the thread waits for a task.
     is_idle: bool,

@@ -43,16 +43,16 @@ pub fn install_after(
     before: Option<&DesiredTables>,
 ) -> Result<(), MapsError> {
     maps.flows.create(&desired.table_needs)?;
-    names(maps, desired)?;
-    neighbour_ids(maps, desired)?;
-    interfaces(maps, desired)?;
-    peer_paths(maps, desired)?;
-    // The timer would restore its flags only in its next round.
+    write_names(maps, desired)?;
+    write_neighbour_ids(maps, desired)?;
+    write_interfaces(maps, desired)?;
+    write_peer_paths(maps, desired)?;
+    // Keep the flags that the timer owns. Packets would otherwise see wrong ones until its next round.
     let LocalNode { is_headless, was_headless, is_in_drill, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
     maps.node
         .set(0, LocalNode { is_headless, was_headless, is_in_drill, ..desired.node }, 0)
         .map_err(written("LOCAL_NODE"))?;
-    alive(maps, desired)?;
+    write_alive(maps, desired)?;
     committed::slots(maps, desired)?;
     if before.is_none_or(|before| desired.nat_sources != before.nat_sources) {
         // Replies from outside the filter would reach the kernel untranslated.
@@ -60,10 +60,10 @@ pub fn install_after(
         update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
     }
     if before.is_none_or(|before| desired.paths != before.paths || desired.peers != before.peers) {
-        paths(maps, desired, before)?;
+        write_paths(maps, desired, before)?;
     }
     if before.is_none_or(|before| !has_same_backends(desired, before)) {
-        backends(maps, desired, before)?;
+        write_backends(maps, desired, before)?;
     }
     committed::pools(maps, desired)?;
     let changed_pools = match before {
@@ -93,7 +93,7 @@ fn has_same_services(desired: &DesiredTables, before: &DesiredTables) -> bool {
 }
 
 /// Writes the closed services, and the backends that differ from those of `before`.
-fn backends(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
+fn write_backends(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
     overlay::write_closed(maps, &desired.overlay)?;
     for &id in desired.registry.backends.keys() {
         let Some(backend) = desired.effective_backend(id) else { continue };
@@ -105,7 +105,7 @@ fn backends(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTab
 }
 
 /// Writes the paths to backends that `before` does not have.
-fn paths(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
+fn write_paths(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
     // A removed backend gets another path when its node leaves the cluster.
     let of_removed =
         desired.removed_backends().filter_map(|(_, backend)| desired.registry.paths.get_key_value(&backend.paths[0]));
@@ -123,7 +123,7 @@ fn paths(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables
 
 /// Writes the paths to other nodes. The timer selects one per node; this only replaces a selected path that no longer
 /// exists.
-fn peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+fn write_peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for (&(id, interface), path) in &desired.peer_paths {
         maps.peers.set(link(id.0, interface), path, 0).map_err(written("PEER_PATHS"))?;
     }
@@ -137,7 +137,7 @@ fn peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError>
 }
 
 /// Writes the configured alive bits if no timer is running that would write them.
-fn alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+fn write_alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     const STOPPED_NS: u64 = 1_000_000_000;
     if now().saturating_sub(maps.liveness.timer_state().last.load()) < STOPPED_NS {
         return Ok(());
@@ -164,7 +164,7 @@ pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
     }
 }
 
-fn names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+fn write_names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for (key, name) in desired.registry.new_names() {
         // The id may be that of a removed object. One that only gets another name keeps its counters.
         if matches!(key.kind, kind::SERVICE | kind::BACKEND) && maps.names.get(&key, 0).is_err() {
@@ -209,12 +209,12 @@ pub fn node_names(maps: &mut Maps, registry: &mut Registry, names: &BTreeMap<Nod
     Ok(())
 }
 
-fn neighbour_ids(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+fn write_neighbour_ids(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     let target: Table<_, _> = desired.neighbours.iter().map(|(id, hop)| (hop.key(), *id)).collect();
     update(&mut maps.neighbour_ids, &target, "NEIGHBOUR_IDS")
 }
 
-fn interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+fn write_interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     let mut segments: Table<_, _> = desired.vlans.iter().map(|(segment, vlan)| (vlan.ifindex, *segment)).collect();
     for (number, interface) in desired.interfaces.iter().enumerate() {
         let number = number as u32;

@@ -38,8 +38,8 @@ use redirector_types::node::NodeId;
 
 use super::bpf::batch;
 use super::bpf::batch::Counters;
-use super::bpf::pinned::{open, open_data};
-pub use super::bpf::pinned::{open_array, read, written};
+use super::bpf::pinned::open_data;
+pub use super::bpf::pinned::{open, open_array, read, written};
 use super::flows::FlowTables;
 
 /// All maps of a node.
@@ -189,8 +189,8 @@ impl Maps {
     /// # Errors
     /// [`MapsError::Use`] if the peer's interface or path cannot be read.
     pub fn peer(&self, node: NodeId) -> Result<Path, MapsError> {
-        let port = self.peer_egress.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
-        self.peers.get(&link(node.0, port as u8), 0).map_err(read("PEER_PATHS"))
+        let interface = self.peer_egress.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
+        self.peers.get(&link(node.0, interface as u8), 0).map_err(read("PEER_PATHS"))
     }
 
     /// Reads the registry: all names, and the map entries of backends and paths.
@@ -309,11 +309,10 @@ fn whole_array<V: aya::Pod>(map: &MapData, name: &'static str) -> Result<Vec<V>,
 /// when it is opened.
 fn current_table<T>(open: impl Fn() -> Result<T, MapError>) -> Result<T, MapError> {
     const ATTEMPTS: usize = 8;
-    let is_replaced = |opened: &Result<T, MapError>| matches!(opened, Err(MapError::SyscallError(error)) if error.io_error.raw_os_error() == Some(libc::ENOENT));
     for _ in 1..ATTEMPTS {
-        let opened = open();
-        if !is_replaced(&opened) {
-            return opened;
+        match open() {
+            Err(MapError::SyscallError(error)) if error.io_error.raw_os_error() == Some(libc::ENOENT) => {}
+            opened => return opened,
         }
     }
     open()

@@ -15,10 +15,10 @@ use super::services::vips_and_services;
 use super::update::update;
 use super::{Maps, read, written};
 
-/// Reads what an earlier agent has left in the maps, and new tables must take over.
+/// Reads the state that an earlier agent has left in the maps, so that new tables can inherit it.
 ///
 /// # Errors
-/// The kernel refuses to read a map.
+/// A map cannot be read.
 pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
     let mut present = DesiredTables { registry: maps.registry()?, ..DesiredTables::default() };
     let overlay = &mut present.overlay;

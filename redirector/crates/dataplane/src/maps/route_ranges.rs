@@ -108,24 +108,24 @@ impl Writer {
 fn widest_ranges(prefixes: &[RoutedPrefix], v6: bool) -> RouteRanges {
     // The kernel forwards nothing to IPv6's loopback, link-local and multicast addresses, whatever its routes say.
     let (start, end) = if v6 { (1, 0xfe80 << 48) } else { (0, 224 << 56) };
-    // How many obstacles to a range begin at each cut, less those that end there.
+    // At each cut: the change in the number of prefixes that rule out a range.
     let mut cuts: BTreeMap<u64, i32> = BTreeMap::from([(start, 0), (end, 0)]);
     for prefix in prefixes.iter().filter(|prefix| prefix.address.is_ipv6() == v6) {
         let host_bits = u64::MAX.unbounded_shr(prefix.length.into());
         let first = RouteRange::position(&address(prefix.address)) & !host_bits;
-        let behind = (first | host_bits).saturating_add(1);
-        // A longer prefix divides a position.
-        let obstacles = i32::from(prefix.has_many_next_hops || prefix.length > 64);
-        *cuts.entry(first.clamp(start, end)).or_default() += obstacles;
-        *cuts.entry(behind.clamp(start, end)).or_default() -= obstacles;
+        let after = (first | host_bits).saturating_add(1);
+        // A position has only 64 bits, so it cannot express a longer prefix.
+        let exclusions = i32::from(prefix.has_many_next_hops || prefix.length > 64);
+        *cuts.entry(first.clamp(start, end)).or_default() += exclusions;
+        *cuts.entry(after.clamp(start, end)).or_default() -= exclusions;
     }
 
     let mut ranges = Vec::new();
-    let mut obstacles = 0;
-    for ((&first, change), &behind) in cuts.iter().zip(cuts.keys().skip(1)) {
-        obstacles += change;
-        if obstacles == 0 {
-            ranges.push(RouteRange { first, count: behind - first, sample: address_at(first.midpoint(behind), v6) });
+    let mut exclusions = 0;
+    for ((&first, change), &after) in cuts.iter().zip(cuts.keys().skip(1)) {
+        exclusions += change;
+        if exclusions == 0 {
+            ranges.push(RouteRange { first, count: after - first, sample: address_at(first.midpoint(after), v6) });
         }
     }
     ranges.sort_by_key(|range| Reverse(range.count));

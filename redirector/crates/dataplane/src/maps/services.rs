@@ -24,7 +24,7 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     for (&id, share) in &desired.port_shares {
         maps.port_shares.set(id.into(), share, 0).map_err(written("PORT_SHARES"))?;
     }
-    // A service's clients are listed as long as it has the flag.
+    // Add clients before the services and remove them after, so that a restricted service never lacks its list.
     for ((bits, data), value) in &desired.clients {
         maps.clients.insert(&Key::new(*bits, *data), value, 0).map_err(written("CLIENTS"))?;
     }
@@ -69,9 +69,8 @@ pub(super) fn widen_vip_filter(maps: &mut Maps, added: &[u64]) -> Result<Vec<u64
 }
 
 fn set_vip_filter(maps: &mut Maps, present: &[u64], target: impl Fn(usize) -> u64) -> Result<(), MapsError> {
-    let differ = (0..present.len()).filter(|word| target(*word) != present[*word]);
-    differ
-        .into_iter()
-        .try_for_each(|word| maps.vip_filter.set(word as u32, target(word), 0))
-        .map_err(written("VIP_FILTER"))
+    for word in (0..present.len()).filter(|word| target(*word) != present[*word]) {
+        maps.vip_filter.set(word as u32, target(word), 0).map_err(written("VIP_FILTER"))?;
+    }
+    Ok(())
 }

@@ -111,27 +111,10 @@ pub fn claim(directory: &Path, wanted: &[(&Interface, XdpMode)]) -> Result<Claim
 fn modes(configured: &[(&str, XdpMode)], running: &[(&str, Mode)]) -> Result<(Mode, Option<Mode>), LoadError> {
     let configured = |wanted| configured.iter().find(|(_, mode)| *mode == wanted).map(|(name, _)| *name);
     let running = |wanted| running.iter().find(|(_, mode)| *mode == wanted).map(|(name, _)| *name);
-    let mixed = |native: &str, generic: &str, fix| LoadError::MixedModes {
-        native: native.to_owned(),
-        generic: generic.to_owned(),
-        fix,
-    };
-    let configured = match (configured(XdpMode::Native), configured(XdpMode::Generic)) {
-        (Some(native), Some(generic)) => {
-            return Err(mixed(native, generic, "give all [[interface]] the same `mode`, or \"auto\""));
-        }
-        (Some(_), None) => Some(Mode::Native),
-        (None, Some(_)) => Some(Mode::Generic),
-        (None, None) => None,
-    };
-    let running = match (running(Mode::Native), running(Mode::Generic)) {
-        (Some(native), Some(generic)) => {
-            return Err(mixed(native, generic, "`redirector unload` detaches them; then start again"));
-        }
-        (Some(_), None) => Some(Mode::Native),
-        (None, Some(_)) => Some(Mode::Generic),
-        (None, None) => None,
-    };
+    let fix = "give all [[interface]] the same `mode`, or \"auto\"";
+    let configured = common_mode(configured(XdpMode::Native), configured(XdpMode::Generic), fix)?;
+    let fix = "`redirector unload` detaches them; then start again";
+    let running = common_mode(running(Mode::Native), running(Mode::Generic), fix)?;
     if let (Some(running), Some(configured)) = (running, configured)
         && running != configured
     {
@@ -145,6 +128,18 @@ fn modes(configured: &[(&str, XdpMode)], running: &[(&str, Mode)]) -> Result<(Mo
         Some(mode) => (mode, None),
         None => (Mode::Native, Some(Mode::Generic)),
     })
+}
+
+/// Returns the one mode in use. `native` and `generic` each name an interface in that mode, if there is one.
+fn common_mode(native: Option<&str>, generic: Option<&str>, fix: &'static str) -> Result<Option<Mode>, LoadError> {
+    match (native, generic) {
+        (Some(native), Some(generic)) => {
+            Err(LoadError::MixedModes { native: native.to_owned(), generic: generic.to_owned(), fix })
+        }
+        (Some(_), None) => Ok(Some(Mode::Native)),
+        (None, Some(_)) => Ok(Some(Mode::Generic)),
+        (None, None) => Ok(None),
+    }
 }
 
 /// Opens a pinned link. If its interface no longer exists, removes the pin.
@@ -352,8 +347,8 @@ fn detach(pin: &Path) -> Result<(), LoadError> {
     remove(pin)
 }
 
-fn restore_offloads(directory: &Path, fits: impl Fn(u32) -> bool) -> Vec<Restored> {
-    offloads::restore(directory, fits).unwrap_or_else(|error| {
+fn restore_offloads(directory: &Path, is_selected: impl Fn(u32) -> bool) -> Vec<Restored> {
+    offloads::restore(directory, is_selected).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot restore offloads, their earlier state is unknown: check `ethtool -k`");
         Vec::new()
     })

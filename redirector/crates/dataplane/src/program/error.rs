@@ -11,113 +11,49 @@ use redirector_ebpf::abi::ABI_VERSION;
 
 /// The data plane cannot be loaded, attached or adopted.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages show what each field is")]
 pub enum LoadError {
     /// The pins belong to another version.
     #[error(
         "{path} holds the data plane of another version of redirector ({found}, this one is v{ABI_VERSION}): use that \
          version, or stop its forwarding with `redirector unload --pins {parent}` and start again"
     )]
-    OtherVersion {
-        /// The pins.
-        path: PathBuf,
-        /// The directory above them.
-        parent: String,
-        /// Their version.
-        found: String,
-    },
+    OtherVersion { path: PathBuf, parent: String, found: String },
     /// A directory cannot be created, read or removed.
     #[error("{doing} {path} failed{}", hint(source))]
-    Directory {
-        /// The failed operation.
-        doing: &'static str,
-        /// The directory.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    Directory { doing: &'static str, path: PathBuf, source: io::Error },
     /// Another user has made a directory of the pins, or can write to it.
     #[error("another user can replace the pins in {path}: remove it if it is not yours, and run `chmod 700 {shared}`")]
-    Exposed {
-        /// The directory of the pins, or the one above it that the other user controls.
-        path: PathBuf,
-        /// The directory to which other users can write.
-        shared: PathBuf,
-    },
+    Exposed { path: PathBuf, shared: PathBuf },
     /// The BPF object cannot be loaded.
     #[error("cannot load the BPF object")]
     Object(#[from] EbpfError),
     /// A pinned map cannot be used.
     #[error("cannot use the pinned map {path}; `redirector unload` removes all pins")]
-    Pinned {
-        /// The pin.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: MapError,
-    },
+    Pinned { path: PathBuf, source: MapError },
     /// The kernel's verifier rejected a program.
     #[error("Linux {kernel} rejects the BPF program `{program}` ({reason}). Verifier log:\n{log}")]
-    Rejected {
-        /// Its name.
-        program: &'static str,
-        /// The kernel's release.
-        kernel: String,
-        /// The last lines of the verifier's log.
-        log: String,
-        /// The system call's error.
-        reason: io::Error,
-    },
+    Rejected { program: &'static str, kernel: String, log: String, reason: io::Error },
     /// A program could not be loaded for another reason.
     #[error("cannot load the BPF program `{program}`")]
-    Program {
-        /// Its name.
-        program: &'static str,
-        /// The cause.
-        #[source]
-        source: ProgramError,
-    },
+    Program { program: &'static str, source: ProgramError },
     /// The timer cannot be started.
     #[error("cannot start the timer for failure detection: {reason}")]
-    Timer {
-        /// The cause.
-        reason: String,
-    },
+    Timer { reason: String },
     /// The program that tests interfaces cannot be loaded.
     #[error("cannot load the program that tests whether interfaces support XDP")]
     Passing(#[source] io::Error),
     /// The program cannot be attached.
     #[error("cannot attach to {interface} in {mode} mode: {reason}; {fix}")]
-    Attach {
-        /// The interface.
-        interface: String,
-        /// The XDP mode.
-        mode: Mode,
-        /// The cause.
-        reason: io::Error,
-        /// How to fix it.
-        fix: String,
-    },
+    Attach { interface: String, mode: Mode, reason: io::Error, fix: String },
     /// Interfaces with different XDP modes cannot redirect to each other.
     #[error(
         "{native} uses native XDP and {generic} generic: packets redirected from {native} to {generic} are lost; {fix}"
     )]
-    MixedModes {
-        /// An interface with native XDP.
-        native: String,
-        /// An interface with generic XDP.
-        generic: String,
-        /// How to fix it.
-        fix: &'static str,
-    },
+    MixedModes { native: String, generic: String, fix: &'static str },
     /// A BPF link cannot be pinned or opened.
     #[error("cannot use the pinned link {path}: {reason}")]
-    Link {
-        /// The pin.
-        path: PathBuf,
-        /// The cause.
-        reason: io::Error,
-    },
+    Link { path: PathBuf, reason: io::Error },
 }
 
 fn hint(source: &io::Error) -> &'static str {

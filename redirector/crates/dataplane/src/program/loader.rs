@@ -31,7 +31,7 @@ pub struct Loader<'a> {
     object: &'a [u8],
     directory: &'a Path,
     mode: Mode,
-    /// Start of the names of the pins that fit. It has the fingerprint.
+    /// Prefix of the pins that match this object, mode and maps.
     pin_prefix: String,
     /// The parsed object for [`EVERY_INTERFACE`], once a program has needed it.
     parsed: Option<Ebpf>,
@@ -61,15 +61,15 @@ impl<'a> Loader<'a> {
     /// Fails if the array cannot be written, or the kernel rejects a program. After a rejection the array is unchanged.
     pub fn install(&mut self, programs: ProgramSet) -> Result<(), LoadError> {
         let mut loaded = Vec::new();
-        for (place, name) in programs.iter() {
-            loaded.push((place, self.file_descriptor(name, EVERY_INTERFACE)?));
+        for (index, name) in programs.iter() {
+            loaded.push((index, self.file_descriptor(name, EVERY_INTERFACE)?));
         }
 
         let path = self.directory.join("PROGRAMS");
         let error = |source| LoadError::Pinned { path: path.clone(), source };
         let array = MapData::from_pin(&path).map_err(error)?;
         let mut array = ProgramArray::try_from(Map::ProgramArray(array)).map_err(error)?;
-        loaded.iter().try_for_each(|(place, program)| array.set(*place, program, 0).map_err(error))
+        loaded.iter().try_for_each(|(index, program)| array.set(*index, program, 0).map_err(error))
     }
 
     /// Returns the fast path for the interface with this number.

@@ -9,9 +9,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use aya::maps::{HashMap, Map, MapData, MapError};
-use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
 use redirector_base::net;
 use redirector_base::net::ethtool::Ethtool;
+
+use crate::bpf::pinned::open_or_create_hash;
 
 /// Each offload's name in the kernel and in `ethtool -K`. Its position is its bit in the map, so new ones are appended.
 const OFFLOADS: [(&str, &str); 4] = [
@@ -39,7 +40,7 @@ type Key = [u32; 2];
 /// An offload that was on before a program was attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// The interface.
+    /// Name of the interface on this host.
     pub interface: String,
     /// The offload, as `ethtool -K` calls it.
     pub offload: &'static str,
@@ -54,27 +55,29 @@ pub(super) fn active(interface: &str) -> Bits {
 }
 
 fn select(is_on: impl Fn(&str) -> bool) -> Bits {
-    let bits = OFFLOADS.iter().enumerate().filter(|(_, (name, _))| is_on(name)).map(|(place, _)| 1 << place);
+    let bits = OFFLOADS.iter().enumerate().filter(|(_, (name, _))| is_on(name)).map(|(bit, _)| 1 << bit);
     bits.sum()
 }
 
 /// Switches offloads of an interface on or off. Returns those that changed.
 pub(super) fn switch(interface: &str, offloads: Bits, on: bool) -> Bits {
     let before = active(interface);
-    let switched = || -> io::Result<()> {
-        let ethtool = Ethtool::open(interface)?;
-        let features = ethtool.features()?;
-        for (_, (name, _)) in OFFLOADS.iter().enumerate().filter(|(place, _)| offloads & 1 << place != 0) {
-            if features.is_on(name) != Some(on) {
-                ethtool.set_feature(&features, name, on)?;
-            }
-        }
-        Ok(())
-    };
-    if let Err(error) = switched() {
+
+    if let Err(error) = set_features(interface, offloads, on) {
         tracing::debug!(interface, %error, "cannot change an offload setting");
     }
     before ^ active(interface)
+}
+
+fn set_features(interface: &str, offloads: Bits, on: bool) -> io::Result<()> {
+    let ethtool = Ethtool::open(interface)?;
+    let features = ethtool.features()?;
+    for (_, (name, _)) in OFFLOADS.iter().enumerate().filter(|(bit, _)| offloads & 1 << bit != 0) {
+        if features.is_on(name) != Some(on) {
+            ethtool.set_feature(&features, name, on)?;
+        }
+    }
+    Ok(())
 }
 
 /// Records offloads of an interface that must be switched on when its program is detached.
@@ -82,18 +85,7 @@ pub(super) fn remember(directory: &Path, index: u32, offloads: Bits) -> Result<(
     if offloads == 0 {
         return Ok(());
     }
-    let path = directory.join(PIN);
-    let map = if path.exists() {
-        MapData::from_pin(&path)?
-    } else {
-        let key = size_of::<Key>() as u32;
-        let value = size_of::<Bits>() as u32;
-        let map = aya_obj::Map::new_from_params(BPF_MAP_TYPE_HASH as u32, key, value, INTERFACES_MAX, 0);
-        let map = MapData::create(map, PIN, None)?;
-        map.pin(&path).map_err(|error| MapError::PinError { name: Some(PIN.to_owned()), error })?;
-        map
-    };
-    let mut map = HashMap::<_, Key, Bits>::try_from(Map::HashMap(map))?;
+    let mut map = open_or_create_hash::<Key, Bits>(directory, PIN, INTERFACES_MAX, 0)?;
     let key = [index, namespace()];
     let known = map.get(&key, 0).unwrap_or(0);
     map.insert(key, known | offloads, 0)
@@ -125,8 +117,8 @@ pub fn keep_vlan_tags(directory: &Path, interface: &str, index: u32) -> Result<(
     Ok(())
 }
 
-/// Switches recorded offloads on again, on the interfaces whose index `fits`, and deletes their records.
-pub(super) fn restore(directory: &Path, fits: impl Fn(u32) -> bool) -> Result<Vec<Restored>, MapError> {
+/// Switches recorded offloads on again, on the selected interfaces, and deletes their records.
+pub(super) fn restore(directory: &Path, is_selected: impl Fn(u32) -> bool) -> Result<Vec<Restored>, MapError> {
     let path = directory.join(PIN);
     let mut all = Vec::new();
     if !path.exists() {
@@ -135,7 +127,7 @@ pub(super) fn restore(directory: &Path, fits: impl Fn(u32) -> bool) -> Result<Ve
     let mut map = HashMap::<_, Key, Bits>::try_from(Map::HashMap(MapData::from_pin(&path)?))?;
     let own_namespace = namespace();
     let keys: Vec<Key> = map.keys().collect::<Result<_, _>>()?;
-    for key in keys.into_iter().filter(|[index, namespace]| fits(*index) && *namespace == own_namespace) {
+    for key in keys.into_iter().filter(|[index, namespace]| is_selected(*index) && *namespace == own_namespace) {
         let wanted = map.get(&key, 0)?;
         // The interface may no longer exist.
         if let Some(interface) = net::interface::name(key[0]) {
@@ -154,11 +146,11 @@ pub(super) fn switch_on(interface: &str, offloads: Bits) -> Vec<Restored> {
     }
     switch(interface, missing, true);
     let now = active(interface);
-    let missing = OFFLOADS.iter().enumerate().filter(|(place, _)| missing & 1 << place != 0);
-    let restored = |(place, (_, offload)): (usize, &(&str, &'static str))| Restored {
+    let missing = OFFLOADS.iter().enumerate().filter(|(bit, _)| missing & 1 << bit != 0);
+    let restored = |(bit, (_, offload)): (usize, &(&str, &'static str))| Restored {
         interface: interface.to_owned(),
         offload,
-        is_on: now & 1 << place != 0,
+        is_on: now & 1 << bit != 0,
     };
     missing.map(restored).collect()
 }

@@ -5,38 +5,39 @@
 use std::ops::{BitOr, BitOrAssign, Sub};
 use std::path::Path;
 
-use redirector_ebpf::abi::program as place;
+use redirector_ebpf::abi::program;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::service::{option, tracking};
 use redirector_tables::desired::DesiredTables;
 
 use crate::bpf::pinned::open_array;
 
-/// The places in the tail-call array, and the names of their programs. Each follows those that it calls.
-const SHARED_PROGRAMS: [(u32, &str); place::COUNT] = [
-    (place::NAT, "redirector_nat"),
-    (place::TRANSMIT, "redirector_transmit"),
-    (place::SNAT, "redirector_snat"),
-    (place::SCHEDULE, "redirector_schedule"),
-    (place::SLOW_PATH, "redirector_slow"),
-    (place::NAT_REPLY, "redirector_nat_reply"),
-    (place::SNAT_REQUEST, "redirector_request"),
-    (place::SNAT_REPLY, "redirector_reply"),
+/// The index in the tail-call array and the name of each program. A program comes after those that it calls.
+const SHARED_PROGRAMS: [(u32, &str); program::COUNT] = [
+    (program::NAT, "redirector_nat"),
+    (program::TRANSMIT, "redirector_transmit"),
+    (program::SNAT, "redirector_snat"),
+    (program::SCHEDULE, "redirector_schedule"),
+    (program::SLOW_PATH, "redirector_slow"),
+    (program::NAT_REPLY, "redirector_nat_reply"),
+    (program::SNAT_REQUEST, "redirector_request"),
+    (program::SNAT_REPLY, "redirector_reply"),
 ];
 
-/// A set of shared programs, with one bit for each place.
+/// A set of shared programs, with one bit per index in the tail-call array.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProgramSet(u32);
 
 impl ProgramSet {
     /// All shared programs.
-    pub const ALL: Self = Self((1 << place::COUNT) - 1);
+    pub const ALL: Self = Self((1 << program::COUNT) - 1);
     /// The programs that every node needs.
-    pub(super) const BASE: Self = Self(1 << place::SLOW_PATH | 1 << place::TRANSMIT);
+    pub(super) const BASE: Self = Self(1 << program::SLOW_PATH | 1 << program::TRANSMIT);
 
-    const NAT: Self = Self(1 << place::NAT | 1 << place::NAT_REPLY);
-    const SNAT: Self = Self(1 << place::NAT | 1 << place::SNAT | 1 << place::SNAT_REQUEST | 1 << place::SNAT_REPLY);
-    const SCHEDULE: Self = Self(1 << place::SCHEDULE);
+    const NAT: Self = Self(1 << program::NAT | 1 << program::NAT_REPLY);
+    const SNAT: Self =
+        Self(1 << program::NAT | 1 << program::SNAT | 1 << program::SNAT_REQUEST | 1 << program::SNAT_REPLY);
+    const SCHEDULE: Self = Self(1 << program::SCHEDULE);
 
     /// Returns the programs that packets can reach with these tables.
     pub fn needed_by(tables: &DesiredTables) -> Self {
@@ -66,9 +67,9 @@ impl ProgramSet {
     pub fn installed(directory: &Path) -> Self {
         let mut installed = Self::default();
         let Ok(array) = open_array::<u32>(directory, "PROGRAMS") else { return installed };
-        for (place, _) in SHARED_PROGRAMS {
-            if array.get(&place, 0).is_ok() {
-                installed |= Self(1 << place);
+        for (index, _) in SHARED_PROGRAMS {
+            if array.get(&index, 0).is_ok() {
+                installed |= Self(1 << index);
             }
         }
         installed
@@ -79,9 +80,9 @@ impl ProgramSet {
         self.0 == 0
     }
 
-    /// Returns the places and names of its programs, in the order in which they must be installed.
+    /// Returns the indexes and names of its programs, in the order in which they must be installed.
     pub fn iter(self) -> impl Iterator<Item = (u32, &'static str)> {
-        SHARED_PROGRAMS.into_iter().filter(move |(place, _)| self.0 & 1 << place != 0)
+        SHARED_PROGRAMS.into_iter().filter(move |(index, _)| self.0 & 1 << index != 0)
     }
 }
 

@@ -54,7 +54,7 @@ const MONITORS: usize = 16;
 /// Number of backends with TCP statistics in memory tables.
 const BACKENDS: usize = 64;
 
-/// A node's tables.
+/// All tables of one node, for running the packet pipeline without a kernel.
 pub struct MemoryTables {
     /// The tables that the agent writes.
     pub desired: DesiredTables,
@@ -76,7 +76,7 @@ pub struct MemoryTables {
     pub held: HashMap<IpAddr, u32>,
     /// Results of the kernel's route lookup for replies.
     pub routes: HashMap<Address, Route>,
-    /// Time in nanoseconds.
+    /// The simulated monotonic time, in ns. Only the caller advances it.
     pub now: Cell<u64>,
     /// The service cache, computed when these tables were created.
     pub service_cache: ServiceCache,
@@ -86,7 +86,7 @@ pub struct MemoryTables {
     pub counted: RefCell<Vec<Reason>>,
     /// The backend of the last packet that was served.
     pub last_backend: Cell<u16>,
-    /// Denied packets.
+    /// Number of denied packets, by service, priority and reason.
     pub denied: RefCell<HashMap<DeniedKey, u64>>,
     /// New connections, by service and backend.
     pub connections: RefCell<HashMap<(u16, u16), u64>>,
