@@ -141,7 +141,7 @@ impl Node {
 
     /// Stops the agent and removes the maps.
     pub(crate) fn remove(self) -> Result<()> {
-        self.replication.stop();
+        drop(self.replication);
         drop(self.transport);
         let pins = self.directory.parent().context("pins are in a directory")?;
         attach::unload(pins)?;

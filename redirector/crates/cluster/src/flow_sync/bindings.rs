@@ -1,11 +1,11 @@
-//! Decides between replicas whose bindings of source NAT conflict. Pure functions.
+//! Resolves conflicts between the source NAT bindings of two replicas. Pure functions.
 
 use std::cmp::Reverse;
 
 use redirector_ebpf::tables::snat::Binding;
 use redirector_types::node::NodeId;
 
-use super::placement::{MergeDecision, RECENT, SKEW};
+use super::placement::{CLOCK_SKEW_S, IN_USE_WITHIN_S, MergeDecision};
 
 /// What a node knows about a flow with a binding.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,8 @@ impl BindingClaim {
     }
 }
 
-/// Compares two connections of one flow: its client has reused its port, or two nodes have bound the flow.
+/// Chooses between two bindings of one 5-tuple. There are two if the client has reused its port, or if two nodes have
+/// each allocated a source port.
 pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision {
     if mine.binding.member() == theirs.binding.member() {
         if theirs.is_of_allocator() {
@@ -43,28 +44,10 @@ pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision
     // Their connection is the client's previous one, unless this SYN was a duplicate. The handshake will show.
     // A younger connection cannot be the previous one: the client has repeated its SYN, and that node has served it.
     let may_be_previous = theirs.age >= mine.age && !theirs.binding.succeeds(mine.binding);
-    if mine.is_opening && mine.age <= RECENT && may_be_previous {
+    if mine.is_opening && mine.age <= IN_USE_WITHIN_S && may_be_previous {
         return MergeDecision::Unclear;
     }
 
-    let strength = |claim: &BindingClaim, other: &BindingClaim| {
-        let is_younger = claim.age + SKEW < other.age;
-        // The generation wraps if a client reconnects several times during a partition.
-        let is_in_use = claim.idle <= RECENT.min(other.idle + SKEW);
-        // Ages are too coarse for a client that reconnects at once, and its FIN may not have been replicated.
-        let is_successor = claim.binding.succeeds(other.binding);
-        // A smaller difference than the skew proves nothing, but is a better guess than the order of the bindings.
-        let seems_newer = claim.idle + 1 < other.idle;
-        (
-            !claim.is_opening,
-            is_in_use,
-            is_younger,
-            is_successor,
-            !claim.is_closed,
-            seems_newer,
-            Reverse(claim.binding.0),
-        )
-    };
     if strength(theirs, mine) > strength(mine, theirs) {
         MergeDecision::ConflictLost
     } else {
@@ -72,7 +55,20 @@ pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision
     }
 }
 
-/// Returns whether a peer's flow gets its port, which another flow holds on this node. One of them is outdated.
+/// Ranks a claim against its rival. The first criterion that differs decides.
+fn strength(claim: &BindingClaim, other: &BindingClaim) -> impl Ord + use<> {
+    let is_younger = claim.age + CLOCK_SKEW_S < other.age;
+    // The generation wraps if a client reconnects several times during a partition.
+    let is_in_use = claim.idle <= IN_USE_WITHIN_S.min(other.idle + CLOCK_SKEW_S);
+    // Ages are too coarse for a client that reconnects at once, and its FIN may not have been replicated.
+    let is_successor = claim.binding.succeeds(other.binding);
+    // A smaller difference than the skew proves nothing, but is a better guess than the order of the bindings.
+    let seems_newer = claim.idle + 1 < other.idle;
+    (!claim.is_opening, is_in_use, is_younger, is_successor, !claim.is_closed, seems_newer, Reverse(claim.binding.0))
+}
+
+/// Returns whether a peer's flow takes over a source port that another flow holds on this node. One of the two flows is
+/// outdated.
 pub(super) fn takes_port(holder: &BindingClaim, theirs: &BindingClaim) -> bool {
     theirs.is_of_allocator() || !holder.is_of_allocator() && theirs.age < holder.age
 }

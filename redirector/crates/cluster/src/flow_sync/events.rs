@@ -5,10 +5,11 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use aya::maps::{Map, MapData, MapError, PerCpuArray, RingBuf};
+use aya::maps::{Map, MapData, PerCpuArray, RingBuf};
 use crossbeam::channel::Sender;
 use redirector_base::waker::ThreadWaker;
 use redirector_dataplane::flows::{FlowTables, read_event};
+use redirector_dataplane::maps;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
 use redirector_tables::error::MapsError;
@@ -19,11 +20,11 @@ use super::key::FlowKey;
 const EVENTS_PER_WAKEUP: u64 = 1024;
 
 /// Most events that wait for the sender.
-pub(super) const EVENTS: usize = 1 << 16;
+pub(super) const EVENTS_MAX: usize = 1 << 16;
 
 /// A flow that XDP has reported.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Changed {
+pub(super) struct FlowChange {
     pub(super) key: FlowKey,
     pub(super) backend: u16,
     /// Time of the change, monotonic, in ns.
@@ -56,19 +57,9 @@ pub(super) struct Ring {
 impl Ring {
     /// Opens both maps. Drops old events, because a full sync follows anyway.
     pub(super) fn open(directory: &Path) -> Result<Self, MapsError> {
-        let open = |name: &'static str| {
-            let error = move |source: MapError| MapsError::Open {
-                directory: directory.to_owned(),
-                name,
-                source: Box::new(source),
-            };
-            (MapData::from_pin(directory.join(name)), error)
-        };
-        let (ring, error) = open("FLOW_EVENTS");
-        let mut ring = ring.and_then(|map| RingBuf::try_from(Map::RingBuf(map))).map_err(error)?;
+        let mut ring: RingBuf<MapData> = maps::open(directory, "FLOW_EVENTS", Map::RingBuf)?;
         while ring.next().is_some() {}
-        let (reasons, error) = open("REASONS");
-        let reasons = reasons.and_then(|map| PerCpuArray::try_from(Map::PerCpuArray(map))).map_err(error)?;
+        let reasons = maps::open(directory, "REASONS", Map::PerCpuArray)?;
         let mut ring = Self { ring, reasons, lost: 0 };
         ring.newly_lost();
         Ok(ring)
@@ -90,7 +81,7 @@ impl Ring {
     /// Moves all waiting events into the queue. Returns whether there were any.
     pub(super) fn drain(
         &mut self,
-        queue: &Sender<Changed>,
+        queue: &Sender<FlowChange>,
         waker: &ThreadWaker,
         event_counts: &EventCounts,
         tables: &FlowTables,
@@ -112,8 +103,8 @@ impl Ring {
             // A flow that is gone needs no copy.
             let Some(flow) = tables.of_event(hash_key, &event) else { continue };
             let key = FlowKey::new(&flow.record.tuple, flow.v6);
-            let changed = Changed { key, backend: event.entry.backend(), time: event.time };
-            lost += u64::from(queue.len() >= EVENTS || queue.try_send(changed).is_err());
+            let changed = FlowChange { key, backend: event.entry.backend(), time: event.time };
+            lost += u64::from(queue.len() >= EVENTS_MAX || queue.try_send(changed).is_err());
         }
         if events == 0 {
             // XDP loses events only if the ring is full, so an empty ring needs no check.

@@ -6,9 +6,9 @@ use redirector_types::node::NodeId;
 /// Identity of this node.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
-    /// Node id.
+    /// This node's id, 1 to 254.
     pub node: NodeId,
-    /// Cluster id.
+    /// `cluster.id` of the configuration. Batches of other clusters are rejected.
     pub cluster: u32,
     /// Random number. It is drawn again whenever the node may have lost the flows that peers sent.
     pub incarnation: u64,

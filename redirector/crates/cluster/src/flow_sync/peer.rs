@@ -21,16 +21,17 @@ use super::replicated_flows::PeerCopy;
 
 /// Shortest interval of empty batches to a peer, when no flows are waiting.
 const KEEPALIVE: Duration = Duration::from_secs(3);
-/// The same for each connected peer, so that a large cluster costs an agent no more than a small one.
+/// With many peers, the interval is this long per peer, so that an agent's keepalive rate does not grow with the
+/// cluster.
 const KEEPALIVE_PER_PEER: Duration = Duration::from_millis(750);
 /// Longest wait after failures.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Wait after the second failure in a row. The first retry is immediate.
 const BACKOFF: Duration = Duration::from_millis(50);
 /// Wait after the peer rejected a batch. An earlier retry would not help.
-const REFUSED: Duration = Duration::from_secs(5);
+const PAUSE_AFTER_REJECTION: Duration = Duration::from_secs(5);
 /// Time for a peer that has returned to install the committed configuration. That may take an election.
-const CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 /// Interval at which flows are sent again that the peer has missed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Retries of a missed flow. They outlast a handshake that blocks its replica. Then the refresh rounds take over.
@@ -40,7 +41,7 @@ const MISSED_MAX: usize = 1024;
 /// Most credit that a full sync can save up while it cannot continue.
 const CREDIT_MAX: Duration = Duration::from_millis(100);
 /// Longest lag that the histogram records, in µs.
-const LAG_MAX: u64 = 3_600_000_000;
+const LAG_MAX_US: u64 = 3_600_000_000;
 
 /// Returns the interval of empty batches to each of `peers` connected peers.
 pub(super) fn keepalive_interval(peers: usize) -> Duration {
@@ -71,21 +72,28 @@ impl Pending {
     }
 }
 
+/// What a batch header reports to the peer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct SyncStatus {
+    pub(super) is_in_sync: bool,
+    pub(super) slot_table_version: u64,
+}
+
 /// A sent batch without a response yet.
 pub(super) struct InFlightBatch {
     pub(super) sequence: u64,
     pub(super) flows: Vec<(Pending, PeerCopy)>,
-    /// Whether the batch says that the peer is in sync, and for which slot table version.
-    pub(super) sync_status: (bool, u64),
+
+    pub(super) sync_status: SyncStatus,
 }
 
 /// A full sync: a scan of the flow table for one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FullSync {
-    pub(super) place: u64,
-    /// Credit in ns. Each flow costs a part of a second.
+    pub(super) scan_cursor: u64,
+    /// Token bucket for pacing, in units of time: one flow costs a second divided by the rate.
     credit: Duration,
-    credited: Option<Time>,
+    credited_at: Option<Time>,
     /// Set at the end of the scan: the peer is in sync after this many of its flows are delivered.
     until: Option<u64>,
     /// Whether the missed flows have been queued again after the scan.
@@ -94,13 +102,13 @@ pub(super) struct FullSync {
 
 impl FullSync {
     pub(super) fn add_credit(&mut self, now: Time) {
-        let passed = now - self.credited.replace(now).unwrap_or(now);
+        let passed = now - self.credited_at.replace(now).unwrap_or(now);
         self.credit = (self.credit + passed).min(CREDIT_MAX);
     }
 
-    /// Takes the credit for one flow, at `pace` flows per second. Returns whether there was enough.
-    pub(super) fn take_credit(&mut self, pace: u32) -> bool {
-        let cost = Duration::from_secs(1) / pace.max(1);
+    /// Takes the credit for one flow, at `flows_per_second` flows per second. Returns whether there was enough.
+    pub(super) fn take_credit(&mut self, flows_per_second: u32) -> bool {
+        let cost = Duration::from_secs(1) / flows_per_second.max(1);
         if self.credit < cost {
             return false;
         }
@@ -122,9 +130,10 @@ pub(super) struct Peer {
     /// When that incarnation first responded on this connection.
     returned_at: Time,
     /// Value of `ReplicatedFlows::generation` when the full sync started.
-    pub(super) epoch: u16,
+    pub(super) generation: u16,
     pub(super) pending: VecDeque<Pending>,
     pending_max: usize,
+    /// Flows queued so far. Those that are neither pending nor in flight count as delivered.
     queued: u64,
     /// Flows that wait for a retry, and when that is due.
     missed: Vec<Pending>,
@@ -132,7 +141,7 @@ pub(super) struct Peer {
     pub(super) flight: Option<InFlightBatch>,
     pub(super) sequence: u64,
     /// Last sync status that the peer received, and when.
-    last_status: Option<(Time, (bool, u64))>,
+    last_status: Option<(Time, SyncStatus)>,
     paused_until: Time,
     failures: u32,
     pub(super) full_sync: Option<FullSync>,
@@ -150,7 +159,7 @@ impl Peer {
             connected: false,
             incarnation: 0,
             returned_at: Time::ZERO,
-            epoch: 0,
+            generation: 0,
             pending: VecDeque::new(),
             pending_max,
             queued: 0,
@@ -163,7 +172,7 @@ impl Peer {
             failures: 0,
             full_sync: None,
             sync_again: false,
-            lag: Histogram::new_with_bounds(1, LAG_MAX, 2).expect("the bounds are constants that fit"),
+            lag: Histogram::new_with_bounds(1, LAG_MAX_US, 2).expect("the bounds are constants that fit"),
             lag_cache: (0, Lag::default()),
             counters: PeerCounters::default(),
         }
@@ -204,7 +213,7 @@ impl Peer {
     /// Repeats the full sync of a peer that has returned with an old configuration. It would otherwise count as in sync,
     /// and serve without the flows of backends that have changed since. Later misses are left to the retries.
     pub(super) fn handle_unknown_names(&mut self, now: Time) {
-        if now - self.returned_at < CATCH_UP {
+        if now - self.returned_at < CATCH_UP_TIME {
             self.resynchronise();
         }
     }
@@ -225,6 +234,7 @@ impl Peer {
 
     /// Starts a full sync now, from the beginning of the flow table.
     pub(super) fn restart(&mut self) {
+        debug_assert!(self.connected, "a full sync of a disconnected peer would never end");
         self.counters.full_syncs += 1;
         self.full_sync = Some(FullSync::default());
         // The scan finds them again.
@@ -275,7 +285,7 @@ impl Peer {
         self.flight.as_ref().map_or(0, |flight| flight.flows.len())
     }
 
-    pub(super) fn end_walk(&mut self, now: Time) {
+    pub(super) fn end_scan(&mut self, now: Time) {
         if let Some(full_sync) = &mut self.full_sync {
             full_sync.until = Some(self.queued);
         }
@@ -287,7 +297,8 @@ impl Peer {
         let delivered = self.queued - (self.pending.len() + self.in_flight()) as u64;
         let is_delivered = |full_sync: &FullSync| full_sync.until.is_some_and(|until| delivered >= until);
         let Some(full_sync) = self.full_sync.filter(is_delivered) else { return };
-        // A peer that is in sync resets the backends of the connections that it lacks.
+        // A peer that counts as in sync resets the connections that it has no flow for. So it gets the missed flows
+        // once more first.
         if !self.missed.is_empty() && !full_sync.has_retried {
             self.retry(now);
             self.full_sync = Some(FullSync { until: Some(self.queued), has_retried: true, ..full_sync });
@@ -312,7 +323,7 @@ impl Peer {
     }
 
     /// Returns whether the peer needs a batch even without flows: the sync status has changed, or the keepalive is due.
-    pub(super) fn needs_status(&self, sync_status: (bool, u64), keepalive: Duration, now: Time) -> bool {
+    pub(super) fn needs_status(&self, sync_status: SyncStatus, keepalive: Duration, now: Time) -> bool {
         self.last_status.is_none_or(|(at, last_status)| last_status != sync_status || now >= at + keepalive)
     }
 
@@ -328,7 +339,7 @@ impl Peer {
     }
 
     /// Records that the batch reached the peer.
-    pub(super) fn batch_delivered(&mut self, sync_status: (bool, u64), now: Time) {
+    pub(super) fn batch_delivered(&mut self, sync_status: SyncStatus, now: Time) {
         self.last_status = Some((now, sync_status));
         self.failures = 0;
         self.paused_until = Time::ZERO;
@@ -359,7 +370,7 @@ impl Peer {
 
     /// Pauses for a long time, because the peer rejects the batches.
     pub(super) fn pause(&mut self, now: Time) {
-        self.paused_until = now + REFUSED;
+        self.paused_until = now + PAUSE_AFTER_REJECTION;
     }
 
     pub(super) fn snapshot(&mut self, now: Time) -> PeerCounters {

@@ -10,10 +10,10 @@ use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_types::node::NodeId;
 
 /// Seconds by which two nodes' times for the same last packet may differ. Each node truncates its clock to seconds.
-pub(super) const SKEW: u64 = 3;
+pub(super) const CLOCK_SKEW_S: u64 = 3;
 
 /// A flow is in use if the node saw a packet within this many seconds. Its choice of a backend then wins.
-pub(super) const RECENT: u64 = 5;
+pub(super) const IN_USE_WITHIN_S: u64 = 5;
 
 /// Slot table and alive nodes, as the agent last applied them.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +38,11 @@ impl View {
     /// Returns the log index of the last change of the slot table.
     pub fn version(&self) -> u64 {
         self.slots.iter().map(|slot| slot.version).max().unwrap_or(0)
+    }
+
+    /// Returns the mask that turns a flow hash into a slot.
+    pub(crate) fn slot_mask(&self) -> u32 {
+        (self.slots.len() as u32).saturating_sub(1)
     }
 
     /// Returns whether a slot has all its owners without `node`. Its copies of the slot's flows are extra replicas.
@@ -90,7 +95,7 @@ impl SlotSet {
     }
 
     /// Returns whether the set contains a slot.
-    pub(super) fn holds(&self, slot: u32) -> bool {
+    pub(super) fn contains(&self, slot: u32) -> bool {
         self.0.get(slot as usize / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
     }
 
@@ -117,7 +122,7 @@ pub(super) struct FlowClaim {
     /// Whether this is a copy, and the node `origin` can decide for itself. A copy may miss the flow's last packets.
     pub is_copy: bool,
     /// Whether the connection was closed.
-    pub is_over: bool,
+    pub is_closed: bool,
 }
 
 /// What to do with another node's claim on a flow.
@@ -131,7 +136,7 @@ pub(super) enum MergeDecision {
     Unclear,
     /// Two nodes chose different backends while isolated from each other. The other node's choice wins.
     ConflictLost,
-    /// As before, but this node's choice wins.
+    /// Two nodes chose different backends while isolated from each other. This node's choice wins.
     ConflictWon,
 }
 
@@ -142,7 +147,7 @@ pub(super) enum MergeDecision {
 ///
 /// If two nodes chose different backends, the first of these rules that makes a difference decides:
 ///
-/// 1. A flow in use wins, see [`RECENT`].
+/// 1. A flow in use wins, see [`IN_USE_WITHIN_S`].
 /// 2. The choice under the later slot table wins.
 /// 3. An open connection wins over a closed one.
 /// 4. The choice of the node with the lower id wins.
@@ -163,33 +168,34 @@ pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
         return if is_later_choice(mine, theirs) { MergeDecision::Keep } else { MergeDecision::Update };
     }
     if mine.backend == theirs.backend {
-        return match (mine.is_over, theirs.is_over) {
+        return match (mine.is_closed, theirs.is_closed) {
             // A connection closes only once. Later packets belong to a new one.
-            (false, true) if theirs.idle <= mine.idle + SKEW => MergeDecision::Update,
-            (true, false) if theirs.idle + SKEW >= mine.idle => MergeDecision::Unclear,
+            (false, true) if theirs.idle <= mine.idle + CLOCK_SKEW_S => MergeDecision::Update,
+            (true, false) if theirs.idle + CLOCK_SKEW_S >= mine.idle => MergeDecision::Unclear,
             _ if theirs.idle <= mine.idle => MergeDecision::Update,
             _ => MergeDecision::Keep,
         };
     }
-    let decides = |claim: &FlowClaim| !claim.is_copy || claim.idle <= RECENT;
+    let decides = |claim: &FlowClaim| !claim.is_copy || claim.idle <= IN_USE_WITHIN_S;
     match (decides(mine), decides(theirs)) {
         (false, _) if theirs.node == mine.origin => return MergeDecision::Update,
         // If our copy's choice is in use too, the node that made it learns about the conflict and sends the flow again.
-        (false, true) if theirs.idle <= RECENT => return MergeDecision::ConflictLost,
+        (false, true) if theirs.idle <= IN_USE_WITHIN_S => return MergeDecision::ConflictLost,
         (true, true) => {}
         _ => return MergeDecision::Keep,
     }
-    let strength = |claim: &FlowClaim| (claim.idle <= RECENT, claim.version, !claim.is_over, Reverse(claim.origin));
+    let strength =
+        |claim: &FlowClaim| (claim.idle <= IN_USE_WITHIN_S, claim.version, !claim.is_closed, Reverse(claim.origin));
     if strength(theirs) > strength(mine) { MergeDecision::ConflictLost } else { MergeDecision::ConflictWon }
 }
 
 /// Returns whether `one` is the later of two choices that a third node has made. The FIN of a connection may pass
 /// another node than the next SYN from its port, so their replicas can arrive in either order.
 fn is_later_choice(one: &FlowClaim, other: &FlowClaim) -> bool {
-    if one.idle.abs_diff(other.idle) > SKEW {
+    if one.idle.abs_diff(other.idle) > CLOCK_SKEW_S {
         return one.idle < other.idle;
     }
-    (one.version, !one.is_over, Reverse(one.idle)) > (other.version, !other.is_over, Reverse(other.idle))
+    (one.version, !one.is_closed, Reverse(one.idle)) > (other.version, !other.is_closed, Reverse(other.idle))
 }
 
 #[cfg(test)]
@@ -236,15 +242,15 @@ mod tests {
         let mut view =
             View { slots: (0..200).map(|at| slot(ranks(at))).collect(), alive: alive(&[1, 2, 3]), ..View::default() };
         let before = SlotSet::wanted(&view, NodeId(1), NodeId(2));
-        assert!((0..200).all(|at| before.holds(at) == at.is_multiple_of(3)) && !before.holds(200));
+        assert!((0..200).all(|at| before.contains(at) == at.is_multiple_of(3)) && !before.contains(200));
         view.alive.set(3, false);
         let after = SlotSet::wanted(&view, NodeId(1), NodeId(2));
         assert!(after.exceeds(&before) && !before.exceeds(&after) && !after.exceeds(&after));
-        assert!(after.holds(199));
+        assert!(after.contains(199));
     }
 
     fn claim(backend: u16, idle: u64, version: u32, origin: NodeId) -> FlowClaim {
-        FlowClaim { backend, idle, version, node: origin, origin, is_copy: false, is_over: false }
+        FlowClaim { backend, idle, version, node: origin, origin, is_copy: false, is_closed: false }
     }
 
     #[test]
@@ -267,7 +273,7 @@ mod tests {
 
     #[test]
     fn closed_flow_is_not_reopened_by_older_claim() {
-        let over = |claim| FlowClaim { is_over: true, ..claim };
+        let over = |claim| FlowClaim { is_closed: true, ..claim };
         let at = |idle| claim(1, idle, 1, NodeId(2));
         for (mine, theirs, becomes) in [
             (at(1), over(at(3)), MergeDecision::Update),
@@ -284,7 +290,7 @@ mod tests {
 
     #[test]
     fn new_choice_of_the_same_node_replaces_its_earlier_one() {
-        let over = |claim| FlowClaim { is_over: true, ..claim };
+        let over = |claim| FlowClaim { is_closed: true, ..claim };
         let copy = |claim| FlowClaim { node: NodeId(3), ..claim };
         let old = claim(1, 0, 1, NodeId(2));
         let new = claim(2, 0, 1, NodeId(2));
@@ -296,7 +302,7 @@ mod tests {
 
     #[test]
     fn late_replica_of_a_closed_connection_does_not_replace_the_next_one() {
-        let closed = FlowClaim { node: NodeId(3), is_over: true, ..claim(1, 0, 7, NodeId(2)) };
+        let closed = FlowClaim { node: NodeId(3), is_closed: true, ..claim(1, 0, 7, NodeId(2)) };
         for version in [7, 8] {
             let next = FlowClaim { node: NodeId(4), ..claim(2, 1, version, NodeId(2)) };
             assert_eq!(merge(&next, &closed), MergeDecision::Keep);

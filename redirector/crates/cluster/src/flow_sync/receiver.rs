@@ -30,10 +30,10 @@ const SECOND: u64 = 1_000_000_000;
 /// A flow for which this node and a peer had chosen different backends. The conflict is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResolvedConflict {
-    /// The flow.
+    /// The flow's 5-tuple.
     pub key: FlowKey,
     /// Peer that sent the other choice.
-    pub teller: NodeId,
+    pub reported_by: NodeId,
 }
 
 /// Result of a received batch.
@@ -48,7 +48,7 @@ pub struct BatchOutcome {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sender {
+struct SenderState {
     incarnation: u64,
     sequence: u64,
     /// Version of the slot table for which this node has all flows that it needs from the sender.
@@ -58,8 +58,8 @@ struct Sender {
 /// Receives flows from peers.
 pub struct FlowReceiver {
     own: Identity,
-    live: Arc<ReplicatedFlows>,
-    senders: BTreeMap<NodeId, Sender>,
+    replicas: Arc<ReplicatedFlows>,
+    senders: BTreeMap<NodeId, SenderState>,
     connected: BTreeSet<NodeId>,
     view: View,
     /// Counters of received flows.
@@ -74,14 +74,14 @@ enum FlowOutcome {
 
 impl FlowReceiver {
     /// Creates a receiver that knows no senders.
-    pub fn new(own: Identity, live: Arc<ReplicatedFlows>) -> Self {
+    pub fn new(own: Identity, replicas: Arc<ReplicatedFlows>) -> Self {
         let (senders, connected, view, counters) = Default::default();
-        Self { own, live, senders, connected, view, counters }
+        Self { own, replicas, senders, connected, view, counters }
     }
 
     /// Returns the peers from which this node has all flows that it needs, for slot table `version` or later.
     pub fn complete_from(&self, version: u64) -> BTreeSet<NodeId> {
-        let complete = |sender: &Sender| sender.complete.is_some_and(|as_of| as_of >= version);
+        let complete = |sender: &SenderState| sender.complete.is_some_and(|as_of| as_of >= version);
         self.senders.iter().filter(|(_, sender)| complete(sender)).map(|(id, _)| *id).collect()
     }
 
@@ -111,12 +111,12 @@ impl FlowReceiver {
     ) -> BatchOutcome {
         let batch = match Batch::read(bytes, self.own.cluster) {
             Ok(batch) if batch.header.sender == from => batch,
-            Ok(_) => return self.reject(BatchError::Absurd("sender")),
+            Ok(_) => return self.reject(BatchError::Invalid("sender")),
             Err(rejected) => return self.reject(rejected),
         };
         let header = batch.header;
         // A delayed or repeated batch must not overwrite newer flows. A restarted sender counts from the start again.
-        if let Some(&Sender { incarnation, sequence, .. }) = self.senders.get(&from)
+        if let Some(&SenderState { incarnation, sequence, .. }) = self.senders.get(&from)
             && incarnation == header.incarnation
             && header.sequence <= sequence
         {
@@ -124,7 +124,7 @@ impl FlowReceiver {
             let response = self.response(BatchStatus::Stale, sequence, Vec::new());
             return BatchOutcome { response, decided: Vec::new(), rejected: None };
         }
-        self.live.note_incarnation(from, header.incarnation);
+        self.replicas.note_incarnation(from, header.incarnation);
         let id = |kind, name: &String| names.id(kind, name).map(|id| id as u16);
         let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
         let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
@@ -151,33 +151,33 @@ impl FlowReceiver {
             };
             match outcome {
                 FlowOutcome::Accepted => {}
-                FlowOutcome::ConflictResolved => decided.push(ResolvedConflict { key: copy.key, teller: from }),
+                FlowOutcome::ConflictResolved => decided.push(ResolvedConflict { key: copy.key, reported_by: from }),
                 FlowOutcome::Missed => missed.push(place as u16),
             }
         }
         self.counters.batches += 1;
         // After a restart of this agent, the sender's "in sync" may still refer to the previous incarnation.
         let complete = (header.complete && header.receiver == self.own.incarnation).then_some(header.as_of);
-        self.senders.insert(from, Sender { incarnation: header.incarnation, sequence: header.sequence, complete });
+        self.senders.insert(from, SenderState { incarnation: header.incarnation, sequence: header.sequence, complete });
         BatchOutcome { response: self.response(verdict, header.sequence, missed), decided, rejected: None }
     }
 
-    /// Returns whether this node needs the rest of its flow table for its own slots. Only with the sender's slot table
-    /// does it know which those are.
+    /// Returns whether this node must save the rest of its flow table for its own slots. It refuses nothing while its
+    /// slot table differs from the sender's, since it may be about to own the flow.
     fn refuses_extra_replicas(&self, header: &Header, flows: &impl Flows) -> bool {
         !self.view.extra_replica_services.is_empty()
-            && self.live.len() as u64 > flows.places() / 4
+            && self.replicas.len() as u64 > flows.places() / 4
             && header.as_of == self.view.version()
     }
 
     fn is_new_extra_replica(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
-        let slot_of_vip = copy.key.slot_of_vip(&self.own.hash_key, (self.view.slots.len() as u32).saturating_sub(1));
+        let slot_of_vip = copy.key.slot_of_vip(&self.own.hash_key, self.view.slot_mask());
         [self.slot(copy), slot_of_vip].into_iter().all(|slot| self.view.is_outside(slot, self.own.node))
             && flows.find(&copy.key).is_none()
     }
 
     fn slot(&self, copy: &FlowCopy) -> u32 {
-        copy.key.slot(&self.own.hash_key, (self.view.slots.len() as u32).saturating_sub(1))
+        copy.key.slot(&self.own.hash_key, self.view.slot_mask())
     }
 
     fn reject(&mut self, rejected: BatchError) -> BatchOutcome {
@@ -233,7 +233,7 @@ impl FlowReceiver {
         {
             ports.add_replica(&flow, place, position);
         }
-        // A packet that met the entry before its claim has removed it. The sender must not count it as delivered.
+        // XDP removes an entry that a packet hits before its port is claimed. The sender must then send the flow again.
         if connection().is_some() { outcome } else { FlowOutcome::Missed }
     }
 
@@ -272,17 +272,8 @@ impl FlowReceiver {
         let since = now.as_nanos().saturating_sub(u64::from(copy.age) * SECOND);
         let record =
             FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.source.binding };
-        // Adding the wrap-around period keeps the time positive shortly after boot.
-        let last = now.as_nanos() + COARSE_RANGE_S * SECOND - idle * SECOND;
-        let entry = |tag| {
-            let entry =
-                FlowEntry::first(tag, backend, copy.state, false, now.as_nanos()).refreshed(copy.state, true, last);
-            if entry.needs_coarse_stamp(idle, &longest_timeouts(flows.idle())) {
-                entry.coarsened(idle, now.as_nanos())
-            } else {
-                entry
-            }
-        };
+        let last = last_packet_ns(idle, now);
+        let entry = |tag| replica_entry(tag, backend, copy.state, idle, flows.idle(), now);
         let theirs = FlowClaim {
             backend,
             idle: u64::from(copy.idle),
@@ -290,32 +281,34 @@ impl FlowReceiver {
             node: from,
             origin: copy.origin,
             is_copy: self.is_copy_of_present_origin(copy.origin, from, self.own.node, copy),
-            is_over: copy.state == FlowState::Closing,
+            is_closed: copy.state == FlowState::Closing,
         };
-        let my_origin = self.live.origin(&copy.key);
+        let my_origin = self.replicas.origin(&copy.key);
         let is_my_copy = self.is_copy_of_present_origin(my_origin.node, self.own.node, from, copy);
-        // The flow table calls `takes` only if it has the flow already.
+        // The flow table calls `should_replace` only if it has the flow already.
         let merged = Cell::new(MergeDecision::Update);
-        let takes = |flow: &Flow| {
+        let should_replace = |flow: &Flow| {
             let mine = FlowClaim {
                 node: self.own.node,
                 origin: my_origin.node,
                 version: my_origin.version(flow.record.version),
                 is_copy: is_my_copy,
-                ..claim_of(flow, now)
+                backend: flow.entry.backend(),
+                idle: flow.entry.idle_s(now.as_nanos()),
+                is_closed: flow.entry.state() == FlowState::Closing,
             };
-            let by_binding = weigh_bindings(self.own.node, flow, &peer_binding(from, copy), now);
-            merged.set(by_binding.unwrap_or_else(|| weigh(&mine, flow, &theirs)));
+            let by_binding = merge_bindings(self.own.node, flow, &peer_binding(from, copy), now);
+            merged.set(by_binding.unwrap_or_else(|| merge_claims(&mine, flow, &theirs)));
             matches!(merged.get(), MergeDecision::Update | MergeDecision::ConflictLost)
         };
-        match flows.put(&record, copy.key.v6(), now, &entry, &takes) {
+        match flows.put(&record, copy.key.v6(), now, &entry, &should_replace) {
             InsertResult::Full => {
                 self.counters.full += 1;
                 return FlowOutcome::Missed;
             }
             InsertResult::Inserted | InsertResult::Updated => {
                 self.counters.applied += 1;
-                self.live.learned(copy.key, backend, copy.origin);
+                self.replicas.record_received(copy.key, backend, copy.origin);
                 if merged.get() == MergeDecision::ConflictLost {
                     self.counters.conflicts += 1;
                     self.counters.conflicts_lost += 1;
@@ -329,14 +322,14 @@ impl FlowReceiver {
                 }
             }
         }
-        let held = PeerCopy {
+        let replica = PeerCopy {
             digest: PeerCopy::digest(backend, copy.source.binding),
             state: copy.state as u8,
             stamp: (last / SECOND % COARSE_RANGE_S) as u32,
         };
-        // The record of a node outside the ranks would replace that of an owner.
+        // Only a few replicas per flow are recorded. A node outside the ranks must not displace an owner.
         if !self.view.is_outside(self.slot(copy), from) {
-            self.live.holds(&copy.key, from, held);
+            self.replicas.record_replica(&copy.key, from, replica);
         }
         if matches!(merged.get(), MergeDecision::ConflictWon | MergeDecision::ConflictLost) {
             FlowOutcome::ConflictResolved
@@ -344,9 +337,7 @@ impl FlowReceiver {
             FlowOutcome::Accepted
         }
     }
-}
 
-impl FlowReceiver {
     /// Returns whether node `at` has only a copy of the flow, while the node that chose the backend can decide for
     /// itself. That is so if `origin` is connected and gets this flow from `other`, the node with the other claim.
     fn is_copy_of_present_origin(&self, origin: NodeId, at: NodeId, other: NodeId, copy: &FlowCopy) -> bool {
@@ -354,38 +345,37 @@ impl FlowReceiver {
         if origin == at || !is_present || self.view.slots.is_empty() {
             return false;
         }
-        let mask = self.view.slots.len() as u32 - 1;
-        let slot = &self.view.slots[copy.key.slot(&self.own.hash_key, mask) as usize];
+        let slot = &self.view.slots[self.slot(copy) as usize];
         origin == other || needs_copy(slot, &self.view.alive, self.view.copies(), other, origin)
     }
 }
 
-/// Returns this node's claim from its flow table.
-fn claim_of(flow: &Flow, now: Time) -> FlowClaim {
-    let entry = flow.entry;
-    // The unit is seconds for assured flows, else milliseconds.
-    let idle = if entry.is_assured() { entry.idle(now.as_nanos()) } else { entry.idle(now.as_nanos()) / 1000 };
-    let is_over = entry.state() == FlowState::Closing;
-    FlowClaim {
-        backend: entry.backend(),
-        idle,
-        version: flow.record.version,
-        node: NodeId::NONE,
-        origin: NodeId::NONE,
-        is_copy: false,
-        is_over,
+/// Returns the time of the last packet of a flow that has been idle for `idle_s`.
+fn last_packet_ns(idle_s: u64, now: Time) -> u64 {
+    // Adding the wrap-around period keeps the time positive shortly after boot.
+    now.as_nanos() + COARSE_RANGE_S * SECOND - idle_s * SECOND
+}
+
+/// Builds the assured flow entry of a replica.
+fn replica_entry(tag: u32, backend: u16, state: FlowState, idle_s: u64, timeouts: &[u32; 8], now: Time) -> FlowEntry {
+    let entry = FlowEntry::first(tag, backend, state, false, now.as_nanos());
+    let entry = entry.refreshed(state, true, last_packet_ns(idle_s, now));
+    if entry.needs_coarse_stamp(idle_s, &longest_timeouts(timeouts)) {
+        entry.coarsened(idle_s, now.as_nanos())
+    } else {
+        entry
     }
 }
 
 /// Compares a peer's claim with this node's flow. An unassured flow yields if it has the same backend, or is only the
 /// last packet of an earlier connection.
-fn weigh(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim) -> MergeDecision {
-    let yields = !flow.entry.is_assured() && (mine.backend == theirs.backend || mine.is_over);
+fn merge_claims(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim) -> MergeDecision {
+    let yields = !flow.entry.is_assured() && (mine.backend == theirs.backend || mine.is_closed);
     if yields { MergeDecision::Update } else { merge(mine, theirs) }
 }
 
 /// Compares a peer's binding with that of this node's flow. `None` if the bindings do not decide.
-fn weigh_bindings(me: NodeId, flow: &Flow, theirs: &BindingClaim, now: Time) -> Option<MergeDecision> {
+fn merge_bindings(me: NodeId, flow: &Flow, theirs: &BindingClaim, now: Time) -> Option<MergeDecision> {
     let mine = flow.record.binding;
     if !theirs.binding.is_bound() || mine.is_same_connection(theirs.binding) {
         return None;

@@ -26,7 +26,7 @@ const SHARDS: usize = 16;
 /// A node's copy of a flow: the part of the flow entry that is equal on all nodes after ids are translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerCopy {
-    /// Stands for its backend and its binding, see [`PeerCopy::digest`].
+    /// Hash of the flow's backend and binding, see [`PeerCopy::digest`].
     pub digest: u16,
     /// Number of the flow state.
     pub state: u8,
@@ -60,13 +60,13 @@ struct NodeCopy {
     stamp_and_state: [u8; 3],
     digest: u16,
     /// Value of [`ReplicatedFlows::generation`] for the node. If the current value differs, this copy is outdated.
-    epoch: u16,
+    generation: u16,
 }
 
 impl NodeCopy {
-    fn new(node: NodeId, copy: PeerCopy, epoch: u16) -> Self {
+    fn new(node: NodeId, copy: PeerCopy, generation: u16) -> Self {
         let [stamp_and_state @ .., _] = (copy.stamp << 3 | u32::from(copy.state)).to_le_bytes();
-        Self { node, stamp_and_state, digest: copy.digest, epoch }
+        Self { node, stamp_and_state, digest: copy.digest, generation }
     }
 
     fn unpack(&self) -> PeerCopy {
@@ -78,7 +78,7 @@ impl NodeCopy {
 /// Who chose the backend of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
-    /// The node.
+    /// The node that made the choice.
     pub node: NodeId,
     /// Whether it is this node, which has replaced an earlier choice: for a new connection from the same port.
     is_replacement: bool,
@@ -120,7 +120,7 @@ pub struct ReplicatedFlows {
     /// Chooses the part for a flow. The part decides when an ended flow is removed, so a simulation must be able to
     /// repeat this choice. The order within a part has no effect.
     hash: FixedState,
-    epochs: [AtomicU16; 256],
+    generations: [AtomicU16; 256],
     incarnations: [AtomicU64; 256],
     round: AtomicU8,
 }
@@ -136,7 +136,7 @@ impl ReplicatedFlows {
             me,
             parts: array::from_fn(|_| DashMap::with_hasher_and_shard_amount(RandomState::default(), SHARDS)),
             hash: FixedState::with_seed(seed),
-            epochs: [const { AtomicU16::new(0) }; 256],
+            generations: [const { AtomicU16::new(0) }; 256],
             incarnations: [const { AtomicU64::new(0) }; 256],
             round: AtomicU8::new(0),
         }
@@ -163,7 +163,7 @@ impl ReplicatedFlows {
 
     /// Records that the flow is in this node's flow table with this backend. If the backend differs from the recorded
     /// one, this node chose it.
-    pub(crate) fn seen(&self, key: FlowKey, backend: u16) {
+    pub(crate) fn record_local(&self, key: FlowKey, backend: u16) {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
         if flow.backend != backend {
             flow.backend = backend;
@@ -174,7 +174,7 @@ impl ReplicatedFlows {
     }
 
     /// Records that the flow was inserted into this node's flow table, with a backend that `origin` chose.
-    pub(crate) fn learned(&self, key: FlowKey, backend: u16, origin: NodeId) {
+    pub(crate) fn record_received(&self, key: FlowKey, backend: u16, origin: NodeId) {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, origin));
         flow.backend = backend;
         flow.origin = origin;
@@ -194,47 +194,49 @@ impl ReplicatedFlows {
     }
 
     /// Returns the copy that `node` has, if it is known.
-    pub(crate) fn held(&self, key: &FlowKey, node: NodeId) -> Option<PeerCopy> {
-        self.known(key, node).0
+    pub(crate) fn replica_at(&self, key: &FlowKey, node: NodeId) -> Option<PeerCopy> {
+        self.replica_and_origin(key, node).0
     }
 
-    /// Returns the results of [`ReplicatedFlows::held`] and [`ReplicatedFlows::origin`] with one lookup.
-    pub(crate) fn known(&self, key: &FlowKey, node: NodeId) -> (Option<PeerCopy>, Origin) {
-        let epoch = self.generation(node);
+    /// Returns the results of [`ReplicatedFlows::replica_at`] and [`ReplicatedFlows::origin`] with one lookup.
+    pub(crate) fn replica_and_origin(&self, key: &FlowKey, node: NodeId) -> (Option<PeerCopy>, Origin) {
+        let generation = self.generation(node);
         let Some(flow) = self.part(key).get(key) else { return (None, Origin::new(self.me)) };
-        let copy = flow.copies.iter().find(|copy| copy.node == node && copy.epoch == epoch);
-        let held = copy.map(NodeCopy::unpack);
-        (held, self.origin_of(&flow))
+        let copy = flow.copies.iter().find(|copy| copy.node == node && copy.generation == generation);
+        let replica = copy.map(NodeCopy::unpack);
+        (replica, self.origin_of(&flow))
     }
 
     /// Records the copy that `node` has. If too many nodes have copies, the oldest record is dropped, and that node may
     /// get the flow once more. So records of nodes that need no copy soon make room for those of the owners.
-    pub(crate) fn holds(&self, key: &FlowKey, node: NodeId, held: PeerCopy) {
-        let epoch = self.generation(node);
+    pub(crate) fn record_replica(&self, key: &FlowKey, node: NodeId, replica: PeerCopy) {
+        let generation = self.generation(node);
         let Some(mut flow) = self.part(key).get_mut(key) else { return };
         let earlier = flow.copies.iter().position(|copy| copy.node == node);
-        let unused =
-            flow.copies.iter().position(|copy| copy.node == NodeId::NONE || copy.epoch != self.generation(copy.node));
+        let unused = flow
+            .copies
+            .iter()
+            .position(|copy| copy.node == NodeId::NONE || copy.generation != self.generation(copy.node));
         flow.copies[earlier.or(unused).unwrap_or(0)..].rotate_left(1);
-        flow.copies[MAX_COPIES - 1] = NodeCopy::new(node, held, epoch);
+        flow.copies[MAX_COPIES - 1] = NodeCopy::new(node, replica, generation);
     }
 
     /// Returns a counter that changes when the copies of `node` are forgotten. The full sync of that node must then
     /// start again.
     pub(crate) fn generation(&self, node: NodeId) -> u16 {
-        self.epochs[usize::from(node)].load(Ordering::Relaxed)
+        self.generations[usize::from(node)].load(Ordering::Relaxed)
     }
 
     /// Forgets all copies of `node`, because it may have lost them.
-    pub(crate) fn renew(&self, node: NodeId) {
-        self.epochs[usize::from(node)].fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn forget_replicas(&self, node: NodeId) {
+        self.generations[usize::from(node)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the incarnation of `node`. If it has changed, all copies of the node are forgotten.
     pub(crate) fn note_incarnation(&self, node: NodeId, incarnation: u64) {
         let before = self.incarnations[usize::from(node)].swap(incarnation, Ordering::Relaxed);
         if before != 0 && before != incarnation {
-            self.renew(node);
+            self.forget_replicas(node);
         }
     }
 
@@ -276,23 +278,29 @@ mod tests {
 
     #[test]
     fn renew_forgets_copies_of_one_node() {
-        let live = ReplicatedFlows::new(NodeId(1), 1);
-        live.seen(key(1), 4);
-        live.holds(&key(1), NodeId(2), HELD);
-        live.holds(&key(1), NodeId(3), HELD);
-        assert_eq!((live.held(&key(1), NodeId(2)), live.held(&key(1), NodeId(3))), (Some(HELD), Some(HELD)));
-        live.renew(NodeId(2));
-        assert_eq!((live.held(&key(1), NodeId(2)), live.held(&key(1), NodeId(3))), (None, Some(HELD)));
-        assert_eq!(live.held(&key(2), NodeId(3)), None);
+        let replicas = ReplicatedFlows::new(NodeId(1), 1);
+        replicas.record_local(key(1), 4);
+        replicas.record_replica(&key(1), NodeId(2), HELD);
+        replicas.record_replica(&key(1), NodeId(3), HELD);
+        assert_eq!(
+            (replicas.replica_at(&key(1), NodeId(2)), replicas.replica_at(&key(1), NodeId(3))),
+            (Some(HELD), Some(HELD))
+        );
+        replicas.forget_replicas(NodeId(2));
+        assert_eq!(
+            (replicas.replica_at(&key(1), NodeId(2)), replicas.replica_at(&key(1), NodeId(3))),
+            (None, Some(HELD))
+        );
+        assert_eq!(replicas.replica_at(&key(2), NodeId(3)), None);
     }
 
     #[test]
     fn oldest_record_is_dropped_when_full() {
-        let live = ReplicatedFlows::new(NodeId(1), 1);
-        live.seen(key(1), 4);
+        let replicas = ReplicatedFlows::new(NodeId(1), 1);
+        replicas.record_local(key(1), 4);
         let known_after = |nodes: &[NodeId]| {
-            nodes.iter().for_each(|node| live.holds(&key(1), *node, HELD));
-            [2, 3, 4, 5].map(NodeId).map(|node| live.held(&key(1), node).is_some())
+            nodes.iter().for_each(|node| replicas.record_replica(&key(1), *node, HELD));
+            [2, 3, 4, 5].map(NodeId).map(|node| replicas.replica_at(&key(1), node).is_some())
         };
         assert_eq!(known_after(&[2, 3, 4, 2, 5].map(NodeId)), [true, false, true, true]);
         assert_eq!(known_after(&[5, 5].map(NodeId)), [true, false, true, true]);
@@ -301,36 +309,36 @@ mod tests {
 
     #[test]
     fn flows_missing_in_a_round_are_removed() {
-        let live = ReplicatedFlows::new(NodeId(1), 1);
-        (0..10).for_each(|port| live.seen(key(port), 4));
+        let replicas = ReplicatedFlows::new(NodeId(1), 1);
+        (0..10).for_each(|port| replicas.record_local(key(port), 4));
         let round = || {
-            live.end_round();
-            (0..ReplicatedFlows::PARTS).for_each(|part| live.collect_garbage(part));
+            replicas.end_round();
+            (0..ReplicatedFlows::PARTS).for_each(|part| replicas.collect_garbage(part));
         };
         round();
-        assert_eq!(live.len(), 10, "all flows were seen in the round that has ended");
-        (0..5).for_each(|port| live.seen(key(port), 4));
-        live.learned(key(20), 7, NodeId(3));
+        assert_eq!(replicas.len(), 10, "all flows were seen in the round that has ended");
+        (0..5).for_each(|port| replicas.record_local(key(port), 4));
+        replicas.record_received(key(20), 7, NodeId(3));
         round();
-        assert_eq!(live.len(), 6);
-        assert_eq!((live.origin(&key(0)).node, live.origin(&key(20)).node), (NodeId(1), NodeId(3)));
-        live.seen(key(20), 7);
-        assert_eq!(live.origin(&key(20)).node, NodeId(3));
-        live.seen(key(20), 8);
-        assert_eq!(live.origin(&key(20)).node, NodeId(1));
-        assert_eq!([0, 20].map(|port| live.origin(&key(port)).version(7)), [7, 8]);
+        assert_eq!(replicas.len(), 6);
+        assert_eq!((replicas.origin(&key(0)).node, replicas.origin(&key(20)).node), (NodeId(1), NodeId(3)));
+        replicas.record_local(key(20), 7);
+        assert_eq!(replicas.origin(&key(20)).node, NodeId(3));
+        replicas.record_local(key(20), 8);
+        assert_eq!(replicas.origin(&key(20)).node, NodeId(1));
+        assert_eq!([0, 20].map(|port| replicas.origin(&key(port)).version(7)), [7, 8]);
     }
 
     #[test]
     fn equal_seeds_remove_ended_flows_at_the_same_pace() {
         let lengths = |seed| {
-            let live = ReplicatedFlows::new(NodeId(1), seed);
-            (0..1000).for_each(|port| live.seen(key(port), 4));
-            live.end_round();
-            live.end_round();
+            let replicas = ReplicatedFlows::new(NodeId(1), seed);
+            (0..1000).for_each(|port| replicas.record_local(key(port), 4));
+            replicas.end_round();
+            replicas.end_round();
             array::from_fn::<_, { ReplicatedFlows::PARTS }, _>(|part| {
-                live.collect_garbage(part);
-                live.len()
+                replicas.collect_garbage(part);
+                replicas.len()
             })
         };
         assert_eq!(lengths(1), lengths(1));
@@ -345,7 +353,7 @@ mod tests {
             true,
             now - 7_000_000_000,
         );
-        let held = PeerCopy::of(entry, Binding::NONE, Time::from_nanos(now));
-        assert_eq!((held.idle(Time::from_nanos(now)), held.idle(Time::from_nanos(now + 3_000_000_000))), (7, 10));
+        let replica = PeerCopy::of(entry, Binding::NONE, Time::from_nanos(now));
+        assert_eq!((replica.idle(Time::from_nanos(now)), replica.idle(Time::from_nanos(now + 3_000_000_000))), (7, 10));
     }
 }

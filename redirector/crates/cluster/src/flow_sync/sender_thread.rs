@@ -9,90 +9,90 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::{ThreadWaker, WakingSender};
 use redirector_health::shedding::work;
 use redirector_health::shedding::work::Work;
-use redirector_transport::quic::Channel;
+use redirector_transport::quic::{Channel, Transport};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use tokio::runtime::Handle;
 
-use super::events::Changed;
+use super::events::FlowChange;
 use super::receiver::ResolvedConflict;
 use super::sender::{FlowSender, Outgoing, SendLimits};
 use super::shared::{RESYNC_RATE, Shared, TICK};
 use super::wire::Response;
 
 /// How long a peer may take to respond to a batch.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Capacity of the response queue. Each peer sends at most one response.
 const RESPONSES: usize = 256;
 /// Interval for checking connections and publishing counters.
 const SLOW_TICK: Duration = Duration::from_millis(50);
 /// Tick interval while no flow waits.
 const IDLE_TICK: Duration = Duration::from_millis(25);
-/// Tick interval after this long without any work. Whatever changes then wakes the thread.
-const RESTING_TICK: Duration = Duration::from_millis(500);
+/// Tick interval once the thread has been idle for this long. Any change wakes it earlier.
+const DORMANT_TICK: Duration = Duration::from_millis(500);
 
 /// With more flows, the thread keeps its full tick rate: its part of the refresh round would delay new flows.
-const RESTING_FLOWS_MAX: usize = 10_000;
+const DORMANT_FLOWS_MAX: usize = 10_000;
 
 /// Most events to handle before other work.
 const EVENTS_AT_ONCE: usize = 255;
 /// Interval for reading the connections again without a change: a peer's last batch may arrive after its connection has
 /// ended.
-const CONNECTIONS: Duration = Duration::from_secs(1);
+const CONNECTIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for reading names and idle timeouts again without a notice of change.
-const NAMES: Duration = Duration::from_secs(10);
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// At shed level 3, a full sync is this many times slower.
-const SHED_PACE: u32 = 8;
+const SHED_SLOWDOWN: u32 = 8;
 
 /// Shortest interval between two equal warnings.
-const WARNING: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Result of a batch; no response means that it failed.
-struct Answered {
+struct BatchResult {
     from: NodeId,
     sequence: u64,
     response: Option<Response>,
 }
 
-pub(super) struct Worker {
+pub(super) struct SenderThread {
     shared: Arc<Shared>,
-    machine: FlowSender,
+    sender: FlowSender,
     runtime: Handle,
-    changed: Receiver<Changed>,
-    decided: Receiver<ResolvedConflict>,
-    responses: WakingSender<Answered>,
-    answered: Receiver<Answered>,
+    changed: Receiver<FlowChange>,
+    conflicts: Receiver<ResolvedConflict>,
+    result_sender: WakingSender<BatchResult>,
+    results: Receiver<BatchResult>,
     waker: ThreadWaker,
     /// The connected peers, and how many connections each had made.
     connections: Vec<(NodeId, u64)>,
-    /// The transport's number of changes when they were read, and the time.
+    /// The transport's change counter when `connections` was read, and the time of that read.
     connections_read: Option<(u64, Time)>,
     last_slow_tick: Time,
     names_read: Time,
     last_warning: Option<Time>,
 }
 
-impl Worker {
+impl SenderThread {
     pub(super) fn new(
         shared: Arc<Shared>,
-        pace: SendLimits,
+        limits: SendLimits,
         runtime: Handle,
-        changed: Receiver<Changed>,
-        decided: Receiver<ResolvedConflict>,
+        changed: Receiver<FlowChange>,
+        conflicts: Receiver<ResolvedConflict>,
         waker: ThreadWaker,
     ) -> Self {
-        let (responses, answered) = bounded(RESPONSES);
-        let machine = FlowSender::new(shared.own, pace, shared.live.clone());
+        let (result_sender, results) = bounded(RESPONSES);
+        let sender = FlowSender::new(shared.own, limits, shared.replicas.clone());
         let now = Time::now();
         Self {
             shared,
-            machine,
+            sender,
             runtime,
             changed,
-            decided,
-            responses: WakingSender::new(responses, waker.clone()),
-            answered,
+            conflicts,
+            result_sender: WakingSender::new(result_sender, waker.clone()),
+            results,
             waker,
             connections: Vec::new(),
             connections_read: None,
@@ -108,17 +108,17 @@ impl Worker {
         self.waker.register();
         while !self.shared.is_stopping() {
             let event = self.changed.try_recv();
-            let answered = self.answered.try_recv();
-            let is_idle = event.is_err() && answered.is_err();
+            let result = self.results.try_recv();
+            let is_idle = event.is_err() && result.is_err();
             if let Ok(event) = event {
                 self.handle(event);
                 next = next.min(Time::now() + TICK);
             }
-            if let Ok(Answered { from, sequence, response }) = answered {
-                self.machine.handle_response(from, sequence, response, Time::now());
+            if let Ok(BatchResult { from, sequence, response }) = result {
+                self.sender.handle_response(from, sequence, response, Time::now());
                 self.send();
                 // The response may have started a full sync.
-                if !self.machine.is_idle() {
+                if !self.sender.is_idle() {
                     next = next.min(Time::now() + TICK);
                 }
             }
@@ -131,7 +131,7 @@ impl Worker {
             }
             if Time::now() >= next {
                 self.tick();
-                if !self.machine.is_idle() {
+                if !self.sender.is_idle() {
                     active_at = Time::now();
                 }
                 next = Time::now() + self.tick_interval(active_at);
@@ -140,48 +140,48 @@ impl Worker {
     }
 
     fn tick_interval(&self, active_at: Time) -> Duration {
-        if !self.machine.is_idle() {
+        if !self.sender.is_idle() {
             TICK
-        } else if active_at.elapsed() < RESTING_TICK || self.machine.refreshed_flows() > RESTING_FLOWS_MAX {
+        } else if active_at.elapsed() < DORMANT_TICK || self.sender.refreshed_flows() > DORMANT_FLOWS_MAX {
             IDLE_TICK
         } else {
-            RESTING_TICK
+            DORMANT_TICK
         }
     }
 
     /// Handles an event and those that wait behind it. With many events, selecting between queues costs more than
     /// handling them.
-    fn handle(&mut self, event: Changed) {
+    fn handle(&mut self, event: FlowChange) {
         let now = Time::now();
         let behind = self.changed.try_iter().take(EVENTS_AT_ONCE);
-        for Changed { key, backend, time } in std::iter::once(event).chain(behind) {
-            self.machine.handle_event(key, backend, Time::from_nanos(time), now);
+        for FlowChange { key, backend, time } in std::iter::once(event).chain(behind) {
+            self.sender.handle_event(key, backend, Time::from_nanos(time), now);
         }
     }
 
     fn tick(&mut self) {
         if let Some(view) = self.shared.next_view.lock().take() {
             self.shared.receiver.lock().handle_view(view.clone());
-            self.machine.handle_view(view);
+            self.sender.handle_view(view);
         }
         if self.last_slow_tick.elapsed() >= SLOW_TICK {
             self.slow_tick();
         }
-        self.decided.try_iter().for_each(|decided| self.machine.handle_decided(decided, Time::now()));
+        self.conflicts.try_iter().for_each(|conflict| self.sender.handle_decided(conflict, Time::now()));
         if self.shared.event_counts.loss.swap(false, Relaxed) {
-            if self.last_warning.is_none_or(|at| at.elapsed() > WARNING) {
+            if self.last_warning.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
                 self.last_warning = Some(Time::now());
                 tracing::warn!("flow events lost: starting a full sync");
             }
-            self.machine.handle_loss();
+            self.sender.handle_loss();
         }
-        let known = self.shared.known();
-        self.machine.set_pace(if work::is_due(Work::Resynchronisation) {
+        let settings = self.shared.settings();
+        self.sender.set_full_sync_rate(if work::is_due(Work::Resynchronisation) {
             RESYNC_RATE
         } else {
-            RESYNC_RATE / SHED_PACE
+            RESYNC_RATE / SHED_SLOWDOWN
         });
-        self.machine.handle_tick(&self.shared.flows(&known), Time::now());
+        self.sender.handle_tick(&self.shared.flows(&settings), Time::now());
         self.send();
     }
 
@@ -189,7 +189,7 @@ impl Worker {
     fn slow_tick(&mut self) {
         self.last_slow_tick = Time::now();
         let changes = *self.shared.transport.connection_changes().borrow();
-        let is_same = |(known, at): (u64, Time)| known == changes && at.elapsed() < CONNECTIONS;
+        let is_same = |(seen, at): (u64, Time)| seen == changes && at.elapsed() < CONNECTIONS_INTERVAL;
         if !self.connections_read.is_some_and(is_same) {
             self.connections_read = Some((changes, Time::now()));
             self.update_connections();
@@ -197,12 +197,12 @@ impl Worker {
         // The counters do not match a slot table that is not applied yet.
         let next = self.shared.next_view.lock();
         if next.is_none() {
-            self.shared.counters.lock().peers = self.machine.counters(Time::now());
+            self.shared.counters.lock().peers = self.sender.counters(Time::now());
         }
         drop(next);
-        if self.names_read.elapsed() >= NAMES || self.shared.renamed.swap(false, Relaxed) {
+        if self.names_read.elapsed() >= SETTINGS_INTERVAL || self.shared.has_new_names.swap(false, Relaxed) {
             self.names_read = Time::now();
-            self.shared.look_up();
+            self.shared.reload_settings();
         }
     }
 
@@ -213,39 +213,39 @@ impl Worker {
         let connected: Vec<NodeId> = connections.iter().map(|(id, _)| *id).collect();
         receiver.handle_connected(&connected);
         drop(receiver);
-        self.machine.handle_connected(&connected);
+        self.sender.handle_connected(&connected);
         for connection in &connections {
             if !self.connections.contains(connection) {
-                self.machine.handle_new_connection(connection.0);
+                self.sender.handle_new_connection(connection.0);
             }
         }
         self.connections = connections;
     }
 
     fn send(&mut self) {
-        let known = self.shared.known();
-        let flows = self.shared.flows(&known);
-        for Outgoing { to, sequence, bytes } in self.machine.poll_batches(&flows, &known.names, Time::now()) {
+        let settings = self.shared.settings();
+        let flows = self.shared.flows(&settings);
+        for Outgoing { to, sequence, bytes } in self.sender.poll_batches(&flows, &settings.names, Time::now()) {
             let transport = self.shared.transport.clone();
             let cluster = self.shared.own.cluster;
-            let responses = self.responses.clone();
+            let result_sender = self.result_sender.clone();
             drop(self.runtime.spawn(async move {
-                let response = match transport.request(to, Channel::Flows, bytes, TIMEOUT).await {
-                    Ok(response) => match Response::read(&response, cluster) {
-                        Ok(response) => Some(response),
-                        Err(error) => {
-                            tracing::warn!(to = name(to), %error, "cannot read a peer's response to a flow batch");
-                            None
-                        }
-                    },
-                    Err(error) => {
-                        tracing::debug!(to = name(to), %error, "flow batch failed, will retry");
-                        None
-                    }
-                };
+                let response = request(&transport, to, bytes, cluster).await;
                 // The queue has room, because each peer sends at most one response.
-                let _ = responses.try_send(Answered { from: to, sequence, response });
+                let _ = result_sender.try_send(BatchResult { from: to, sequence, response });
             }));
         }
     }
+}
+
+/// Sends a batch and waits for the response. `None` if no valid response arrives.
+async fn request(transport: &Transport, to: NodeId, batch: Vec<u8>, cluster: u32) -> Option<Response> {
+    let bytes = transport
+        .request(to, Channel::Flows, batch, RESPONSE_TIMEOUT)
+        .await
+        .inspect_err(|error| tracing::debug!(to = name(to), %error, "flow batch failed, will retry"))
+        .ok()?;
+    Response::read(&bytes, cluster)
+        .inspect_err(|error| tracing::warn!(to = name(to), %error, "cannot read a peer's response to a flow batch"))
+        .ok()
 }

@@ -36,7 +36,7 @@ pub const RESYNC_RATE: u32 = 50_000;
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
 /// Settings from the maps: names, the backends' addresses, and idle timeouts.
-pub(super) struct Known {
+pub(super) struct MapSettings {
     pub(super) names: Registry,
     pub(super) idle: [u32; 8],
 }
@@ -44,7 +44,7 @@ pub(super) struct Known {
 pub(super) struct Shared {
     pub(super) own: Identity,
     pub(super) transport: Transport,
-    pub(super) live: Arc<ReplicatedFlows>,
+    pub(super) replicas: Arc<ReplicatedFlows>,
     pub(super) event_counts: EventCounts,
     pub(super) receiver: Mutex<FlowReceiver>,
     /// A new slot table that the sender has not applied yet.
@@ -53,8 +53,8 @@ pub(super) struct Shared {
     pub(super) view_version: Mutex<u64>,
     pub(super) counters: Mutex<Counters>,
     /// Set when names may have changed.
-    pub(super) renamed: AtomicBool,
-    pub(super) known: RwLock<Arc<Known>>,
+    pub(super) has_new_names: AtomicBool,
+    pub(super) settings: RwLock<Arc<MapSettings>>,
     pub(super) tables: Arc<FlowTables>,
     pub(super) directory: PathBuf,
     pub(super) stopping: AtomicBool,
@@ -74,29 +74,29 @@ impl Shared {
         self.stopping.load(Relaxed)
     }
 
-    pub(super) fn known(&self) -> Arc<Known> {
-        self.known.read().clone()
+    pub(super) fn settings(&self) -> Arc<MapSettings> {
+        self.settings.read().clone()
     }
 
     /// Returns the flow tables with the current idle timeouts.
-    pub(super) fn flows(&self, known: &Known) -> Mapped {
-        Mapped { tables: self.tables.clone(), hash_key: self.own.hash_key, idle: known.idle }
+    pub(super) fn flows(&self, settings: &MapSettings) -> Mapped {
+        Mapped { tables: self.tables.clone(), hash_key: self.own.hash_key, idle: settings.idle }
     }
 
-    pub(super) fn look_up(&self) {
-        match look_up(&self.directory) {
-            Ok((known, _)) => *self.known.write() = Arc::new(known),
+    pub(super) fn reload_settings(&self) {
+        match read_settings(&self.directory) {
+            Ok((settings, _)) => *self.settings.write() = Arc::new(settings),
             Err(error) => {
-                tracing::error!("cannot read names and idle flow_timeouts from the maps: {}", with_causes(&error));
+                tracing::error!("cannot read names and idle timeouts from the maps: {}", with_causes(&error));
             }
         }
     }
 }
 
 /// Reads names, idle timeouts and the description of this node from the maps.
-pub(super) fn look_up(directory: &Path) -> Result<(Known, LocalNode), MapsError> {
+pub(super) fn read_settings(directory: &Path) -> Result<(MapSettings, LocalNode), MapsError> {
     let node: Array<MapData, LocalNode> = open_array(directory, "LOCAL_NODE")?;
     let node = node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
     let names = open_registry(directory)?;
-    Ok((Known { names, idle: node.idle }, node))
+    Ok((MapSettings { names, idle: node.idle }, node))
 }

@@ -27,14 +27,14 @@ pub trait Flows {
     fn find(&self, key: &FlowKey) -> Option<Flow>;
 
     /// Inserts a flow. `entry` builds the flow entry from the flow's tag. If the flow exists, it is replaced only if
-    /// `takes` returns true.
+    /// `should_replace` returns true.
     fn put(
         &self,
         record: &FlowRecord,
         v6: bool,
         now: Time,
         entry: &dyn Fn(u32) -> FlowEntry,
-        takes: &dyn Fn(&Flow) -> bool,
+        should_replace: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult;
 
     /// Idle timeouts in seconds, indexed by the number of the flow state.
@@ -79,13 +79,13 @@ impl Flows for Mapped {
         v6: bool,
         now: Time,
         entry: &dyn Fn(u32) -> FlowEntry,
-        takes: &dyn Fn(&Flow) -> bool,
+        should_replace: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult {
         self.tables.insert(
             &self.hash_key,
             &FlowInsert { record, v6, idle: &self.idle, now: now.as_nanos() },
             entry,
-            takes,
+            should_replace,
         )
     }
 

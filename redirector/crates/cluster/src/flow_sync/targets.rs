@@ -15,8 +15,8 @@ use super::{PeerCounters, SyncState, View};
 /// would look in sync until its first batch times out.
 const MAX_WAITING_MS: u64 = 500;
 
-/// Returns which peers are in sync, by the state of each. `complete_from` are the peers from which this node has all
-/// flows.
+/// Returns the peers that are in sync with this node, in both directions. `complete_from` are the peers from which this
+/// node has all flows.
 pub fn sync_status(peers: &BTreeMap<NodeId, PeerCounters>, complete_from: BTreeSet<NodeId>) -> FlowSyncStatus {
     let is_current = |peer: &PeerCounters| peer.state == SyncState::InSync && peer.waiting_ms < MAX_WAITING_MS;
     let to = peers.iter().filter(|(_, peer)| is_current(peer)).map(|(&id, _)| id).collect();

@@ -23,19 +23,19 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::counters::{Counters, FlowBytes, PeerCounters, Received, outdate};
-use super::events::EVENTS;
-use super::events::{Changed, EventCounts, Ring};
+use super::events::{EVENTS_MAX, EventCounts, FlowChange, Ring};
 use super::identity::Identity;
 use super::placement::View;
 use super::receiver::{FlowReceiver, ResolvedConflict};
 use super::replicated_flows::ReplicatedFlows;
 use super::sender::SendLimits;
-use super::sender_thread::Worker;
-use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, TICK, look_up};
+use super::sender_thread::SenderThread;
+use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, TICK, read_settings};
 
-const DECIDED: usize = 1 << 12;
+/// Most resolved conflicts that wait for the sender. An overflow starts a full sync.
+const CONFLICTS_MAX: usize = 1 << 12;
 /// Most flows that may wait for one peer.
-const PENDING: usize = 1 << 17;
+const PENDING_MAX: usize = 1 << 17;
 /// Largest batch, in bytes: about 3,000 flows.
 const BATCH_BYTES: usize = 64 << 10;
 
@@ -55,11 +55,11 @@ pub enum StartError {
 pub struct Replication {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    inbox_ends: Option<oneshot::Sender<()>>,
+    stop_inbox: Option<oneshot::Sender<()>>,
     /// Wakes the reader of the ring buffer at the end.
     stop: Arc<OwnedFd>,
     /// The sender's event queue. It is here only to read its length.
-    waiting: channel::Receiver<Changed>,
+    waiting: channel::Receiver<FlowChange>,
 }
 
 /// Starts replication. `directory` has the pinned maps. `inbox` is the transport's inbox for flows.
@@ -72,23 +72,23 @@ pub fn start(
     inbox: mpsc::Receiver<Incoming>,
 ) -> Result<Replication, StartError> {
     let runtime = transport.runtime().clone();
-    let (known, node) = look_up(directory)?;
+    let (settings, node) = read_settings(directory)?;
     // Zero means that the incarnation is unknown.
     let incarnation = getrandom::u64()? | 1;
     let own = Identity { node: NodeId(node.id), cluster: node.cluster, incarnation, hash_key: node.hash_key };
-    let live = Arc::new(ReplicatedFlows::new(own.node, incarnation));
-    let mut ring = Ring::open(directory)?;
+    let replicas = Arc::new(ReplicatedFlows::new(own.node, incarnation));
+    let ring = Ring::open(directory)?;
     let shared = Arc::new(Shared {
         own,
         transport,
-        live: live.clone(),
+        replicas: replicas.clone(),
         event_counts: EventCounts::default(),
-        receiver: Mutex::new(FlowReceiver::new(own, live)),
+        receiver: Mutex::new(FlowReceiver::new(own, replicas)),
         next_view: Mutex::default(),
         view_version: Mutex::default(),
         counters: Mutex::default(),
-        renamed: AtomicBool::new(false),
-        known: RwLock::new(Arc::new(known)),
+        has_new_names: AtomicBool::new(false),
+        settings: RwLock::new(Arc::new(settings)),
         tables: Arc::new(FlowTables::open(directory)?),
         directory: directory.to_owned(),
         stopping: AtomicBool::new(false),
@@ -98,37 +98,40 @@ pub fn start(
     // A bounded queue would allocate all its memory now. The reader keeps the limit.
     let (events, changed) = channel::unbounded();
     let waker = shared.waker.clone();
-    let (deciding, decided) = bounded(DECIDED);
-    let (ending, ended) = oneshot::channel();
-    let pace = SendLimits {
+    let (conflicts, decided) = bounded(CONFLICTS_MAX);
+    let (stop_inbox, stopped) = oneshot::channel();
+    let limits = SendLimits {
         flush_interval: FLUSH_INTERVAL,
         flows_per_second: RESYNC_RATE,
-        pending: PENDING,
+        pending: PENDING_MAX,
         batch_bytes: BATCH_BYTES,
     };
     let waiting = changed.clone();
     let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(|errno| StartError::Thread(errno.into()))?);
-    let sender = Worker::new(shared.clone(), pace, runtime.clone(), changed, decided, waker);
+    let sender = SenderThread::new(shared.clone(), limits, runtime.clone(), changed, decided, waker);
     let mut replication = Replication {
         shared: shared.clone(),
         threads: Vec::new(),
-        inbox_ends: Some(ending),
+        stop_inbox: Some(stop_inbox),
         stop: stop.clone(),
         waiting,
     };
     let ring_shared = shared.clone();
-    let drain_ring = move || {
-        while !ring_shared.is_stopping() {
-            let any =
-                ring.drain(&events, &ring_shared.waker, &ring_shared.event_counts, &ring_shared.tables, &own.hash_key);
-            if any { thread::sleep(TICK) } else { ring.wait(&stop) }
-        }
-    };
-    let receive = move || receive_batches(&shared, &runtime, inbox, ended, &deciding);
+    let drain_ring = move || read_events(&ring_shared, ring, &events, &stop);
+    let receive = move || receive_batches(&shared, &runtime, inbox, stopped, &conflicts);
     replication.threads.push(worker::spawn("flow-events", drain_ring).map_err(StartError::Thread)?);
     replication.threads.push(worker::spawn("flow-copies", move || sender.run()).map_err(StartError::Thread)?);
     replication.threads.push(worker::spawn("flow-inbox", receive).map_err(StartError::Thread)?);
     Ok(replication)
+}
+
+/// Moves flow events from the ring buffer to the sender's queue, until replication stops.
+fn read_events(shared: &Shared, mut ring: Ring, events: &Sender<FlowChange>, stop: &OwnedFd) {
+    while !shared.is_stopping() {
+        let had_events = ring.drain(events, &shared.waker, &shared.event_counts, &shared.tables, &shared.own.hash_key);
+        // Under load, polling costs less than a wake-up for each event.
+        if had_events { thread::sleep(TICK) } else { ring.wait(stop) }
+    }
 }
 
 /// Receives batches until replication or the transport stops.
@@ -136,15 +139,15 @@ fn receive_batches(
     shared: &Shared,
     runtime: &Handle,
     mut inbox: mpsc::Receiver<Incoming>,
-    mut ended: oneshot::Receiver<()>,
-    deciding: &Sender<ResolvedConflict>,
+    mut stopped: oneshot::Receiver<()>,
+    conflicts: &Sender<ResolvedConflict>,
 ) {
     let mut connections = shared.transport.connection_changes();
     let mut next = || {
         runtime.block_on(async {
             loop {
                 tokio::select! {
-                    _ = &mut ended => return None,
+                    _ = &mut stopped => return None,
                     incoming = inbox.recv() => return incoming,
                     Ok(()) = connections.changed() => shared.wake_sender(),
                 }
@@ -152,14 +155,14 @@ fn receive_batches(
         })
     };
     while let Some(Incoming { from, payload, reply, .. }) = next() {
-        let known = shared.known();
-        let flows = shared.flows(&known);
-        let outcome = shared.receiver.lock().handle_batch(from, &payload, &flows, &known.names, Time::now());
+        let settings = shared.settings();
+        let flows = shared.flows(&settings);
+        let outcome = shared.receiver.lock().handle_batch(from, &payload, &flows, &settings.names, Time::now());
         if let Some(error) = outcome.rejected {
             tracing::warn!(from = name(from), %error, "flow batch rejected");
         }
         for decided in outcome.decided {
-            if deciding.try_send(decided).is_err() {
+            if conflicts.try_send(decided).is_err() {
                 // A full sync sends these flows too.
                 shared.event_counts.loss.store(true, Relaxed);
             }
@@ -184,7 +187,7 @@ impl Replication {
 
     /// Reports that names of services or backends may have changed.
     pub fn names_changed(&self) {
-        self.shared.renamed.store(true, Relaxed);
+        self.shared.has_new_names.store(true, Relaxed);
         self.shared.wake_sender();
     }
 
@@ -210,7 +213,7 @@ impl Replication {
         Counters {
             events: event_counts.events.load(Relaxed),
             events_lost: event_counts.lost.load(Relaxed),
-            flows: self.shared.live.len() as u64,
+            flows: self.shared.replicas.len() as u64,
             flow_bytes: FlowBytes::default(),
             received: self.received(),
             peers: self.shared.counters.lock().peers.clone(),
@@ -219,11 +222,8 @@ impl Replication {
 
     /// Returns how many flow events wait for the sender, and the queue's capacity.
     pub fn queue(&self) -> (u64, u64) {
-        (self.waiting.len() as u64, EVENTS as u64)
+        (self.waiting.len() as u64, EVENTS_MAX as u64)
     }
-
-    /// Stops replication, and waits until no thread uses the maps. Dropping it does the same.
-    pub fn stop(self) {}
 }
 
 impl Drop for Replication {
@@ -232,7 +232,7 @@ impl Drop for Replication {
         self.shared.wake_sender();
         let _ = rustix::io::write(&*self.stop, &1u64.to_ne_bytes());
         // The inbox thread waits for this signal.
-        drop(self.inbox_ends.take());
+        drop(self.stop_inbox.take());
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }

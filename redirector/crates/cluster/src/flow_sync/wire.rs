@@ -32,18 +32,18 @@ pub enum BatchError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("invalid {0}")]
-    Absurd(&'static str),
+    Invalid(&'static str),
 }
 
 /// Header of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// Cluster id.
+    /// The cluster id. It is sent as the key of the frame.
     #[serde(skip)]
     pub cluster: u32,
-    /// Sender's node id.
+    /// Must be the node that the transport has authenticated.
     pub sender: NodeId,
-    /// Sender's incarnation.
+    /// The sender's incarnation. Sequence numbers start again when it changes.
     pub incarnation: u64,
     /// Sequence number, counted per receiver.
     pub sequence: u64,
@@ -60,7 +60,7 @@ pub struct Header {
 pub struct FlowCopy {
     /// Key of the flow.
     pub key: FlowKey,
-    /// Flow state.
+    /// Only the states of assured flows are valid.
     #[serde(serialize_with = "write_state", deserialize_with = "read_state")]
     pub state: FlowState,
     /// Index into [`Batch::services`].
@@ -75,7 +75,7 @@ pub struct FlowCopy {
     pub version: u32,
     /// Node that chose the backend.
     pub origin: NodeId,
-    /// Its source with source NAT.
+    /// The source NAT port, or [`Source::NONE`].
     pub source: Source,
 }
 
@@ -85,12 +85,13 @@ pub struct FlowCopy {
 pub struct Source {
     /// The flow's binding.
     pub binding: Binding,
-    /// The place of its port in the port table. The receiver may not have the same addresses yet.
+    /// Index of the port in the port table. It is sent because the receiver may not yet have the addresses to compute
+    /// it.
     pub place: u32,
 }
 
 impl Source {
-    /// That of a flow without source NAT.
+    /// The value for a flow without source NAT.
     pub const NONE: Self = Self { binding: Binding::NONE, place: 0 };
 }
 
@@ -109,13 +110,13 @@ impl From<Source> for u64 {
 /// A batch of flows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// Header.
+    /// Sender, sequence number and sync status.
     pub header: Header,
     /// Names of services.
     pub services: Vec<String>,
     /// Names of backends, `pool/backend`.
     pub backends: Vec<String>,
-    /// The flows.
+    /// Empty in a keepalive. [`Response::missed`] has indexes into this list.
     pub flows: Vec<FlowCopy>,
 }
 
@@ -141,7 +142,7 @@ pub struct Response {
     pub verdict: BatchStatus,
     /// Node id of the receiver.
     pub node: NodeId,
-    /// Cluster id.
+    /// The cluster id. It is sent as the key of the frame.
     #[serde(skip)]
     pub cluster: u32,
     /// Incarnation of the receiver.
@@ -160,10 +161,6 @@ fn read_state<'a, D: Deserializer<'a>>(deserializer: D) -> Result<FlowState, D::
     u8::deserialize(deserializer).map(FlowState::from_bits)
 }
 
-fn is_node(id: NodeId) -> bool {
-    id.is_valid()
-}
-
 fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains('\0')
 }
@@ -173,7 +170,7 @@ impl FlowCopy {
     fn has_valid_binding(&self) -> bool {
         let Source { binding, place } = self.source;
         let is_valid_port = binding.port() >= CHECK_PORTS.end && Places::is_valid(place);
-        !binding.is_bound() || is_node(NodeId(binding.member())) && is_valid_port
+        !binding.is_bound() || NodeId(binding.member()).is_valid() && is_valid_port
     }
 
     /// Returns whether an assured flow of this protocol can have this state.
@@ -198,7 +195,7 @@ impl Batch {
     /// is out of range.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
         if bytes.len() > BATCH_BYTES_MAX {
-            return Err(BatchError::Absurd("length"));
+            return Err(BatchError::Invalid("length"));
         }
         let mut batch: Self = codec::open(Kind::Flows, cluster.into(), bytes)?;
         batch.header.cluster = cluster;
@@ -206,17 +203,17 @@ impl Batch {
         let backends = batch.backends.len();
         let mut flows = batch.flows.iter();
         for (is_valid, what) in [
-            (is_node(batch.header.sender), "node id"),
+            (batch.header.sender.is_valid(), "node id"),
             (batch.services.iter().chain(&batch.backends).all(|name| is_name(name)), "name"),
             (flows.clone().all(FlowCopy::has_valid_state), "state"),
             (flows.clone().all(|flow| usize::from(flow.service) < services), "service"),
             (flows.clone().all(|flow| usize::from(flow.backend) < backends), "backend"),
             (flows.clone().all(|flow| flow.idle <= IDLE_MAX), "idle time"),
             (flows.clone().all(FlowCopy::has_valid_binding), "binding"),
-            (flows.all(|flow| is_node(flow.origin)), "origin"),
+            (flows.all(|flow| flow.origin.is_valid()), "origin"),
         ] {
             if !is_valid {
-                return Err(BatchError::Absurd(what));
+                return Err(BatchError::Invalid(what));
             }
         }
         Ok(batch)
@@ -231,7 +228,7 @@ impl Response {
     /// invalid.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
         let response: Self = codec::open(Kind::FlowsResponse, cluster.into(), bytes)?;
-        if is_node(response.node) { Ok(Self { cluster, ..response }) } else { Err(BatchError::Absurd("node id")) }
+        if response.node.is_valid() { Ok(Self { cluster, ..response }) } else { Err(BatchError::Invalid("node id")) }
     }
 
     /// Encodes the response.
@@ -253,21 +250,21 @@ pub struct BatchWriter {
 /// Names in a batch, with their positions by id on this node.
 #[derive(Default)]
 struct Names {
-    places: HashMap<u16, u16>,
+    indexes: HashMap<u16, u16>,
     names: Vec<String>,
 }
 
 impl Names {
     /// Returns the position of a name, and how many bytes it adds to the batch.
-    fn place(&self, id: u16, name: &str) -> (u16, usize) {
-        match self.places.get(&id) {
-            Some(&place) => (place, 0),
+    fn index_of(&self, id: u16, name: &str) -> (u16, usize) {
+        match self.indexes.get(&id) {
+            Some(&index) => (index, 0),
             None => (self.names.len() as u16, name.len() + 2),
         }
     }
 
     fn add(&mut self, id: u16, name: &str) {
-        self.places.entry(id).or_insert_with(|| {
+        self.indexes.entry(id).or_insert_with(|| {
             self.names.push(name.to_owned());
             self.names.len() as u16 - 1
         });
@@ -308,9 +305,9 @@ impl BatchWriter {
         if !flow.has_valid_state() {
             return Err(NotWritten::State);
         }
-        let (service_place, service_size) = self.services.place(flow.service, service);
-        let (backend_place, backend_size) = self.backends.place(flow.backend, backend);
-        let copy = FlowCopy { service: service_place, backend: backend_place, ..*flow };
+        let (service_index, service_size) = self.services.index_of(flow.service, service);
+        let (backend_index, backend_size) = self.backends.index_of(flow.backend, backend);
+        let copy = FlowCopy { service: service_index, backend: backend_index, ..*flow };
         let flow_size = postcard::serialize_with_flavor(&copy, Size::default()).expect("flows have a known length");
         let size = self.size + flow_size + service_size + backend_size;
         if size > self.limit {

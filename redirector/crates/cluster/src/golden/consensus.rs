@@ -19,11 +19,11 @@ use redirector_types::node::NodeId;
 
 use crate::raft::log::disk::Memory;
 use crate::raft::log::{Identity, Log};
-use crate::raft::message::{Body, Entry, Envelope, RaftMessage, Snapshot, number};
+use crate::raft::message::{Body, Entry, Envelope, RaftMessage, Snapshot, raft_id};
 use crate::raft::node::{CommitResult, ProposalError, ProposeError};
 
 fn snapshot(state: ClusterState) -> Snapshot {
-    Snapshot { term: 1, voters: vec![number(NodeId(1), DISK)], learners: vec![number(NodeId(2), 2)], state }
+    Snapshot { term: 1, voters: vec![raft_id(NodeId(1), DISK)], learners: vec![raft_id(NodeId(2), 2)], state }
 }
 
 fn entry() -> Entry {
@@ -230,8 +230,8 @@ fn forwarded_proposals_keep_their_format() {
 fn raft_messages_keep_their_format() {
     let raft = RaftMessage {
         kind: 1,
-        to: number(NodeId(2), 2),
-        from: number(NodeId(1), DISK),
+        to: raft_id(NodeId(2), 2),
+        from: raft_id(NodeId(1), DISK),
         term: 3,
         log_term: 4,
         index: 5,
@@ -268,7 +268,7 @@ fn log_records_keep_their_format() {
     let identity = Identity { cluster: CLUSTER, node: NodeId(1), disk: DISK };
     let mut log = Log::create(Memory::default(), identity).map_err(|(_, error)| error).unwrap();
     log.persist(Some(snapshot(genesis())), &[], None).unwrap();
-    let hard_state = HardState { term: 3, vote: number(NodeId(1), DISK), commit: 2, ..HardState::default() };
+    let hard_state = HardState { term: 3, vote: raft_id(NodeId(1), DISK), commit: 2, ..HardState::default() };
     log.persist(None, &[entry().into()], Some(&hard_state)).unwrap();
     let mut golden = Golden::default();
     for ((kind, index), record) in &log.disk.records {

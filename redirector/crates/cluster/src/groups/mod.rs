@@ -1,4 +1,4 @@
-//! What an agent or a witness does for groups: it grants leases, and has the changes of their records committed.
+//! A voter's part in standby groups: it grants leases, and proposes changes of the groups' records.
 //!
 //! ```text
 //! supervisor ─ datagram ─► transport ─► service ─► voter ─► response

@@ -35,7 +35,7 @@ impl Groups {
     /// Starts to respond, on the transport's thread.
     pub fn start(transport: &Transport, consensus: Handle) -> Self {
         let voter = Mutex::new(GroupVoter::new(transport.own_id(), Time::now()));
-        let mut decisions = consensus.state();
+        let mut commits = consensus.state();
         let mut supervisors = transport.supervisors();
         let shared = Arc::new(Shared { consensus, voter, proposing: Mutex::default() });
         let own = shared.clone();
@@ -48,10 +48,10 @@ impl Groups {
                 // The voter must see each change of the voters, also while no supervisor asks.
                 drop(own.voter());
                 tokio::select! {
-                    Ok(()) = decisions.changed() => {}
+                    Ok(()) = commits.changed() => {}
                     _ = polls.tick() => {
                         let tasks = own.voter().poll();
-                        tasks.into_iter().for_each(|(group, task)| own.carry_out(group, task));
+                        tasks.into_iter().for_each(|(group, task)| own.execute(group, task));
                     }
                     Some(_) = connections.join_next() => {}
                     accepted = supervisors.recv() => match accepted {
@@ -93,15 +93,15 @@ impl Shared {
             let Some(request) = Request::decode(&datagram) else { continue };
             let group = request.group.clone();
             let Some((response, task)) = self.voter().handle(node, request, Time::now()) else { continue };
-            // The supervisor asks again.
+            // The supervisor repeats its request if the response is lost.
             let _ = connection.send_datagram(response.encode().into());
             if let Some(task) = task {
-                self.carry_out(group, task);
+                self.execute(group, task);
             }
         }
     }
 
-    fn carry_out(self: &Arc<Self>, group: String, task: ConsensusTask) {
+    fn execute(self: &Arc<Self>, group: String, task: ConsensusTask) {
         match task {
             ConsensusTask::Propose(command) if self.proposing.lock().insert(group.clone()) => {
                 let shared = self.clone();

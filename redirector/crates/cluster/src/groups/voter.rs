@@ -25,7 +25,7 @@ const CONNECT_TIME: Duration = Duration::from_secs(5);
 /// What a request needs from consensus.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsensusTask {
-    /// Propose this command.
+    /// Propose this command here, since this member is the leader.
     Propose(Command),
     /// Send this command to the leader. Its instance may be unable to reach the leader, while both reach this member.
     Forward(Command),
@@ -34,7 +34,7 @@ pub enum ConsensusTask {
     ReplaceLateLeader(usize),
 }
 
-/// One member's part in all groups.
+/// Votes on the leases of all standby groups, for one agent or witness.
 pub struct GroupVoter {
     me: NodeId,
     voter: Voter,
@@ -42,19 +42,20 @@ pub struct GroupVoter {
     views: BTreeMap<String, View>,
     role: Role,
     leader: Option<NodeId>,
-    /// Whether it has caught up since it became a voter. Before that, its state may be older than one that it has acted on.
+    /// Whether this member has caught up with the log since it became a voter. Until then it grants no lease: its state
+    /// may be older than the one it acted on before a restart.
     is_current: bool,
     /// The last request of each instance, by group.
     requests: BTreeMap<String, BTreeMap<NodeId, LastRequest>>,
     /// The instances that wait for a change, by group and node, and when to forward it.
     forward_at: BTreeMap<(String, NodeId), Time>,
-    /// The groups that this node serves, and the polls since their supervisor's last request. Polls are counted, since
-    /// an agent that was paused has heard nothing for a long time.
+    /// For each group that is active on this node, the number of polls since its supervisor's last request. Elapsed
+    /// time would not do: an agent that was paused would take a live supervisor for dead.
     missed_polls: BTreeMap<String, u32>,
 }
 
 impl GroupVoter {
-    /// Creates the part of a member that has just started.
+    /// Creates a voter that grants no lease until it has caught up with the log.
     pub fn new(me: NodeId, now: Time) -> Self {
         let (state, views, requests, forward_at) = Default::default();
         Self {
@@ -71,7 +72,7 @@ impl GroupVoter {
         }
     }
 
-    /// Takes the status of Raft, and a committed state that is at least as new.
+    /// Updates the Raft status and the committed state. The state must be at least as new as the status.
     pub fn follow(&mut self, status: &RaftStatus, state: &Arc<ClusterState>, now: Time) {
         if !Arc::ptr_eq(&self.state, state) {
             self.state = state.clone();
@@ -86,7 +87,7 @@ impl GroupVoter {
         self.leader = status.leader;
     }
 
-    /// Responds to the supervisor on a node. Without a state that could have its group, there is no response.
+    /// Handles a supervisor's request. Returns `None` if the group is unknown and this member's state may be outdated.
     pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Response, Option<ConsensusTask>)> {
         let Request { group, renewal, change, report } = request;
         if from == self.me {
@@ -129,8 +130,8 @@ impl GroupVoter {
         Some((response, self.task(group, from, change, lease, now)))
     }
 
-    /// Returns what ends the traffic of groups whose supervisor on this node has ended. A standby would do that, but all
-    /// supervisors may have ended.
+    /// Returns tasks that withdraw traffic from groups whose active supervisor on this node has died. A standby
+    /// normally does that, but all supervisors may have died.
     pub fn poll(&mut self) -> Vec<(String, ConsensusTask)> {
         let before = std::mem::take(&mut self.missed_polls);
         let mut tasks = Vec::new();
@@ -191,7 +192,9 @@ impl GroupVoter {
     /// Returns all groups, with what their instances have reported to this member.
     pub(crate) fn status(&self, now: Time) -> Vec<GroupStatus> {
         let none = BTreeMap::new();
-        let status = |(name, view)| GroupStatus::of(name, view, self.requests.get(name).unwrap_or(&none), now);
-        self.views.iter().map(|(name, view)| status((name.as_str(), view))).collect()
+        self.views
+            .iter()
+            .map(|(name, view)| GroupStatus::of(name, view, self.requests.get(name).unwrap_or(&none), now))
+            .collect()
     }
 }

@@ -61,35 +61,36 @@ pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
         awaits_confirmation: !config.confirm_within.is_zero(),
         vips: vips(config),
         service_pools: config.services.iter().map(|service| (service.name.clone(), service.pool.clone())).collect(),
-        times: times(config),
+        times: pool_timers(config),
         timeouts: PlannerTimeouts { down: config.liveness.down_after, ..PlannerTimeouts::default() },
     }
 }
 
 /// Returns the planner's times and limits for pools: slow start, drain timeout, panic threshold, and the timeout of
 /// flows with a single packet.
-fn times(config: &Config) -> PoolTimers {
-    let of = |time: fn(&PoolHealthConfig) -> Option<Duration>| -> BTreeMap<String, Duration> {
-        let timed = |pool: &Arc<PoolConfig>| Some((pool.name.clone(), time(&pool.health)?));
-        config.pools.iter().filter_map(timed).collect()
-    };
+fn pool_timers(config: &Config) -> PoolTimers {
     let FlowTimeoutsConfig { tcp_syn, udp, .. } = config.flow_timeouts;
     PoolTimers {
         new_flows: tcp_syn.max(udp),
         panics: config.pools.iter().map(|pool| (pool.name.clone(), pool.health.panic_threshold)).collect(),
-        slow_starts: of(|health| Some(health.slow_start).filter(|time| !time.is_zero())),
-        drains: of(|health| health.drain_timeout),
+        slow_starts: per_pool(config, |health| Some(health.slow_start).filter(|time| !time.is_zero())),
+        drains: per_pool(config, |health| health.drain_timeout),
         out: config
             .pools
             .iter()
-            .map(|pool| (pool.name.clone(), out(pool)))
+            .map(|pool| (pool.name.clone(), backends_out(pool)))
             .filter(|(_, out)| !out.is_empty())
             .collect(),
     }
 }
 
+/// Returns one time setting of each pool that has it.
+fn per_pool(config: &Config, time: fn(&PoolHealthConfig) -> Option<Duration>) -> BTreeMap<String, Duration> {
+    config.pools.iter().filter_map(|pool| Some((pool.name.clone(), time(&pool.health)?))).collect()
+}
+
 /// Returns the backends that are configured out.
-fn out(pool: &PoolConfig) -> BTreeSet<String> {
+fn backends_out(pool: &PoolConfig) -> BTreeSet<String> {
     let out = pool.backends.iter().filter(|backend| backend.state == BackendState::Out);
     out.map(|backend| backend.name.clone()).collect()
 }
@@ -172,26 +173,16 @@ pub fn genesis(
     })
 }
 
-/// Adds the nodes that already serve together by their own files. Alive `peers`, by id and incarnation, become members
-/// and keep their slots. They get a Raft membership when they join.
+/// Extends a first state by the nodes that already forward together without a cluster. Alive `peers`, by id and
+/// incarnation, become members and keep their slots. They get a Raft membership when they join.
 pub fn genesis_of(
     first: Genesis,
     config: &Config,
     peers: &[(NodeId, u64)],
     slots: &[redirector_ebpf::tables::Slot],
 ) -> Genesis {
-    let weights = weights(config);
-    let member = |&(id, incarnation): &(NodeId, u64)| {
-        let (_, address) = config.voters().find(|(voter, _)| *voter == id)?;
-        let address = SocketAddr::new(address, config.cluster.agent_port).to_string();
-        let weight = weights.get(&id).copied()?;
-        let serving_state = ServingState::Up;
-        Some((
-            id,
-            Member { address, weight, membership: None, serving_state, draining: false, drained: false, incarnation },
-        ))
-    };
-    let members: Vec<(NodeId, Member)> = peers.iter().filter_map(member).collect();
+    let members: Vec<(NodeId, Member)> =
+        peers.iter().filter_map(|&(id, incarnation)| Some((id, peer_member(config, id, incarnation)?))).collect();
     let ranks: Vec<Ranks> = slots.iter().map(|slot| slot.ranks.map(NodeId)).collect();
     Box::new(move |disk| {
         let mut state = first(disk);
@@ -211,11 +202,20 @@ pub fn genesis_of(
     })
 }
 
+/// Describes a peer that serves, but has not joined Raft yet. `None` unless it has a `[[member]]`.
+fn peer_member(config: &Config, id: NodeId, incarnation: u64) -> Option<Member> {
+    let (_, address) = config.voters().find(|(voter, _)| *voter == id)?;
+    let address = SocketAddr::new(address, config.cluster.agent_port).to_string();
+    let weight = *weights(config).get(&id)?;
+    let serving_state = ServingState::Up;
+    Some(Member { address, weight, membership: None, serving_state, draining: false, drained: false, incarnation })
+}
+
 /// Returns the command that corrects the weights of members, if they differ from the configuration.
 pub fn shares(config: &Config, state: &ClusterState) -> Option<Command> {
-    let is_other = |(id, weight): &(NodeId, u32)| {
-        state.is_node(*id) && state.members.get(id).is_some_and(|one| one.weight != *weight)
+    let has_changed = |(id, weight): &(NodeId, u32)| {
+        state.is_node(*id) && state.members.get(id).is_some_and(|member| member.weight != *weight)
     };
-    let other: BTreeMap<NodeId, u32> = weights(config).into_iter().filter(is_other).collect();
-    (!other.is_empty()).then_some(Command::SetWeights(other))
+    let changed: BTreeMap<NodeId, u32> = weights(config).into_iter().filter(has_changed).collect();
+    (!changed.is_empty()).then_some(Command::SetWeights(changed))
 }

@@ -96,7 +96,7 @@ pub struct Snapshot {
     pub voters: Vec<u64>,
     /// Raft ids of the learners.
     pub learners: Vec<u64>,
-    /// The state.
+    /// The committed state after that entry.
     pub state: ClusterState,
 }
 
@@ -115,13 +115,13 @@ const KINDS: [(u8, MessageType); 10] = [
 ];
 
 /// Returns the Raft id of a node's disk: the node's id and 56 bits of the disk's UUID.
-pub(crate) fn number(node: NodeId, disk: u128) -> u64 {
+pub(crate) fn raft_id(node: NodeId, disk: u128) -> u64 {
     u64::from(node.0) << 56 | (disk as u64 & ((1 << 56) - 1))
 }
 
 /// Returns the node of a Raft id.
-pub(crate) fn node_of(number: u64) -> NodeId {
-    NodeId((number >> 56) as u8)
+pub(crate) fn node_of(raft_id: u64) -> NodeId {
+    NodeId((raft_id >> 56) as u8)
 }
 
 impl Envelope {
@@ -130,9 +130,7 @@ impl Envelope {
         codec::seal(Kind::Message, cluster.into(), self)
     }
 
-    /// Decodes a message.
-    ///
-    /// [`FrameError`]. A message of another cluster is `Foreign`.
+    /// Decodes a message. One of another cluster fails with [`FrameError::Foreign`].
     pub(crate) fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
         codec::open(Kind::Message, cluster.into(), bytes)
     }
@@ -145,8 +143,8 @@ impl Snapshot {
     }
 
     /// Returns whether a Raft id is a voter or learner in it.
-    pub(crate) fn has_member(&self, number: u64) -> bool {
-        self.voters.contains(&number) || self.learners.contains(&number)
+    pub(crate) fn has_member(&self, raft_id: u64) -> bool {
+        self.voters.contains(&raft_id) || self.learners.contains(&raft_id)
     }
 
     /// Encodes it for wire and disk.
@@ -157,11 +155,11 @@ impl Snapshot {
     /// Decodes a snapshot.
     pub(crate) fn open(index: u64, bytes: &[u8]) -> Result<Self, FrameError> {
         let snapshot: Self = codec::open(Kind::Snapshot, index, bytes)?;
-        if snapshot.index() == index && snapshot.is_sound() { Ok(snapshot) } else { Err(FrameError::Foreign) }
+        if snapshot.index() == index && snapshot.is_valid() { Ok(snapshot) } else { Err(FrameError::Foreign) }
     }
 
     /// Returns whether Raft can load it: there is a voter, and no id appears twice.
-    fn is_sound(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let mut ids: Vec<u64> = self.voters.iter().chain(&self.learners).copied().collect();
         let count = ids.len();
         ids.sort_unstable();
@@ -232,7 +230,7 @@ impl RaftMessage {
         let snapshot = match &self.snapshot {
             Some(sealed) => {
                 let snapshot: Snapshot = codec::open(Kind::Snapshot, codec::key(sealed)?, sealed).ok()?;
-                Some(snapshot.is_sound().then(|| snapshot.to_raft(sealed))?)
+                Some(snapshot.is_valid().then(|| snapshot.to_raft(sealed))?)
             }
             None => None,
         };

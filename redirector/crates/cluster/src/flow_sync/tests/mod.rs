@@ -153,7 +153,7 @@ fn active_flows_are_refreshed_and_ended_flows_expire() {
     }
     assert!(world.node(NodeId(1)).flow(2).is_none() && world.node(NodeId(2)).flow(2).is_none());
     assert!(world.counters(NodeId(1), NodeId(2)).sent < 20, "{:?}", world.counters(NodeId(1), NodeId(2)));
-    assert_eq!([1, 2].map(NodeId).map(|id| world.node(id).live.len()), [1, 1]);
+    assert_eq!([1, 2].map(NodeId).map(|id| world.node(id).replicas.len()), [1, 1]);
     // Replication alone must not keep an ended flow alive.
     world.run(200 * SECOND);
     world.sweep();

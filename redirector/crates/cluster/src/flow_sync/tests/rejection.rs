@@ -55,20 +55,20 @@ fn rejected_batch_has_no_effect() {
     for (bytes, from, rejected, answered) in [
         (damaged, 1, BatchError::Frame(FrameError::Damaged), BatchStatus::Damaged),
         (valid[..50].to_vec(), 1, BatchError::Frame(FrameError::Damaged), BatchStatus::Damaged),
-        (valid.clone(), 3, BatchError::Absurd("sender"), BatchStatus::Rejected),
+        (valid.clone(), 3, BatchError::Invalid("sender"), BatchStatus::Rejected),
         (
             batch(Header { cluster: 8, ..HEADER }, &[], ""),
             1,
             BatchError::Frame(FrameError::Foreign),
             BatchStatus::Rejected,
         ),
-        (vec![0; 300 << 10], 1, BatchError::Absurd("length"), BatchStatus::Rejected),
+        (vec![0; 300 << 10], 1, BatchError::Invalid("length"), BatchStatus::Rejected),
     ] {
         let outcome = receive(&mut world, NodeId(from), &bytes);
         assert_eq!((outcome.rejected, verdict(&outcome).0), (Some(rejected), answered));
     }
     let node = world.node(NodeId(2));
-    assert!(node.flows.is_empty() && node.live.is_empty() && world.complete(NodeId(2)).is_empty());
+    assert!(node.flows.is_empty() && node.replicas.is_empty() && world.complete(NodeId(2)).is_empty());
     assert_eq!(node.receiver.counters, Received { damaged: 2, rejected: 3, ..Received::default() });
     assert_eq!(verdict(&receive(&mut world, NodeId(1), &valid)), (BatchStatus::Taken, 5));
     assert_eq!(world.node(NodeId(2)).flows.len(), 1);

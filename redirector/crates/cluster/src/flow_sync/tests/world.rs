@@ -20,7 +20,7 @@ use redirector_types::time::Time;
 use crate::flow_sync::PeerCounters;
 use crate::flow_sync::identity::Identity;
 use crate::flow_sync::key::FlowKey;
-use crate::flow_sync::placement::{SKEW, View, needs_copy};
+use crate::flow_sync::placement::{CLOCK_SKEW_S, View, needs_copy};
 use crate::flow_sync::receiver::FlowReceiver;
 use crate::flow_sync::replicated_flows::ReplicatedFlows;
 use crate::flow_sync::sender::{FlowSender, Outgoing, SendLimits};
@@ -109,7 +109,7 @@ impl Flows for Table {
 pub(super) struct Node {
     pub(super) machine: FlowSender,
     pub(super) receiver: FlowReceiver,
-    pub(super) live: Arc<ReplicatedFlows>,
+    pub(super) replicas: Arc<ReplicatedFlows>,
     pub(super) flows: Table,
     pub(super) names: Registry,
     alive: bool,
@@ -120,18 +120,18 @@ pub(super) struct Node {
 
 impl Node {
     fn new(id: NodeId, incarnation: u64, view: View) -> Self {
-        let live = Arc::new(ReplicatedFlows::new(id, incarnation));
+        let replicas = Arc::new(ReplicatedFlows::new(id, incarnation));
         let own = Identity { node: id, cluster: CLUSTER, incarnation, hash_key: HASH_KEY };
         let flush_interval = Duration::from_millis(50);
         let pace = SendLimits { flush_interval, flows_per_second: 1_000, pending: PENDING, batch_bytes: 2_000 };
-        let mut machine = FlowSender::new(own, pace, live.clone());
-        let mut receiver = FlowReceiver::new(own, live.clone());
+        let mut machine = FlowSender::new(own, pace, replicas.clone());
+        let mut receiver = FlowReceiver::new(own, replicas.clone());
         machine.handle_view(view.clone());
         receiver.handle_view(view);
         Self {
             machine,
             receiver,
-            live,
+            replicas,
             flows: Table::default(),
             names: names(id),
             alive: true,
@@ -414,7 +414,7 @@ impl World {
 
     /// Checks that each live node's flows are on the nodes that need them. Owners must agree on backend and state. The
     /// copy on a non-owner may be older, because no node updates it. Of a connection that was reopened at once, a copy
-    /// learns with the first packet after [`SKEW`].
+    /// learns with the first packet after [`CLOCK_SKEW_S`].
     pub(super) fn assert_same(&self) {
         for (&id, node) in self.nodes.iter().filter(|(_, node)| node.alive) {
             for place in 0..node.flows.places.borrow().len() as u64 {
@@ -433,7 +433,7 @@ impl World {
                         let is_reopened = theirs.is_some_and(|theirs| {
                             let is_over = [theirs, flow].map(|flow| flow.state() == FlowState::Closing);
                             is_over[0] != is_over[1]
-                                && theirs.entry.idle(self.now).abs_diff(flow.entry.idle(self.now)) <= SKEW
+                                && theirs.entry.idle(self.now).abs_diff(flow.entry.idle(self.now)) <= CLOCK_SKEW_S
                         });
                         let states = (theirs.map(|flow| flow.state()), Some(flow.state()));
                         assert!(states.0 == states.1 || is_reopened, "flow {port} of {id} at {other}: {states:?}");

@@ -232,9 +232,9 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
         let mut batch = Batch::read(&bytes, CLUSTER).unwrap();
         change(&mut batch, udp);
         let changed = codec::seal(Kind::Flows, CLUSTER.into(), &batch);
-        assert_eq!(Batch::read(&changed, CLUSTER), Err(BatchError::Absurd(field)), "{batch:?}");
+        assert_eq!(Batch::read(&changed, CLUSTER), Err(BatchError::Invalid(field)), "{batch:?}");
     }
-    assert_eq!(Batch::read(&vec![0; BATCH_BYTES_MAX + 1], CLUSTER), Err(BatchError::Absurd("length")));
+    assert_eq!(Batch::read(&vec![0; BATCH_BYTES_MAX + 1], CLUSTER), Err(BatchError::Invalid("length")));
 }
 
 #[test]

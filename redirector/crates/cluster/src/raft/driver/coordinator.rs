@@ -17,7 +17,7 @@ use redirector_types::time::Time;
 
 use super::{CommitResult, ConsensusOverview, ProposeError};
 use crate::raft::log::disk::Disk;
-use crate::raft::node::{Action, Event, ProposalId, RaftNode};
+use crate::raft::node::{Action, Event, ProposalId, RaftConfig, RaftNode};
 
 /// An output of the coordinator. `A` identifies the proposer that waits for a response.
 #[expect(missing_docs, reason = "the names say it")]
@@ -34,10 +34,10 @@ pub enum Effect<A> {
 }
 
 /// Time between a witness's attempts to pass leadership to a node.
-const YIELD: Duration = Duration::from_millis(10_000);
+const YIELD_INTERVAL: Duration = Duration::from_millis(10_000);
 
 /// Time between equal reports to the same leader. It is well below the time for which reports are valid.
-const REPORT: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What the planner takes from the configuration.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +48,7 @@ pub struct PlannerConfig {
     pub managed_revision: u64,
     /// Nodes that may become members.
     pub allowed_members: BTreeSet<NodeId>,
-    /// Whether the version awaits its confirmation. Until then, nobody joins or leaves.
+    /// Whether the version still awaits confirmation. Until then, no node joins or leaves.
     pub awaits_confirmation: bool,
     /// Desired holders of each VIP, in order of rank.
     pub vips: BTreeMap<String, Vec<NodeId>>,
@@ -67,7 +67,7 @@ enum Waiting<A> {
 
 /// The Raft node and the planner of this node, with their inputs and outputs.
 pub struct Coordinator<D: Disk, A> {
-    machine: RaftNode<D>,
+    raft: RaftNode<D>,
     planner: Planner,
     waiting: BTreeMap<ProposalId, Waiting<A>>,
     /// Used while this node leads.
@@ -83,15 +83,12 @@ pub struct Coordinator<D: Disk, A> {
 }
 
 impl<D: Disk, A> Coordinator<D, A> {
-    /// Creates a coordinator. All its times are in ms of any monotonic clock.
-    pub fn new(machine: RaftNode<D>, config: PlannerConfig) -> Self {
-        let node = machine.config().node;
-        let cluster = machine.config().cluster;
-        let incarnation = machine.config().incarnation;
-        let name = machine.config().name.clone();
-        let report = NodeReport { incarnation, name, versions: machine.config().versions, ..NodeReport::default() };
+    /// Creates a coordinator. The times passed to it must come from one monotonic clock.
+    pub fn new(raft: RaftNode<D>, config: PlannerConfig) -> Self {
+        let RaftConfig { node, cluster, incarnation, name, versions, .. } = raft.config().clone();
+        let report = NodeReport { incarnation, name, versions, ..NodeReport::default() };
         let mut coordinator = Self {
-            machine,
+            raft,
             planner: Planner::new(config.timeouts),
             waiting: BTreeMap::new(),
             config,
@@ -102,7 +99,7 @@ impl<D: Disk, A> Coordinator<D, A> {
             yielded_at: None,
             outputs: VecDeque::new(),
         };
-        coordinator.act();
+        coordinator.collect_outputs();
         coordinator
     }
 
@@ -114,26 +111,26 @@ impl<D: Disk, A> Coordinator<D, A> {
                     if self.state().members.get(&from).is_some_and(|member| member.is_witness()) {
                         report = report.of_witness();
                     }
-                    if self.machine.admit(from, report.versions) {
+                    if self.raft.admit(from, report.versions) {
                         self.planner.handle_report(from, report, now);
                     }
                 }
-                Err(error) => self.machine.reject(from, error),
+                Err(error) => self.raft.reject(from, error),
             }
-            self.act();
+            self.collect_outputs();
             return self.plan_early(now);
         }
         if codec::has_kind(payload, Kind::Ask) {
             self.propose_forwarded(from, payload);
         } else {
-            self.machine.handle_message(from, payload);
+            self.raft.handle_message(from, payload);
         }
-        self.act();
+        self.collect_outputs();
     }
 
     /// Sends the change of a standby group to the leader, which proposes it. There is no response.
     pub fn forward(&mut self, command: &Command) {
-        if let Some(leader) = self.machine.status().leader.filter(|leader| *leader != self.node) {
+        if let Some(leader) = self.raft.status().leader.filter(|leader| *leader != self.node) {
             let bytes = codec::seal(Kind::Ask, self.cluster.into(), command);
             self.outputs.push_back(Effect::Send { to: leader, bytes });
         }
@@ -142,26 +139,26 @@ impl<D: Disk, A> Coordinator<D, A> {
     /// Proposes the change of a standby group that a voter has forwarded. That voter could commit the same as the
     /// leader.
     fn propose_forwarded(&mut self, from: NodeId, payload: &[u8]) {
-        let is_voter = self.machine.state().voters().any(|voter| voter == from);
+        let is_voter = self.raft.state().voters().any(|voter| voter == from);
         match codec::open(Kind::Ask, self.cluster.into(), payload) {
             Ok(command @ Command::ChangeGroup { .. }) if is_voter => {
-                self.machine.propose(&command);
+                self.raft.propose(&command);
             }
             Ok(_) => self.outputs.push_back(Effect::LogEvent(Event::Refused(from))),
-            Err(error) => self.machine.reject(from, error),
+            Err(error) => self.raft.reject(from, error),
         }
     }
 
     /// Proposes a command. The proposer gets exactly one response.
     pub fn propose(&mut self, command: &Command, proposer: A) {
-        let proposal = self.machine.propose(command);
+        let proposal = self.raft.propose(command);
         self.waiting.insert(proposal, Waiting::Proposer(proposer));
-        self.act();
+        self.collect_outputs();
     }
 
     /// Sets this node's report. It stays valid until the next call.
     pub fn handle_report(&mut self, report: NodeReport, now: Time) {
-        let config = self.machine.config();
+        let config = self.raft.config();
         let report = NodeReport {
             name: config.name.clone(),
             versions: config.versions,
@@ -172,28 +169,28 @@ impl<D: Disk, A> Coordinator<D, A> {
         if report != self.report {
             self.report = report;
             self.reported = None;
-            self.send_report(&self.machine.status(), now);
+            self.send_report(&self.raft.status(), now);
             self.plan_early(now);
         }
     }
 
-    /// Sets the part of the report that [`Self::handle_report`] keeps.
+    /// Sets the report's fields for CA rotation, which [`Self::handle_report`] leaves unchanged.
     pub(super) fn set_ca_step(&mut self, since: LogIndex, next_key: Option<KeyHash>) {
         self.report.ca_step = since;
         self.report.next_key = next_key;
     }
 
-    /// Plans at once if clients wait for the decision.
+    /// Runs the planner before its next round if a report needs an urgent decision.
     fn plan_early(&mut self, now: Time) {
-        if self.planner.take_news(self.machine.state()) {
+        if self.planner.take_news(self.raft.state()) {
             self.round(now);
         }
     }
 
     /// Calls the Raft node and handles its output.
     pub fn with_node<T>(&mut self, call: impl FnOnce(&mut RaftNode<D>) -> T) -> T {
-        let result = call(&mut self.machine);
-        self.act();
+        let result = call(&mut self.raft);
+        self.collect_outputs();
         result
     }
 
@@ -204,15 +201,15 @@ impl<D: Disk, A> Coordinator<D, A> {
 
     /// Returns how many of the next ticks have no urgent effect, so that they can be deferred.
     pub fn idle_ticks(&self) -> u32 {
-        self.machine.idle_ticks()
+        self.raft.idle_ticks()
     }
 
     /// Sends the report to the leader. If this node leads, also proposes the planner's steps. Call it periodically.
     pub fn round(&mut self, now: Time) {
-        let status = self.machine.status();
+        let status = self.raft.status();
         self.send_report(&status, now);
         self.yield_leadership(&status, now);
-        let state = self.machine.state();
+        let state = self.raft.state();
         let PlannerConfig {
             version,
             managed_revision,
@@ -232,17 +229,17 @@ impl<D: Disk, A> Coordinator<D, A> {
             state,
             removed_members: state.members.keys().filter(is_removed).copied().collect(),
             status: &status,
-            strangers: self.machine.join_candidates().collect(),
+            strangers: self.raft.join_candidates().collect(),
             allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
             vips,
             service_pools: has_all_services.then_some(service_pools),
             times,
         };
         for (concern, command) in self.planner.plan(&view, now) {
-            let proposal = self.machine.propose(&command);
+            let proposal = self.raft.propose(&command);
             self.waiting.insert(proposal, Waiting::Planner(concern));
         }
-        self.act();
+        self.collect_outputs();
         self.outputs.push_back(Effect::Publish);
     }
 
@@ -253,16 +250,16 @@ impl<D: Disk, A> Coordinator<D, A> {
 
     /// Returns the committed state, as far as this node knows it.
     pub fn state(&self) -> &Arc<ClusterState> {
-        self.machine.state()
+        self.raft.state()
     }
 
     /// Returns the status of consensus on this node.
     pub fn overview(&self) -> ConsensusOverview {
-        ConsensusOverview { me: self.node, status: self.machine.status(), counters: self.machine.counters().clone() }
+        ConsensusOverview { me: self.node, status: self.raft.status(), counters: self.raft.counters().clone() }
     }
 
-    fn act(&mut self) {
-        let actions = self.machine.poll();
+    fn collect_outputs(&mut self) {
+        let actions = self.raft.poll();
         // Publish first, so that a proposer sees the effect of its command when it gets the response.
         if actions.iter().any(|action| matches!(action, Action::StateChanged)) {
             self.outputs.push_back(Effect::Publish);
@@ -294,18 +291,18 @@ impl<D: Disk, A> Coordinator<D, A> {
     /// A witness passes leadership to a node as soon as it can, since it has no data plane to report for the planner.
     /// It first applies its whole log: the records of standby groups decide which node gets the lead.
     fn yield_leadership(&mut self, status: &RaftStatus, now: Time) {
-        if !self.machine.config().witness || status.role != Role::Leader {
+        if !self.raft.config().witness || status.role != Role::Leader {
             self.yielded_at = None;
-        } else if status.applied >= status.last && self.yielded_at.is_none_or(|at| now - at >= YIELD) {
+        } else if status.applied >= status.last && self.yielded_at.is_none_or(|at| now - at >= YIELD_INTERVAL) {
             self.yielded_at = Some(now);
-            self.machine.resign(&BTreeSet::new());
+            self.raft.resign(&BTreeSet::new());
         }
     }
 
-    /// Sends the report to the leader, unless the leader got the same one less than [`REPORT`] ago. The leader may be
+    /// Sends the report to the leader, unless the leader got the same one less than [`REPORT_INTERVAL`] ago. The leader may be
     /// this node.
     fn send_report(&mut self, status: &RaftStatus, now: Time) {
-        if self.reported.is_some_and(|(to, at)| Some(to) == status.leader && now - at < REPORT) {
+        if self.reported.is_some_and(|(to, at)| Some(to) == status.leader && now - at < REPORT_INTERVAL) {
             return;
         }
         self.reported = status.leader.map(|leader| (leader, now));

@@ -45,7 +45,7 @@ use super::node::{BootstrapError, Counters, Event, ProposalError, RaftConfig, Ra
 pub use super::node::{CommitResult, ProposeError};
 
 /// Consensus has stalled after this time without progress. By then, a node that has lost its link has found that out.
-const STALL: Duration = Duration::from_millis(750);
+const STALL_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Length of a Raft tick.
 pub const TICK: Duration = Duration::from_millis(20);
@@ -71,7 +71,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long members may take to respond before an unsafe recovery counts them as lost.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Creates the first state of a cluster, from the UUID of the first node's disk.
 pub type Genesis = Box<dyn FnOnce(u128) -> ClusterState + Send>;
@@ -107,9 +107,9 @@ pub struct Handle {
     state: watch::Receiver<Arc<ClusterState>>,
     overview: watch::Receiver<ConsensusOverview>,
     events: broadcast::Sender<Event>,
-    progress: Arc<AtomicCell<Time>>,
+    last_progress: Arc<AtomicCell<Time>>,
     /// Events since the start, for the first caller of [`Handle::events`].
-    first: Arc<Mutex<Option<broadcast::Receiver<Event>>>>,
+    early_events: Arc<Mutex<Option<broadcast::Receiver<Event>>>>,
 }
 
 /// Starts the consensus thread. It stops when all handles and the transport are dropped, or by [`Handle::end`]. `peers`
@@ -131,21 +131,21 @@ pub fn start(
     let (publish_state, state) = watch::channel(Arc::clone(machine.state()));
     let overview = ConsensusOverview { me, status: machine.status(), counters: machine.counters().clone() };
     let (publish_overview, overview) = watch::channel(overview);
-    let (events, first) = broadcast::channel(64);
-    let progress = Arc::new(AtomicCell::new(Time::now()));
+    let (events, early_events) = broadcast::channel(64);
+    let last_progress = Arc::new(AtomicCell::new(Time::now()));
     let thread = Thread {
         coordinator: Coordinator::new(machine, planner),
         transport: transport.clone(),
         state: publish_state,
         overview: publish_overview,
         events: events.clone(),
-        progress: Arc::clone(&progress),
+        last_progress: Arc::clone(&last_progress),
         ended: None,
     };
     let calls = WakingSender::new(calls, waker.clone());
     worker::spawn("consensus", move || thread.run(&waiting, &waker))?;
-    let first = Arc::new(Mutex::new(Some(first)));
-    let handle = Handle { calls, transport, cluster, state, overview, events, progress, first };
+    let early_events = Arc::new(Mutex::new(Some(early_events)));
+    let handle = Handle { calls, transport, cluster, state, overview, events, last_progress, early_events };
     if let (Some(inbox), Some(transport)) = (inbox, &handle.transport) {
         transport.runtime().spawn(receive(inbox, handle.clone()));
     }
@@ -192,25 +192,25 @@ async fn propose_for(handle: Handle, from: NodeId, role: PeerRole, payload: Vec<
 }
 
 impl Handle {
-    /// Returns whether the cluster can decide, and this node learns of it. That takes a quorum with disks that work.
+    /// Returns whether consensus has made progress recently. That needs a quorum with working disks.
     pub fn can_commit(&self) -> bool {
-        self.progress.load().elapsed() < STALL
+        self.last_progress.load().elapsed() < STALL_TIMEOUT
     }
 
-    /// Returns the committed state, with all changes.
+    /// Subscribes to the committed state.
     pub fn state(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.state.clone()
     }
 
-    /// Returns the status, with all changes.
+    /// Subscribes to the status of consensus on this node.
     pub fn overview(&self) -> watch::Receiver<ConsensusOverview> {
         self.overview.clone()
     }
 
     /// Returns the events. The first caller also gets those since the start.
     pub fn events(&self) -> broadcast::Receiver<Event> {
-        let first = self.first.lock().take();
-        first.unwrap_or_else(|| self.events.subscribe())
+        let early_events = self.early_events.lock().take();
+        early_events.unwrap_or_else(|| self.events.subscribe())
     }
 
     /// Proposes a change, on any node: the proposal is forwarded to the leader.
@@ -236,15 +236,15 @@ impl Handle {
                 response => return response,
             };
             tracing::debug!(%why, "proposal failed, retrying");
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Proposes a change if this node leads.
     pub(crate) async fn propose_here(&self, command: Command) -> Result<CommitResult, ProposeError> {
-        let (response, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         match self.calls.try_send(Box::new(move |thread| thread.coordinator.propose(&command, response))) {
-            Ok(()) => answered.await.unwrap_or(Err(ProposeError::Unknown)),
+            Ok(()) => receiver.await.unwrap_or(Err(ProposeError::Unknown)),
             Err(TrySendError::Full(_)) => Err(ProposeError::NotAccepted(ProposalError::Busy)),
             Err(TrySendError::Disconnected(_)) => Err(ProposeError::Ended),
         }
@@ -255,8 +255,8 @@ impl Handle {
         let Some(transport) = &self.transport else {
             return Err(ProposeError::NotAccepted(ProposalError::NotLeader(leader)));
         };
-        let ask = codec::seal(Kind::Ask, self.cluster.into(), command);
-        match transport.request(leader, Channel::Consensus, ask, RESPONSE_TIMEOUT).await {
+        let request = codec::seal(Kind::Ask, self.cluster.into(), command);
+        match transport.request(leader, Channel::Consensus, request, RESPONSE_TIMEOUT).await {
             Ok(response) => {
                 codec::open(Kind::Response, self.cluster.into(), &response).unwrap_or(Err(ProposeError::Unknown))
             }
@@ -275,18 +275,18 @@ impl Handle {
     }
 
     /// Calls the Raft node, and returns the result after its effects are published.
-    async fn ask<T: Send + 'static>(
+    async fn call_node<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut RaftNode<BreakerDisk<File>>) -> T + Send + 'static,
     ) -> io::Result<T> {
-        let (response, answered) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         self.call(|thread| {
             let result = thread.coordinator.with_node(call);
-            thread.act();
+            thread.run_effects();
             // The caller may have gone.
             let _ = response.send(result);
         });
-        answered.await.map_err(|_| io::Error::other("consensus is not running on this node"))
+        receiver.await.map_err(|_| io::Error::other("consensus is not running on this node"))
     }
 
     /// Sets this node's report for the leader. It stays valid until the next one. Returns `false` if the queue is full:
@@ -310,21 +310,21 @@ impl Handle {
         }
     }
 
-    /// Creates a cluster with this node as its only member, unless a peer is already a member of one. `begun` are peers
+    /// Creates a cluster with this node as its only member, unless a peer is already a member of one. `clustered_peers` are peers
     /// that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join one.
     ///
     /// # Errors
     /// Fails if this node or a peer is in a cluster already, [`wait_for_peers`] fails, the log cannot be written, or
     /// the consensus thread has stopped.
-    pub async fn bootstrap(&self, genesis: Genesis, begun: Vec<NodeId>) -> Result<(), BootstrapError> {
+    pub async fn bootstrap(&self, genesis: Genesis, clustered_peers: Vec<NodeId>) -> Result<(), BootstrapError> {
         if let Some(transport) = &self.transport {
             wait_for_peers(transport).await?;
-            self.ask(RaftNode::send_hello).await?;
+            self.call_node(RaftNode::send_hello).await?;
             sleep(HELLO_TIMEOUT).await;
         }
-        self.ask(move |node| {
+        self.call_node(move |node| {
             let joins = |id: &NodeId| node.join_candidates().any(|(candidate, _)| candidate == *id);
-            match begun.into_iter().find(|id| node.state().index == LogIndex::NONE && !joins(id)) {
+            match clustered_peers.into_iter().find(|id| node.state().index == LogIndex::NONE && !joins(id)) {
                 Some(other) => Err(BootstrapError::Elsewhere(other)),
                 None => node.bootstrap(genesis),
             }
@@ -342,9 +342,9 @@ impl Handle {
     /// - `lost` names this node or an unknown one;
     /// - this node is a witness, is in no cluster, or cannot use its log.
     pub async fn recover(&self, lost: BTreeSet<NodeId>, only_check: bool) -> Result<(), RecoverError> {
-        self.ask(RaftNode::query_members).await?;
+        self.call_node(RaftNode::query_members).await?;
         sleep(SURVEY_TIMEOUT).await;
-        self.ask(move |node| if only_check { node.check_recovery(&lost) } else { node.recover(&lost) }).await?
+        self.call_node(move |node| if only_check { node.check_recovery(&lost) } else { node.recover(&lost) }).await?
     }
 
     /// Replaces the committed state by that of another node, because the audit found a difference.
@@ -381,10 +381,11 @@ impl Handle {
     }
 }
 
-/// Waits until each peer is connected or has had time for it.
+/// Waits until all peers are connected, or the connect timeout has passed.
 ///
 /// # Errors
-/// A peer does not know this node, or this node does not know one of its cluster. Then there may be a cluster already.
+/// A peer rejects this node, or a node that is not configured here tries to connect. Either suggests that a cluster
+/// exists already.
 pub async fn wait_for_peers(transport: &Transport) -> Result<(), BootstrapError> {
     let deadline = Time::now() + CONNECT_TIMEOUT;
     loop {
@@ -398,6 +399,6 @@ pub async fn wait_for_peers(transport: &Transport) -> Result<(), BootstrapError>
         if peers.values().all(|counters| counters.connected) || Time::now() > deadline {
             return Ok(());
         }
-        sleep(RETRY).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }

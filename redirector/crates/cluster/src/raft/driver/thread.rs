@@ -31,7 +31,7 @@ pub(super) struct Thread {
     pub(super) overview: watch::Sender<ConsensusOverview>,
     pub(super) events: broadcast::Sender<Event>,
     /// When this node last had a quorum, and applied an entry or had none waiting.
-    pub(super) progress: Arc<AtomicCell<Time>>,
+    pub(super) last_progress: Arc<AtomicCell<Time>>,
     /// Set to stop the thread. It is notified after the log is closed.
     pub(super) ended: Option<oneshot::Sender<()>>,
 }
@@ -42,20 +42,21 @@ impl Thread {
         waker.register();
         let mut next_tick = Time::now() + TICK;
         let mut next_round = Time::now();
-        self.act();
+        self.run_effects();
         loop {
-            // Before a message: the deferred ticks would otherwise count as silence after it.
+            // Deferred ticks run before the next message. After it, they would count towards the election timeout that
+            // the message has just reset.
             let now = Time::now();
             next_tick = next_tick.max(now - MAX_CATCH_UP * TICK);
             while next_tick <= now {
                 next_tick += TICK;
                 self.coordinator.tick();
-                self.act();
+                self.run_effects();
             }
             match calls.try_recv() {
                 Ok(call) => {
                     call(&mut self);
-                    self.act();
+                    self.run_effects();
                 }
                 Err(TryRecvError::Empty) => {
                     waker.wait(next_round.min(next_tick + TICK * self.coordinator.idle_ticks()))
@@ -72,12 +73,12 @@ impl Thread {
             if now >= next_round {
                 next_round = now + ROUND;
                 self.coordinator.round(now);
-                self.act();
+                self.run_effects();
             }
         }
     }
 
-    pub(super) fn act(&mut self) {
+    pub(super) fn run_effects(&mut self) {
         while let Some(effect) = self.coordinator.poll() {
             match effect {
                 Effect::Send { to, bytes } => {
@@ -121,7 +122,7 @@ impl Thread {
         let overview = self.coordinator.overview();
         let status = &overview.status;
         if status.has_quorum && (has_new_state || status.applied >= status.last) {
-            self.progress.store(Time::now());
+            self.last_progress.store(Time::now());
         }
         self.overview.send_if_modified(|published| {
             let has_changed = *published != overview;

@@ -29,14 +29,14 @@ use serde::{Deserialize, Serialize};
 use super::message::{Entry, Snapshot};
 
 /// Entries kept before a snapshot. So a peer that is slightly behind needs no snapshot.
-const TAIL: u64 = 256;
+const RETAINED_ENTRIES: u64 = 256;
 
 /// The owner of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster id. A log of another cluster is not opened.
     pub cluster: u32,
-    /// The node.
+    /// The node id. A log of another node is not opened.
     pub node: NodeId,
     /// UUID of the disk.
     pub disk: u128,
@@ -48,16 +48,23 @@ struct Position {
     term: u64,
     vote: u64,
     commit: u64,
-    /// Index and term of the entry before the first one kept.
-    base: (u64, u64),
-    snapshot: (u64, u64),
+    /// The entry before the first one kept.
+    base: EntryId,
+    /// The last entry that the snapshot covers.
+    snapshot: EntryId,
     last: u64,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct EntryId {
+    index: u64,
+    term: u64,
+}
+
 impl Position {
-    fn is_sound(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let Self { commit, base, snapshot, last, .. } = self;
-        base.0 <= snapshot.0 && snapshot.0 <= *commit && commit <= last
+        base.index <= snapshot.index && snapshot.index <= *commit && commit <= last
     }
 }
 
@@ -103,22 +110,27 @@ pub struct Log<D> {
     snapshot: Option<Snapshot>,
     entries: BTreeMap<u64, eraftpb::Entry>,
     /// Whether Raft needs a newer snapshot, for example for a peer that is not in the present one.
-    pub(super) needs_newer: Cell<bool>,
+    pub(super) needs_newer_snapshot: Cell<bool>,
 }
 
 impl<D: Disk> Log<D> {
-    /// Creates a log on an empty disk. An error returns the disk.
-    pub(crate) fn create(disk: D, identity: Identity) -> Result<Self, (D, io::Error)> {
-        let position = Position::default();
-        let mut log = Self {
+    /// Creates a log with nothing loaded into memory yet.
+    fn new(disk: D, identity: Identity, position: Position) -> Self {
+        Self {
             disk,
             identity,
             position,
             sealed: Vec::new(),
             snapshot: None,
             entries: BTreeMap::new(),
-            needs_newer: Cell::new(false),
-        };
+            needs_newer_snapshot: Cell::new(false),
+        }
+    }
+
+    /// Creates a log on an empty disk. An error returns the disk.
+    pub(crate) fn create(disk: D, identity: Identity) -> Result<Self, (D, io::Error)> {
+        let position = Position::default();
+        let mut log = Self::new(disk, identity, position);
         let mut batch = Batch::default();
         batch.puts.push((key(Kind::Identity, 0), codec::seal(Kind::Identity, 0, &identity)));
         match log.write(batch, position) {
@@ -128,7 +140,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns whether an entry may still be replaced, since it is not known to be committed.
-    pub(crate) fn is_open(&self, index: u64) -> bool {
+    pub(crate) fn is_uncommitted(&self, index: u64) -> bool {
         index > self.position.commit
     }
 
@@ -188,12 +200,13 @@ impl<D: Disk> Log<D> {
         self.position.commit = self.position.commit.max(commit);
     }
 
-    /// Stores a snapshot and drops the entries before it, except the last `TAIL`. After an error nothing has changed.
+    /// Stores a snapshot and drops the entries before it, except the last `RETAINED_ENTRIES`. After an error nothing has changed.
     pub(crate) fn compact(&mut self, snapshot: Snapshot) -> io::Result<()> {
         let mut position = self.position;
-        let base = snapshot.index().saturating_sub(TAIL).max(position.base.0);
-        position.base = (base, self.entries.get(&base).map_or(position.base.1, |entry| entry.term));
-        position.snapshot = (snapshot.index(), snapshot.term);
+        let base = snapshot.index().saturating_sub(RETAINED_ENTRIES).max(position.base.index);
+        position.base =
+            EntryId { index: base, term: self.entries.get(&base).map_or(position.base.term, |entry| entry.term) };
+        position.snapshot = EntryId { index: snapshot.index(), term: snapshot.term };
         position.commit = position.commit.max(snapshot.index());
         let mut batch = Batch::default();
         batch.drops.push(key(Kind::Snapshot, 0)..=key(Kind::Snapshot, u64::MAX));
@@ -204,7 +217,7 @@ impl<D: Disk> Log<D> {
         self.entries = self.entries.split_off(&(base + 1));
         self.sealed = sealed;
         self.snapshot = Some(snapshot);
-        self.needs_newer.set(false);
+        self.needs_newer_snapshot.set(false);
         Ok(())
     }
 
@@ -218,6 +231,7 @@ impl<D: Disk> Log<D> {
 
     /// Drops all entries from an index on, because the committed entry at that index has another term.
     pub(crate) fn truncate(&mut self, from: u64) -> io::Result<()> {
+        debug_assert!(self.is_uncommitted(from), "a committed entry is never dropped");
         let mut batch = Batch::default();
         drop_entries(&mut batch, from, u64::MAX);
         self.write(batch, Position { last: from - 1, ..self.position })?;
@@ -229,7 +243,7 @@ impl<D: Disk> Log<D> {
     /// since this node may have acknowledged them to a leader.
     pub(crate) fn adopt(&mut self, snapshot: Snapshot, damage: &mut Damage) -> io::Result<()> {
         let index = snapshot.index();
-        let own = raft::Storage::term(self, index).ok().or(damage.entries.get(&index).map(|mark| mark.term));
+        let own = raft::Storage::term(self, index).ok().or(damage.entries.get(&index).map(|checksum| checksum.term));
         let follows = own == Some(snapshot.term);
         let is_kept = |at: &u64| follows && *at > index;
         let mut batch = Batch::default();
@@ -237,7 +251,7 @@ impl<D: Disk> Log<D> {
         let last = if follows { self.position.last } else { index };
         batch.puts.extend(self.entries.iter().filter(|(at, _)| is_kept(at)).flat_map(|(_, entry)| records_of(entry)));
         let damaged = damage.entries.iter().filter(|(at, _)| is_kept(at));
-        batch.puts.extend(damaged.map(|(&at, mark)| mark_record(at, mark)));
+        batch.puts.extend(damaged.map(|(&at, checksum)| checksum_record(at, checksum)));
         self.write(batch, Position { last, ..position })?;
         self.entries.retain(|at, _| is_kept(at));
         damage.entries.retain(|at, _| is_kept(at));
@@ -271,14 +285,14 @@ impl<D: Disk> Log<D> {
 
 /// Replaces the whole log by a snapshot. Returns the new position.
 fn replaced_by(snapshot: &Snapshot, position: Position, batch: &mut Batch) -> Position {
-    let at = (snapshot.index(), snapshot.term);
+    let at = EntryId { index: snapshot.index(), term: snapshot.term };
     drop_entries(batch, 0, u64::MAX);
     batch.drops.push(key(Kind::Snapshot, 0)..=key(Kind::Snapshot, u64::MAX));
-    batch.puts.push((key(Kind::Snapshot, at.0), snapshot.seal()));
-    let term = position.term.max(at.1);
-    let commit = position.commit.max(at.0);
+    batch.puts.push((key(Kind::Snapshot, at.index), snapshot.seal()));
+    let term = position.term.max(at.term);
+    let commit = position.commit.max(at.index);
     let vote = if term == position.term { position.vote } else { 0 };
-    Position { term, vote, commit, base: at, snapshot: at, last: at.0 }
+    Position { term, vote, commit, base: at, snapshot: at, last: at.index }
 }
 
 fn drop_entries(batch: &mut Batch, from: u64, to: u64) {
@@ -290,21 +304,18 @@ fn drop_entries(batch: &mut Batch, from: u64, to: u64) {
 fn records_of(entry: &eraftpb::Entry) -> [(Key, Vec<u8>); 2] {
     let entry = Entry::from(entry);
     let sealed = codec::seal(Kind::Entry, entry.index, &entry);
-    let mark = EntryChecksum { term: entry.term, checksum: crc32c::crc32c(&sealed) };
-    [(key(Kind::Entry, entry.index), sealed), mark_record(entry.index, &mark)]
+    let checksum = EntryChecksum { term: entry.term, checksum: crc32c::crc32c(&sealed) };
+    [(key(Kind::Entry, entry.index), sealed), checksum_record(entry.index, &checksum)]
 }
 
-fn mark_record(index: u64, mark: &EntryChecksum) -> (Key, Vec<u8>) {
-    (key(Kind::Mark, index), codec::seal(Kind::Mark, index, mark))
+fn checksum_record(index: u64, checksum: &EntryChecksum) -> (Key, Vec<u8>) {
+    (key(Kind::Mark, index), codec::seal(Kind::Mark, index, checksum))
 }
 
 impl<D: Disk> raft::Storage for Log<D> {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let mut hard_state = HardState::default();
         let Position { term, vote, commit, .. } = self.position;
-        hard_state.term = term;
-        hard_state.vote = vote;
-        hard_state.commit = commit;
+        let hard_state = HardState { term, vote, commit, ..HardState::default() };
         let conf_state = |snapshot: &Snapshot| ConfState::from((snapshot.voters.clone(), snapshot.learners.clone()));
         Ok(RaftState::new(hard_state, self.snapshot.as_ref().map(conf_state).unwrap_or_default()))
     }
@@ -316,7 +327,7 @@ impl<D: Disk> raft::Storage for Log<D> {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
-        if low <= self.position.base.0 {
+        if low <= self.position.base.index {
             return Err(StorageError::Compacted.into());
         }
         let mut entries: Vec<_> = self.entries.range(low..high).map(|(_, entry)| entry.clone()).collect();
@@ -325,18 +336,18 @@ impl<D: Disk> raft::Storage for Log<D> {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.position.base.0 {
-            return Ok(self.position.base.1);
+        if index == self.position.base.index {
+            return Ok(self.position.base.term);
         }
         match self.entries.get(&index) {
             Some(entry) => Ok(entry.term),
-            None if index < self.position.base.0 => Err(StorageError::Compacted.into()),
+            None if index < self.position.base.index => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.position.base.0 + 1)
+        Ok(self.position.base.index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -349,7 +360,7 @@ impl<D: Disk> raft::Storage for Log<D> {
                 Ok(snapshot.to_raft(&self.sealed))
             }
             _ => {
-                self.needs_newer.set(true);
+                self.needs_newer_snapshot.set(true);
                 Err(StorageError::SnapshotTemporarilyUnavailable.into())
             }
         }

@@ -1,6 +1,5 @@
 //! Reads and checks the log on a disk at start.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
 
@@ -9,7 +8,7 @@ use redirector_policy::codec::{FrameError, Kind};
 use redirector_types::node::NodeId;
 
 use super::disk::{Batch, Disk, Key, key};
-use super::{Damage, EntryChecksum, Identity, Log, Position};
+use super::{Damage, EntryChecksum, EntryId, Identity, Log, Position, checksum_record};
 use crate::raft::message::Entry;
 
 /// Content of a disk.
@@ -61,38 +60,30 @@ impl<D: Disk> OpenedLog<D> {
         let Some(position) = record::<Position>(&records, Kind::Position, 0, "vote")? else {
             return Ok(Self::Lost(disk, lost("vote")));
         };
-        if !position.is_sound() {
+        if !position.is_valid() {
             return Ok(Self::Lost(disk, lost("vote")));
         }
-        let mut log = Log {
-            disk,
-            identity,
-            position,
-            sealed: Vec::new(),
-            snapshot: None,
-            entries: BTreeMap::new(),
-            needs_newer: Cell::new(false),
-        };
+        let mut log = Log::new(disk, identity, position);
         let mut damage = Damage::default();
-        if position.snapshot.0 > 0 {
-            log.snapshot = record(&records, Kind::Snapshot, position.snapshot.0, "snapshot")?;
+        if position.snapshot.index > 0 {
+            log.snapshot = record(&records, Kind::Snapshot, position.snapshot.index, "snapshot")?;
             match &log.snapshot {
                 Some(snapshot) => log.sealed = snapshot.seal(),
-                None => damage.snapshot = Some(position.snapshot.0),
+                None => damage.snapshot = Some(position.snapshot.index),
             }
         }
         let mut repair = Batch::default();
-        for index in position.base.0 + 1..=position.last {
+        for index in position.base.index + 1..=position.last {
             let entry = record::<Entry>(&records, Kind::Entry, index, "entry")?;
             match (entry, record::<EntryChecksum>(&records, Kind::Mark, index, "mark")?) {
-                (Some(entry), mark) => {
-                    let own = EntryChecksum::of(&entry);
-                    if mark != Some(own) {
-                        repair.puts.push((key(Kind::Mark, index), codec::seal(Kind::Mark, index, &own)));
+                (Some(entry), checksum) => {
+                    let computed = EntryChecksum::of(&entry);
+                    if checksum != Some(computed) {
+                        repair.puts.push(checksum_record(index, &computed));
                     }
                     log.entries.insert(index, entry.into());
                 }
-                (None, Some(mark)) => drop(damage.entries.insert(index, mark)),
+                (None, Some(checksum)) => drop(damage.entries.insert(index, checksum)),
                 (None, None) => return Ok(Self::Lost(log.disk, lost(&format!("entry {index}")))),
             }
         }
@@ -129,8 +120,8 @@ impl<D> Log<D> {
     /// with the next write.
     fn drop_covered(&mut self, damage: &mut Damage) {
         let Some(snapshot) = &self.snapshot else { return };
-        let Some((&base, &mark)) = damage.entries.range(..=snapshot.index()).next_back() else { return };
-        self.position.base = (base, mark.term);
+        let Some((&base, &checksum)) = damage.entries.range(..=snapshot.index()).next_back() else { return };
+        self.position.base = EntryId { index: base, term: checksum.term };
         self.entries = self.entries.split_off(&(base + 1));
         damage.entries = damage.entries.split_off(&(base + 1));
         tracing::warn!(index = base, "damaged log entries dropped: the snapshot covers them");

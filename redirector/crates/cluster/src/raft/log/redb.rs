@@ -14,7 +14,7 @@ use super::disk::{Batch, Disk, Key};
 const RECORDS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("records");
 
 /// Cache size of `redb` in bytes. It is small, since the log keeps its entries in memory anyway.
-const CACHE: usize = 1 << 20;
+const CACHE_BYTES: usize = 1 << 20;
 
 /// Space that the file owns beyond its end. That is enough for more than a thousand changes of standby groups.
 const RESERVE_BYTES: u64 = 2 << 20;
@@ -38,13 +38,13 @@ impl File {
             Some(database) => database,
             None => catch_panic(|| open(&self.path)).map_err(|error| self.with_path(error))?,
         };
-        let done = catch_panic(|| work(&database));
-        match &done {
+        let result = catch_panic(|| work(&database));
+        match &result {
             Ok(_) => self.database = Some(database),
             Err(_) => close(database),
         }
         reserve(&self.path);
-        done.map_err(|error| self.with_path(error))
+        result.map_err(|error| self.with_path(error))
     }
 
     fn with_path(&self, error: io::Error) -> io::Error {
@@ -57,7 +57,7 @@ fn open(path: &PathBuf) -> Result<Database, redb::Error> {
         fs::create_dir_all(directory).map_err(StorageError::from)?;
     }
     let is_new = !fs::exists(path).map_err(StorageError::from)?;
-    let database = Database::builder().set_cache_size(CACHE).create(path);
+    let database = Database::builder().set_cache_size(CACHE_BYTES).create(path);
     if is_new && database.is_err() {
         // A full disk leaves a part of the file, which would count as a damaged log.
         let _ = fs::remove_file(path);
@@ -82,7 +82,7 @@ fn reserve(path: &Path) {
 /// Maps errors to [`io::Error`]. `redb` panics on some damaged files; these count as damage too.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
     match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(Ok(done)) => Ok(done),
+        Ok(Ok(result)) => Ok(result),
         Ok(Err(redb::Error::Io(error))) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
         Ok(Err(error @ (redb::Error::DatabaseAlreadyOpen | redb::Error::UpgradeRequired(_)))) => {
             Err(io::Error::other(error))

@@ -56,7 +56,7 @@ fn is_correct_or_reported<D: Disk>(opening: Result<OpenedLog<D>, OpenError>, goo
                 && (snapshot == good.snapshot || snapshot.is_none() && damage.snapshot.is_some())
                 && entries.iter().all(|entry| good.entries.get(&entry.index) == Some(entry))
                 && damage.entries.iter().all(|(index, forwarded_by)| forwarded_by.term == good.term(*index).unwrap())
-                && all.len() == (position.last - position.base.0) as usize
+                && all.len() == (position.last - position.base.index) as usize
                 && position.last == good.position.last
         }
         Ok(OpenedLog::Lost(..)) => true,

@@ -63,8 +63,8 @@ impl<D: Disk> Running<D> {
                     self.learners = conf_state.learners;
                     self.voters.sort_unstable();
                     self.learners.sort_unstable();
-                    // The commit index must not wait for the next write. After a restart of all nodes, they would
-                    // count the old voters, of which too few may be left.
+                    // Persist the commit index now. Otherwise, after a restart of all nodes, they would need a quorum
+                    // of the old voters, of which too few may be left.
                     let is_written = self.raw.mut_store().persist(None, &[], None).is_ok();
                     own.counters.disk_failures += u64::from(!is_written);
                 }
@@ -103,20 +103,15 @@ impl<D: Disk> Running<D> {
             return;
         }
         own.state = Arc::new(state);
-        if let Some(snapshot) = self.snapshot(&own.state)
-            && let Err(error) = self.raw.mut_store().compact(snapshot)
-        {
-            own.record_disk_failure(&error);
-        }
+        self.store_snapshot(own);
         own.out.push(Action::Event(Event::Refetched { from, index: own.state.index }));
         own.out.push(Action::StateChanged);
     }
 
     /// Returns how many voters are known to have a committed entry on disk: at least a quorum.
     fn count_durable(&self, index: u64) -> usize {
-        let has =
-            |membership: &&u64| self.raft().prs().get(**membership).is_some_and(|progress| progress.matched >= index);
-        let known = self.voters.iter().filter(has).count();
+        let has_entry = |voter: &&u64| self.raft().prs().get(**voter).is_some_and(|progress| progress.matched >= index);
+        let known = self.voters.iter().filter(has_entry).count();
         known.max(self.voters.len() / 2 + 1)
     }
 
@@ -131,10 +126,14 @@ impl<D: Disk> Running<D> {
     pub(super) fn compact(&mut self, own: &mut NodeCommon) {
         let kept = self.log().snapshot().map_or(0, |(snapshot, _)| snapshot.index());
         let is_due = own.state.index.0 >= kept + own.config.snapshot_every
-            || self.log().needs_newer.get() && own.state.index.0 > kept;
-        if self.held.is_some() || self.stopped.is_some() || !is_due {
+            || self.log().needs_newer_snapshot.get() && own.state.index.0 > kept;
+        if self.unwritten.is_some() || self.stopped.is_some() || !is_due {
             return;
         }
+        self.store_snapshot(own);
+    }
+
+    fn store_snapshot(&mut self, own: &mut NodeCommon) {
         if let Some(snapshot) = self.snapshot(&own.state)
             && let Err(error) = self.raw.mut_store().compact(snapshot)
         {

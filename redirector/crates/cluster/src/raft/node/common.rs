@@ -13,10 +13,13 @@ use crate::raft::log::disk::Disk;
 use crate::raft::log::{Damage, Identity, Log, OpenError, OpenedLog};
 use crate::raft::message::{Body, Envelope};
 
+/// How long a node's announcement of its cluster counts: four times the interval of announcements.
+const ANNOUNCEMENT_VALID_TICKS: u64 = 8 * RETRY_TICKS;
+
 impl NodeCommon {
     /// Returns a node that recently said it is a member of a cluster.
     pub(super) fn bootstrapped_peer(&self) -> Option<NodeId> {
-        self.bootstrapped.iter().find(|(_, (at, _))| self.tick - at <= 8 * RETRY_TICKS).map(|(&node, _)| node)
+        self.bootstrapped.iter().find(|(_, (at, _))| self.tick - at <= ANNOUNCEMENT_VALID_TICKS).map(|(&node, _)| node)
     }
 
     /// Returns whether a node votes or learns in this node's cluster. Others may be members by the configuration only.
@@ -32,7 +35,7 @@ impl NodeCommon {
 
     /// Returns the nodes that are in a cluster without this node. Their disks are not those that have joined here.
     pub(super) fn rivals(&self) -> BTreeSet<NodeId> {
-        let current = self.bootstrapped.iter().filter(|(_, (at, _))| self.tick - at <= 8 * RETRY_TICKS);
+        let current = self.bootstrapped.iter().filter(|(_, (at, _))| self.tick - at <= ANNOUNCEMENT_VALID_TICKS);
         current.filter(|(node, (_, disk))| !self.is_disk_of(**node, *disk)).map(|(&node, _)| node).collect()
     }
 
@@ -92,11 +95,7 @@ impl NodeCommon {
         if damage.is_empty() {
             return match Running::start(self, log) {
                 Ok(running) => Phase::Running(Box::new(running)),
-                Err(why) => {
-                    self.counters.stopped = Some(why.clone());
-                    self.out.push(Action::Event(Event::Stopped(why)));
-                    Phase::Stopped
-                }
+                Err(why) => self.stop(why),
             };
         }
         let entries = damage.entries.len();
@@ -107,6 +106,13 @@ impl NodeCommon {
             return self.rejoin(log.disk, "records are damaged, and there is no peer to fetch them from".to_owned());
         }
         Phase::Repairing(Box::new(Repair::new(log, damage)))
+    }
+
+    /// Records why consensus stops on this node.
+    pub(super) fn stop<D: Disk>(&mut self, why: String) -> Phase<D> {
+        self.counters.stopped = Some(why.clone());
+        self.out.push(Action::Event(Event::Stopped(why)));
+        Phase::Stopped
     }
 
     /// Returns all other known nodes.

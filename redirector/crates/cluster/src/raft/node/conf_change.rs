@@ -4,28 +4,24 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use redirector_policy::state::{ClusterState, Command};
 use redirector_types::node::NodeId;
 
-use crate::raft::message::number;
+use crate::raft::message::raft_id;
 
 /// Returns how a command changes voters and learners. `None` if it does not.
 pub(super) fn conf_change(state: &ClusterState, command: &Command) -> Option<ConfChangeV2> {
     let membership = |id: &NodeId| state.members.get(id).and_then(|member| member.membership);
-    let (kind, membership) = match command {
+    let (kind, target) = match command {
         Command::Join { id, disk, .. } | Command::JoinWitness { id, disk, .. } => {
-            (ConfChangeType::AddLearnerNode, number(*id, *disk))
+            (ConfChangeType::AddLearnerNode, raft_id(*id, *disk))
         }
-        Command::Promote { id, disk } => (ConfChangeType::AddNode, number(*id, *disk)),
+        Command::Promote { id, disk } => (ConfChangeType::AddNode, raft_id(*id, *disk)),
         // raft-rs makes a voter a learner by this change too.
-        Command::Demote { id, disk } => (ConfChangeType::AddLearnerNode, number(*id, *disk)),
-        Command::RemoveDisk { id, disk } => (ConfChangeType::RemoveNode, number(*id, *disk)),
-        Command::Leave(id) => (ConfChangeType::RemoveNode, number(*id, membership(id)?.disk)),
+        Command::Demote { id, disk } => (ConfChangeType::AddLearnerNode, raft_id(*id, *disk)),
+        Command::RemoveDisk { id, disk } => (ConfChangeType::RemoveNode, raft_id(*id, *disk)),
+        Command::Leave(id) => (ConfChangeType::RemoveNode, raft_id(*id, membership(id)?.disk)),
         _ => return None,
     };
-    let mut single = ConfChangeSingle::default();
-    single.set_change_type(kind);
-    single.node_id = membership;
-    let mut change = ConfChangeV2::default();
-    change.set_changes(vec![single].into());
-    Some(change)
+    let single = ConfChangeSingle { change_type: kind, node_id: target, ..ConfChangeSingle::default() };
+    Some(ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() })
 }
 
 /// Returns whether a voter has no vote after a change.

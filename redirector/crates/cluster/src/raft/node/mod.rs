@@ -46,14 +46,14 @@ use redirector_policy::raft_status::JoinCandidate;
 use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_policy::version::SupportedVersions;
 use redirector_types::node::NodeId;
-use repair::{Done, Repair};
+use repair::{Repair, RepairProgress};
 use rng::SeededRng;
 use running::Running;
 pub use status::Counters;
 
 use super::log::disk::Disk;
 use super::log::{Damage, Identity, Log, OpenError};
-use super::message::{Body, Envelope, Snapshot, number};
+use super::message::{Body, Envelope, Snapshot, raft_id};
 
 /// Ticks between a leader's Raft heartbeats.
 pub(crate) const HEARTBEAT: usize = 5;
@@ -66,7 +66,7 @@ pub(crate) const ELECTION: usize = 25;
 const RETRY_TICKS: u64 = 25;
 
 /// Ticks after which a proposal that is neither committed nor replaced gets the result unknown.
-const PROPOSAL_TIMEOUT: u64 = 250;
+const PROPOSAL_TIMEOUT_TICKS: u64 = 250;
 
 /// Attempts to fetch the committed state from another node. A response is useless if its index is newer than this
 /// node's.
@@ -138,10 +138,10 @@ impl<D: Disk> RaftNode<D> {
     pub fn new(config: RaftConfig, disk: D) -> Result<Self, OpenError> {
         let mut own = NodeCommon { rng: SeededRng::new(config.seed), config, ..NodeCommon::default() };
         let phase = own.open(disk)?;
-        let mut machine = Self { own, phase };
-        machine.try_create_empty_log();
-        machine.check_stopped();
-        Ok(machine)
+        let mut node = Self { own, phase };
+        node.try_create_empty_log();
+        node.check_stopped();
+        Ok(node)
     }
 
     /// Creates a cluster with this node as its only member. `genesis` creates the state from the UUID of this node's
@@ -162,7 +162,7 @@ impl<D: Disk> RaftNode<D> {
             Phase::Running(running) if running.log().snapshot().is_none() && running.raft().term == 0 => {
                 let mut log = running.into_log();
                 let identity = log.identity;
-                let voters = vec![number(identity.node, identity.disk)];
+                let voters = vec![raft_id(identity.node, identity.disk)];
                 let snapshot = Snapshot { term: 1, voters, learners: Vec::new(), state: genesis(identity.disk) };
                 let written = log.persist(Some(snapshot), &[], None);
                 self.phase = self.own.begin(log, Damage::default());
@@ -195,34 +195,28 @@ impl<D: Disk> RaftNode<D> {
 
     /// Handles a message. The transport has authenticated the sender.
     pub(crate) fn handle_message(&mut self, from: NodeId, bytes: &[u8]) {
-        let letter = match Envelope::open(self.own.config.cluster, bytes) {
-            Ok(letter) if from != self.own.config.node => letter,
+        let envelope = match Envelope::open(self.own.config.cluster, bytes) {
+            Ok(envelope) if from != self.own.config.node => envelope,
             rejected => return self.reject(from, rejected.err().unwrap_or(FrameError::Foreign)),
         };
         self.own.last_heard.insert(from, self.own.tick);
-        if self.own.state.removed_disks.contains(&letter.disk) {
+        if self.own.state.removed_disks.contains(&envelope.disk) {
             let disk = self.log().map_or(0, |log| log.identity.disk);
-            self.own.send(from, disk, Body::Removed(letter.disk));
+            self.own.send(from, disk, Body::Removed(envelope.disk));
             return;
         }
         let tick = self.own.tick;
         let disk = self.log().map(|log| log.identity.disk);
-        match (letter.body, &mut self.phase) {
+        match (envelope.body, &mut self.phase) {
             (Body::Hello { incarnation, address, weight, versions }, _) => {
-                let disk = letter.disk;
-                self.handle_hello(
-                    from,
-                    versions,
-                    JoinCandidate { disk, incarnation, address, weight, witness: false, tick },
-                );
+                let candidate =
+                    JoinCandidate { disk: envelope.disk, incarnation, address, weight, witness: false, tick };
+                self.handle_hello(from, versions, candidate);
             }
             (Body::Witness { address, versions }, _) => {
-                let disk = letter.disk;
-                self.handle_hello(
-                    from,
-                    versions,
-                    JoinCandidate { disk, incarnation: 0, address, weight: 0, witness: true, tick },
-                );
+                let disk = envelope.disk;
+                let candidate = JoinCandidate { disk, incarnation: 0, address, weight: 0, witness: true, tick };
+                self.handle_hello(from, versions, candidate);
             }
             (Body::Survey, Phase::Running(running)) => {
                 let disk = running.log().identity.disk;
@@ -231,7 +225,7 @@ impl<D: Disk> RaftNode<D> {
             }
             (Body::Surveyed { term, last }, _) => {
                 // A member that has lost its disk has no vote.
-                if self.own.is_disk_of(from, letter.disk) {
+                if self.own.is_disk_of(from, envelope.disk) {
                     self.own.surveyed.insert(from, ((term, last), tick));
                 }
             }
@@ -242,16 +236,18 @@ impl<D: Disk> RaftNode<D> {
                 self.rejoin_as_new(from);
             }
             (Body::Unsupported(version), Phase::Running(running))
-                if self.own.state.members.is_empty() || self.own.is_disk_of(from, letter.disk) =>
+                if self.own.state.members.is_empty() || self.own.is_disk_of(from, envelope.disk) =>
             {
                 running.require(&self.own, version);
             }
-            (Body::Begun, _) => self.own.handle_cluster_announcement(from, letter.disk),
-            (Body::Raft(step), Phase::Running(running)) => running.handle(&mut self.own, from, letter.disk, step),
+            (Body::Begun, _) => self.own.handle_cluster_announcement(from, envelope.disk),
+            (Body::Raft(message), Phase::Running(running)) => {
+                running.handle(&mut self.own, from, envelope.disk, message)
+            }
             (Body::Fetch { entries, snapshot }, Phase::Running(running)) => {
                 let commit = running.raft().raft_log.committed;
-                let now = || running.snapshot(&self.own.state);
-                let body = repair::respond(running.log(), commit, &entries, snapshot, now);
+                let take_snapshot = || running.snapshot(&self.own.state);
+                let body = repair::respond(running.log(), commit, &entries, snapshot, take_snapshot);
                 self.own.send(from, running.log().identity.disk, body);
             }
             (Body::Fetch { entries, snapshot }, Phase::Repairing(repair)) => {
@@ -264,8 +260,8 @@ impl<D: Disk> RaftNode<D> {
                 running.install_state(&mut self.own, from, &snapshot);
             }
             (Body::Fetched { entries, commit, snapshot }, Phase::Repairing(repair)) => {
-                let done = repair.take(&mut self.own, from, entries, commit, snapshot);
-                self.end_repair(done);
+                let progress = repair.handle_fetched(&mut self.own, from, entries, commit, snapshot);
+                self.end_repair(progress);
             }
             _ => self.own.counters.out_of_turn += 1,
         }
@@ -366,10 +362,7 @@ impl<D: Disk> RaftNode<D> {
         let Phase::Unread(disk) = std::mem::replace(&mut self.phase, Phase::Stopped) else { return };
         match self.own.open(disk) {
             Ok(phase) => self.phase = phase,
-            Err(error) => {
-                self.own.out.push(Action::Event(Event::Stopped(error.to_string())));
-                self.own.counters.stopped = Some(error.to_string());
-            }
+            Err(error) => self.phase = self.own.stop(error.to_string()),
         }
         self.try_create_empty_log();
     }
@@ -391,12 +384,10 @@ impl<D: Disk> RaftNode<D> {
 
     /// Returns the join candidates heard recently, by node.
     pub(crate) fn join_candidates(&self) -> impl Iterator<Item = (NodeId, &JoinCandidate)> {
-        let is_one = |(id, candidate): &(&NodeId, &JoinCandidate)| {
-            let membership = self.own.state.members.get(id).and_then(|member| member.membership);
-            membership.is_none_or(|membership| membership.disk != candidate.disk)
-                && self.own.tick - candidate.tick <= 4 * RETRY_TICKS
+        let is_current = |(id, candidate): &(&NodeId, &JoinCandidate)| {
+            !self.own.is_disk_of(**id, candidate.disk) && self.own.tick - candidate.tick <= 4 * RETRY_TICKS
         };
-        self.own.join_candidates.iter().filter(is_one).map(|(&id, candidate)| (id, candidate))
+        self.own.join_candidates.iter().filter(is_current).map(|(&id, candidate)| (id, candidate))
     }
 
     /// Returns the disk, so that tests can damage it.
@@ -427,15 +418,15 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    fn end_repair(&mut self, done: Done) {
-        if done == Done::NotYet {
+    fn end_repair(&mut self, progress: RepairProgress) {
+        if progress == RepairProgress::Incomplete {
             return;
         }
         match std::mem::replace(&mut self.phase, Phase::Stopped) {
             Phase::Repairing(repair) => {
                 let Repair { log, damage, .. } = *repair;
-                self.phase = match done {
-                    Done::GaveUp => self.own.rejoin(log.disk, "no peer has the damaged records".to_owned()),
+                self.phase = match progress {
+                    RepairProgress::GaveUp => self.own.rejoin(log.disk, "no peer has the damaged records".to_owned()),
                     _ => self.own.begin(log, damage),
                 };
                 self.try_create_empty_log();
@@ -451,9 +442,7 @@ impl<D: Disk> RaftNode<D> {
         }
         if let Some(why) = running.stopped.take() {
             running.expire_proposals(&mut self.own, 0);
-            self.own.out.push(Action::Event(Event::Stopped(why.clone())));
-            self.own.counters.stopped = Some(why);
-            self.phase = Phase::Stopped;
+            self.phase = self.own.stop(why);
         }
     }
 }

@@ -27,14 +27,15 @@ pub(super) struct Repair<D> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Done {
-    NotYet,
-    Whole,
+pub(super) enum RepairProgress {
+    Incomplete,
+    Complete,
     GaveUp,
 }
 
 impl<D: Disk> Repair<D> {
     pub(super) fn new(log: Log<D>, damage: Damage) -> Self {
+        debug_assert!(!damage.is_empty(), "an intact log needs no repair");
         Self { log, damage, useless_responses: BTreeMap::new() }
     }
 
@@ -48,36 +49,38 @@ impl<D: Disk> Repair<D> {
         }
     }
 
-    pub(super) fn take(
+    /// Restores what it can from a peer's response.
+    pub(super) fn handle_fetched(
         &mut self,
         own: &mut NodeCommon,
         from: NodeId,
         entries: Vec<Entry>,
         commit: u64,
         snapshot: Option<Vec<u8>>,
-    ) -> Done {
+    ) -> RepairProgress {
         let before = self.damage.clone();
         let opened = snapshot.and_then(|sealed| Snapshot::open(codec::key(&sealed)?, &sealed).ok());
         let written = match opened.filter(|snapshot| self.needs_snapshot(snapshot)) {
             Some(snapshot) => self.log.adopt(snapshot, &mut self.damage),
             None => Ok(()),
         };
-        let written = written.and_then(|()| entries.into_iter().try_for_each(|entry| self.put(entry, commit)));
+        let written =
+            written.and_then(|()| entries.into_iter().try_for_each(|entry| self.restore_entry(entry, commit)));
         if let Err(error) = written {
             own.record_disk_failure(&error);
-            return Done::NotYet;
+            return RepairProgress::Incomplete;
         }
         own.record_disk_success();
         if self.damage.is_empty() {
             own.counters.repaired += 1;
             own.out.push(Action::Event(Event::Repaired { from }));
-            return Done::Whole;
+            return RepairProgress::Complete;
         }
         if self.damage == before {
             *self.useless_responses.entry(from).or_default() += 1;
         }
-        let without = self.useless_responses.values().filter(|&&count| count >= MAX_USELESS).count();
-        if without * 2 > own.peers().len() { Done::GaveUp } else { Done::NotYet }
+        let exhausted_peers = self.useless_responses.values().filter(|&&count| count >= MAX_USELESS).count();
+        if exhausted_peers * 2 > own.peers().len() { RepairProgress::GaveUp } else { RepairProgress::Incomplete }
     }
 
     /// Responds to a peer's request. Records that are damaged there may be intact here.
@@ -95,14 +98,14 @@ impl<D: Disk> Repair<D> {
 
     /// Restores an entry that equals the damaged one. If a committed entry of another term has this index, the damaged
     /// entry and all later ones were never committed, and are dropped.
-    fn put(&mut self, entry: Entry, commit: u64) -> std::io::Result<()> {
+    fn restore_entry(&mut self, entry: Entry, commit: u64) -> std::io::Result<()> {
         let index = entry.index;
         match self.damage.entries.get(&index) {
-            Some(&mark) if mark == EntryChecksum::of(&entry) => {
+            Some(&checksum) if checksum == EntryChecksum::of(&entry) => {
                 self.log.restore(entry)?;
                 self.damage.entries.remove(&index);
             }
-            Some(mark) if mark.term != entry.term && index <= commit && self.log.is_open(index) => {
+            Some(checksum) if checksum.term != entry.term && index <= commit && self.log.is_uncommitted(index) => {
                 self.log.truncate(index)?;
                 self.damage.entries.split_off(&index);
             }
@@ -112,13 +115,13 @@ impl<D: Disk> Repair<D> {
     }
 }
 
-/// Responds to a peer's request for records. `now` creates a snapshot of the present state.
+/// Responds to a peer's request for records. `take_snapshot` creates a snapshot of the present state.
 pub(super) fn respond<D: Disk>(
     log: &Log<D>,
     commit: u64,
     wanted: &[u64],
     snapshot: Option<u64>,
-    now: impl FnOnce() -> Option<Snapshot>,
+    take_snapshot: impl FnOnce() -> Option<Snapshot>,
 ) -> Body {
     let mut bytes = 0;
     let fits = |entry: &&raft::eraftpb::Entry| {
@@ -129,6 +132,6 @@ pub(super) fn respond<D: Disk>(
     let entries: Vec<Entry> = entries.map(Entry::from).collect();
     let kept_from = raft::Storage::first_index(log).unwrap_or(0);
     let needs_snapshot = snapshot.is_some() || wanted.iter().any(|&index| index < kept_from);
-    let snapshot = needs_snapshot.then(now).flatten().map(|snapshot| snapshot.seal());
+    let snapshot = needs_snapshot.then(take_snapshot).flatten().map(|snapshot| snapshot.seal());
     Body::Fetched { entries, commit, snapshot }
 }

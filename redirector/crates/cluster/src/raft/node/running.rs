@@ -12,17 +12,17 @@ use redirector_types::node::NodeId;
 
 use super::conf_change::{conf_change, demotes_or_removes_voter};
 use super::{
-    Action, COMMAND_BYTES, ELECTION, Event, HEARTBEAT, NodeCommon, PROPOSAL_TIMEOUT, ProposalError, ProposalId,
-    ProposeError, RETRY_TICKS, validate,
+    Action, COMMAND_BYTES, ELECTION, Event, HEARTBEAT, NodeCommon, PROPOSAL_TIMEOUT_TICKS, ProposalError, ProposalId,
+    ProposeError, RETRY_TICKS, RaftConfig, validate,
 };
 use crate::raft::log::Log;
 use crate::raft::log::disk::Disk;
-use crate::raft::message::{Body, RaftMessage, Snapshot, node_of, number};
+use crate::raft::message::{Body, RaftMessage, Snapshot, node_of, raft_id};
 
 const MESSAGE_BYTES: u64 = 1 << 20;
 
 /// Ticks after which the leader is late with a Raft heartbeat.
-const LATE: usize = HEARTBEAT + 3;
+const LEADER_LATE_TICKS: usize = HEARTBEAT + 3;
 
 /// Ticks after which an unacknowledged snapshot is sent again.
 const SNAPSHOT_RETRY_TICKS: u64 = 4 * RETRY_TICKS;
@@ -31,12 +31,14 @@ const SNAPSHOT_RETRY_TICKS: u64 = 4 * RETRY_TICKS;
 pub(super) struct Running<D: Disk> {
     pub(super) raw: RawNode<Log<D>>,
     /// Raft's output that the disk failed to write. Raft gets no input until it is written.
-    pub(super) held: Option<Box<Ready>>,
+    pub(super) unwritten: Option<Box<Ready>>,
     pub(super) voters: Vec<u64>,
     pub(super) learners: Vec<u64>,
-    timeout: usize,
+    election_timeout: usize,
     timeout_drawn_for: (u64, StateRole, usize),
+    /// This node's proposals without a result, by log index.
     pub(super) pending: BTreeMap<u64, Pending>,
+    /// The tick at which each Raft id was last sent a snapshot.
     snapshots_sent: BTreeMap<u64, u64>,
     pub(super) stopped: Option<String>,
     published_role: (Role, u64, Option<NodeId>),
@@ -57,7 +59,7 @@ impl<D: Disk> Running<D> {
             None => (0, Vec::new(), Vec::new()),
         };
         let config = raft::Config {
-            id: number(identity.node, identity.disk),
+            id: raft_id(identity.node, identity.disk),
             election_tick: ELECTION,
             heartbeat_tick: HEARTBEAT,
             applied,
@@ -71,10 +73,10 @@ impl<D: Disk> Running<D> {
         let raw = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
         let mut running = Self {
             raw,
-            held: None,
+            unwritten: None,
             voters,
             learners,
-            timeout: ELECTION + own.rng.below(ELECTION),
+            election_timeout: ELECTION + own.rng.below(ELECTION),
             timeout_drawn_for: (0, StateRole::Follower, 0),
             pending: BTreeMap::new(),
             snapshots_sent: BTreeMap::new(),
@@ -83,7 +85,7 @@ impl<D: Disk> Running<D> {
         };
         running.set_election_timeout(own);
         running.process_ready(own);
-        if running.voters == [config.id] && running.held.is_none() {
+        if running.voters == [config.id] && running.unwritten.is_none() {
             // This node is the only voter. If this fails, the next election timeout tries again.
             let _ = running.raw.campaign();
             running.set_election_timeout(own);
@@ -126,37 +128,37 @@ impl<D: Disk> Running<D> {
 
     pub(super) fn peers(&self, own: &NodeCommon) -> Vec<Peer> {
         let leads = self.raft().state == StateRole::Leader;
-        let peer = |&membership: &u64, votes| Peer {
-            id: node_of(membership),
+        let peer = |&id: &u64, votes| Peer {
+            id: node_of(id),
             votes,
-            matched: self.raft().prs().get(membership).filter(|_| leads).map(|progress| LogIndex(progress.matched)),
-            is_heard: own.is_reachable(node_of(membership)),
+            matched: self.raft().prs().get(id).filter(|_| leads).map(|progress| LogIndex(progress.matched)),
+            is_heard: own.is_reachable(node_of(id)),
         };
-        let voters = self.voters.iter().map(|membership| peer(membership, true));
-        voters.chain(self.learners.iter().map(|membership| peer(membership, false))).collect()
+        let voters = self.voters.iter().map(|id| peer(id, true));
+        voters.chain(self.learners.iter().map(|id| peer(id, false))).collect()
     }
 
     /// Returns whether a quorum of the voters is reachable. A leader knows. Other nodes assume it while there is a
     /// leader, which check-quorum ensures.
     pub(super) fn has_quorum(&self, own: &NodeCommon) -> bool {
-        let reachable = self.voters.iter().filter(|&&membership| own.is_reachable(node_of(membership))).count();
+        let reachable = self.voters.iter().filter(|&&id| own.is_reachable(node_of(id))).count();
         match self.raft().state {
             StateRole::Leader => reachable * 2 > self.voters.len(),
             _ => self.leader().is_some(),
         }
     }
 
-    pub(super) fn handle(&mut self, own: &mut NodeCommon, from: NodeId, disk: u128, step: RaftMessage) {
+    pub(super) fn handle(&mut self, own: &mut NodeCommon, from: NodeId, disk: u128, message: RaftMessage) {
         // A Raft id is bound to a disk. A node with a new disk has lost its log and its vote, so it must not act as the
         // voter that it was.
-        if step.from != number(from, disk) || step.to != self.raft().id {
+        if message.from != raft_id(from, disk) || message.to != self.raft().id {
             own.counters.wrong_membership += 1;
             return;
         }
-        let message = step.into_raft().filter(|message| validate::is_plausible(self.raft(), message));
+        let message = message.into_raft().filter(|message| validate::is_plausible(self.raft(), message));
         match message {
             None => own.counters.implausible += 1,
-            Some(_) if self.held.is_some() => own.counters.out_of_turn += 1,
+            Some(_) if self.unwritten.is_some() => own.counters.out_of_turn += 1,
             Some(message) => {
                 let has_lost_leader = message.get_msg_type() == MessageType::MsgRequestPreVote;
                 // Raft rejects messages it has no use for, such as a response from a removed voter.
@@ -178,8 +180,8 @@ impl<D: Disk> Running<D> {
     }
 
     pub(super) fn tick(&mut self, own: &mut NodeCommon) {
-        self.expire_proposals(own, PROPOSAL_TIMEOUT);
-        if self.held.is_some() {
+        self.expire_proposals(own, PROPOSAL_TIMEOUT_TICKS);
+        if self.unwritten.is_some() {
             if own.tick.is_multiple_of(RETRY_TICKS) {
                 self.process_ready(own);
             }
@@ -202,7 +204,9 @@ impl<D: Disk> Running<D> {
         let raft = self.raft();
         match raft.state {
             StateRole::Leader => HEARTBEAT.saturating_sub(raft.heartbeat_elapsed() + 1),
-            StateRole::Follower if self.leader().is_some() => LATE.saturating_sub(raft.election_elapsed + 1),
+            StateRole::Follower if self.leader().is_some() => {
+                LEADER_LATE_TICKS.saturating_sub(raft.election_elapsed + 1)
+            }
             _ => 0,
         }
     }
@@ -219,7 +223,7 @@ impl<D: Disk> Running<D> {
         proposal: ProposalId,
         command: &Command,
     ) -> Result<(), ProposalError> {
-        if self.held.is_some() {
+        if self.unwritten.is_some() {
             return Err(ProposalError::Disk);
         }
         if self.voters.is_empty() || self.has_left(own) {
@@ -266,17 +270,16 @@ impl<D: Disk> Running<D> {
     /// most.
     pub(super) fn resign(&mut self, own: &mut NodeCommon, leaving: &BTreeSet<NodeId>) {
         let may_lead = |node: NodeId| own.is_reachable(node) && !leaving.contains(&node);
-        let others =
-            self.voters.iter().filter(|&&membership| membership != self.raft().id && may_lead(node_of(membership)));
-        let matched = |membership: u64| self.raft().prs().get(membership).map_or(0, |progress| progress.matched);
-        let worth = |membership: u64| {
-            let node = node_of(membership);
+        let others = self.voters.iter().filter(|&&id| id != self.raft().id && may_lead(node_of(id)));
+        let matched = |id: u64| self.raft().prs().get(id).map_or(0, |progress| progress.matched);
+        let preference = |id: u64| {
+            let node = node_of(id);
             let needs_lead = own.config.witness.then(|| own.state.need_for_lead(node));
-            (own.state.is_node(node), needs_lead, matched(membership), membership)
+            (own.state.is_node(node), needs_lead, matched(id), id)
         };
         if self.raft().state == StateRole::Leader
-            && self.held.is_none()
-            && let Some(&successor) = others.max_by_key(|&&membership| worth(membership))
+            && self.unwritten.is_none()
+            && let Some(&successor) = others.max_by_key(|&&id| preference(id))
         {
             self.raw.transfer_leader(successor);
             self.process_ready(own);
@@ -285,7 +288,7 @@ impl<D: Disk> Running<D> {
 
     /// Starts an election if the leader is unreachable for `ticks`, and late with a Raft heartbeat.
     pub(super) fn replace_late_leader(&mut self, own: &mut NodeCommon, ticks: usize) {
-        if self.raft().election_elapsed >= ticks.max(LATE) {
+        if self.raft().election_elapsed >= ticks.max(LEADER_LATE_TICKS) {
             self.replace_leader(own);
         }
     }
@@ -294,7 +297,7 @@ impl<D: Disk> Running<D> {
     /// voters do not wait for their own timeouts.
     fn replace_leader(&mut self, own: &mut NodeCommon) {
         let raft = self.raft();
-        if self.role() != Role::Follower || raft.leader_id == 0 || self.held.is_some() {
+        if self.role() != Role::Follower || raft.leader_id == 0 || self.unwritten.is_some() {
             return;
         }
         let message = eraftpb::Message {
@@ -319,16 +322,16 @@ impl<D: Disk> Running<D> {
         let elapsed = raft.election_elapsed;
         let (old_term, old_role, old_elapsed) = self.timeout_drawn_for;
         if (term, role) != (old_term, old_role) || elapsed < old_elapsed {
-            self.timeout = ELECTION + own.rng.below(ELECTION);
+            self.election_timeout = ELECTION + own.rng.below(ELECTION);
         }
         self.timeout_drawn_for = (term, role, elapsed);
-        raft.set_randomized_election_timeout(self.timeout);
+        raft.set_randomized_election_timeout(self.election_timeout);
     }
 
     /// Handles Raft's output until there is none, or until the disk fails.
     fn process_ready(&mut self, own: &mut NodeCommon) {
         while self.stopped.is_none() {
-            let ready = match self.held.take() {
+            let ready = match self.unwritten.take() {
                 Some(ready) => ready,
                 None if self.raw.has_ready() => {
                     let mut ready = self.raw.ready();
@@ -338,24 +341,25 @@ impl<D: Disk> Running<D> {
                 }
                 None => break,
             };
-            if let Err(ready) = self.complete(own, ready) {
-                self.held = Some(ready);
+            if let Err(ready) = self.persist_and_apply(own, ready) {
+                self.unwritten = Some(ready);
                 break;
             }
         }
         self.compact(own);
-        let now = (self.role(), self.raft().term, self.leader());
-        if self.published_role != now {
-            if (self.published_role.0, self.published_role.1) != (now.0, now.1) {
-                own.out.push(Action::Event(Event::Role { role: now.0, term: now.1 }));
+        let (role, term, leader) = (self.role(), self.raft().term, self.leader());
+        if self.published_role != (role, term, leader) {
+            let (old_role, old_term, _) = std::mem::replace(&mut self.published_role, (role, term, leader));
+            if (old_role, old_term) != (role, term) {
+                own.out.push(Action::Event(Event::Role { role, term }));
             }
-            self.published_role = now;
             own.out.push(Action::StateChanged);
         }
     }
 
     /// Writes Raft's output, then applies committed entries and sends messages. Returns the output if the write fails.
-    fn complete(&mut self, own: &mut NodeCommon, mut ready: Box<Ready>) -> Result<(), Box<Ready>> {
+    fn persist_and_apply(&mut self, own: &mut NodeCommon, mut ready: Box<Ready>) -> Result<(), Box<Ready>> {
+        debug_assert!(self.unwritten.is_none(), "Raft's outputs are written in order");
         let mut snapshot = None;
         if !ready.snapshot().is_empty() {
             let index = ready.snapshot().get_metadata().index;
@@ -409,23 +413,16 @@ impl<D: Disk> Running<D> {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.snapshots_sent.insert(message.to, own.tick);
             }
-            if let Some(step) = RaftMessage::of(&message) {
-                own.send(node_of(message.to), disk, Body::Raft(step));
+            if let Some(encoded) = RaftMessage::of(&message) {
+                own.send(node_of(message.to), disk, Body::Raft(encoded));
             }
         }
     }
 
     /// Reports old unacknowledged snapshots as failed, since Raft would wait for them forever.
     fn resend_snapshots(&mut self, tick: u64) {
-        let old: Vec<u64> = self
-            .snapshots_sent
-            .iter()
-            .filter(|&(_, &at)| tick - at >= SNAPSHOT_RETRY_TICKS)
-            .map(|(&to, _)| to)
-            .collect();
-        for to in old {
-            self.snapshots_sent.remove(&to);
-            if self.raft().prs().get(to).is_some_and(|progress| progress.state == ProgressState::Snapshot) {
+        for (to, _) in self.snapshots_sent.extract_if(.., |_, sent_at| tick - *sent_at >= SNAPSHOT_RETRY_TICKS) {
+            if self.raw.raft.prs().get(to).is_some_and(|progress| progress.state == ProgressState::Snapshot) {
                 self.raw.report_snapshot(to, SnapshotStatus::Failure);
             }
         }
@@ -462,9 +459,7 @@ impl<D: Disk> Running<D> {
         if self.voters.contains(&id) || self.learners.contains(&id) {
             return;
         }
-        let incarnation = own.config.incarnation;
-        let weight = own.config.weight;
-        let versions = own.config.versions;
+        let RaftConfig { incarnation, weight, versions, .. } = own.config;
         for peer in own.peers() {
             let address = own.config.address.clone();
             let body = if own.config.witness {
@@ -479,13 +474,8 @@ impl<D: Disk> Running<D> {
     /// Reports the result unknown for proposals older than `max_age` ticks.
     pub(super) fn expire_proposals(&mut self, own: &mut NodeCommon, max_age: u64) {
         let tick = own.tick;
-        let out = &mut own.out;
-        self.pending.retain(|_, pending| {
-            let keeps = tick - pending.since < max_age;
-            if !keeps {
-                out.push(Action::Done { proposal: pending.proposal, result: Err(ProposeError::Unknown) });
-            }
-            keeps
-        });
+        for (_, Pending { proposal, .. }) in self.pending.extract_if(.., |_, pending| tick - pending.since >= max_age) {
+            own.out.push(Action::Done { proposal, result: Err(ProposeError::Unknown) });
+        }
     }
 }

@@ -18,14 +18,14 @@ use redirector_types::node::NodeId;
 use super::commit::replay_entry;
 use super::{Action, Damage, Event, Identity, Phase, RaftNode, RecoverError};
 use crate::raft::log::disk::Disk;
-use crate::raft::message::{Body, Snapshot, number};
+use crate::raft::message::{Body, Snapshot, raft_id};
 
 /// Ticks for which a response to a survey is valid.
-const FRESH: u64 = 100;
+const SURVEY_VALID_TICKS: u64 = 100;
 
 /// The log continues this many indexes later. So versions still only grow, even if the lost nodes committed more
 /// entries.
-const GAP: u64 = 1 << 20;
+const INDEX_GAP: u64 = 1 << 20;
 
 impl<D: Disk> RaftNode<D> {
     /// Asks all members whether they are reachable and how long their logs are. The responses arrive as messages.
@@ -37,20 +37,16 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    /// Checks whether [`Self::recover`] is possible.
-    ///
-    /// [`RecoverError`].
+    /// Checks whether [`Self::recover`] is possible, and changes nothing.
     pub(crate) fn check_recovery(&self, lost: &BTreeSet<NodeId>) -> Result<(), RecoverError> {
         self.state_to_recover(lost).map(drop)
     }
 
     /// Makes this node the only voter, and removes the nodes in `lost`. All other members must have responded to a
-    /// survey within `FRESH` ticks.
-    ///
-    /// [`RecoverError`]. Then nothing has changed.
+    /// recent survey. After an error, nothing has changed.
     pub(crate) fn recover(&mut self, lost: &BTreeSet<NodeId>) -> Result<(), RecoverError> {
         let mut state = self.state_to_recover(lost)?;
-        // Always so: the check needs this phase too.
+        // The check above has already failed in any other phase.
         let Phase::Running(mut running) = std::mem::replace(&mut self.phase, Phase::Stopped) else {
             return Err(RecoverError::NotReady);
         };
@@ -58,8 +54,8 @@ impl<D: Disk> RaftNode<D> {
         let term = running.raft().term + 1;
         let mut log = running.into_log();
         let identity = Identity { disk: self.own.rng.uuid(), ..log.identity };
-        state.recover(LogIndex(state.index.0 + GAP), identity.node, identity.disk, lost);
-        let voters = vec![number(identity.node, identity.disk)];
+        state.recover(LogIndex(state.index.0 + INDEX_GAP), identity.node, identity.disk, lost);
+        let voters = vec![raft_id(identity.node, identity.disk)];
         let written = log.reset_to_snapshot(identity, Snapshot { term, voters, learners: Vec::new(), state });
         self.phase = self.own.begin(log, Damage::default());
         written?;
@@ -87,7 +83,8 @@ impl<D: Disk> RaftNode<D> {
         if let Some(&id) = lost.iter().find(|id| !state.members.contains_key(id)) {
             return Err(RecoverError::Unknown(id));
         }
-        let is_fresh = |id: &NodeId| self.own.surveyed.get(id).is_some_and(|(_, at)| self.own.tick - at <= FRESH);
+        let is_fresh =
+            |id: &NodeId| self.own.surveyed.get(id).is_some_and(|(_, at)| self.own.tick - at <= SURVEY_VALID_TICKS);
         let voters: Vec<NodeId> = state.voters().collect();
         let reachable: Vec<NodeId> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
         // A quorum can remove members without any loss.
@@ -113,7 +110,7 @@ impl<D: Disk> RaftNode<D> {
         if let Some(id) = others().find(is_first) {
             return Err(RecoverError::Same(id));
         }
-        if running.held.is_some() {
+        if running.unwritten.is_some() {
             return Err(RecoverError::NotReady);
         }
         let mut recovered = ClusterState::clone(state);

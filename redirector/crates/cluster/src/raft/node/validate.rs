@@ -19,7 +19,7 @@ pub(super) fn is_plausible<S: Storage>(raft: &Raft<S>, message: &Message) -> boo
     match message.get_msg_type() {
         MessageType::MsgHeartbeat => message.commit <= last,
         MessageType::MsgAppend => are_entries_plausible(raft, message),
-        MessageType::MsgAppendResponse => message.index <= last && message.reject_hint <= INDEX_MAX,
+        MessageType::MsgAppendResponse => message.index <= last,
         MessageType::MsgSnapshot => {
             let metadata = message.get_snapshot().get_metadata();
             metadata.term <= message.term && metadata.index <= INDEX_MAX

@@ -9,7 +9,7 @@ use redirector_policy::state::{Command, CommandError, LogIndex};
 use redirector_types::node::NodeId;
 
 use super::net::{Net, ProposalResult, apply_if, genesis, text};
-use crate::raft::message::{Body, Entry, Envelope, RaftMessage, number};
+use crate::raft::message::{Body, Entry, Envelope, RaftMessage, raft_id};
 use crate::raft::node::{BootstrapError, Event, ProposalError};
 
 #[test]
@@ -256,8 +256,8 @@ fn invalid_messages_are_rejected_and_counted() {
     let (own, _) = membership(follower);
     let status = machine.status();
     let step = RaftMessage {
-        to: number(follower, own),
-        from: number(leader, disk),
+        to: raft_id(follower, own),
+        from: raft_id(leader, disk),
         term: status.term,
         ..RaftMessage::default()
     };
@@ -354,7 +354,7 @@ fn faults(nodes: u8) -> impl Strategy<Value = Vec<Fault>> {
 /// Checks that acknowledged changes survive faults, and that there are never more than seven voters.
 fn check_acknowledged_changes(mut net: Net, faults: Vec<Fault>) -> Result<(), TestCaseError> {
     let mut acknowledged = LogIndex::NONE;
-    for (number, fault) in faults.into_iter().enumerate() {
+    for (raft_id, fault) in faults.into_iter().enumerate() {
         match fault {
             Fault::Partition(ids) => net.isolate(&ids),
             Fault::OneWay(from, to) => drop(net.cut.insert((from, to))),
@@ -383,7 +383,7 @@ fn check_acknowledged_changes(mut net: Net, faults: Vec<Fault>) -> Result<(), Te
             Fault::Heal => net.heal(),
             Fault::Wait(ticks) => net.run(ticks),
             Fault::Apply(id) => {
-                let result = net.propose(id, &text(&format!("{number}")));
+                let result = net.propose(id, &text(&format!("{raft_id}")));
                 if let Some(ProposalResult::Committed { index, .. }) = result {
                     prop_assert!(index > acknowledged);
                     acknowledged = index;

@@ -1,0 +1,139 @@
+//! Scans of the flow table: the full sync of one peer, and the refresh round that keeps replicas from expiring.
+
+use redirector_ebpf::tables::flow::WAYS;
+use redirector_tables::flows::Flow;
+use redirector_types::node::NodeId;
+use redirector_types::time::Time;
+
+use super::{FlowSender, REFRESHES_PER_TIMEOUT, is_replicated, needs_update};
+use crate::flow_sync::counters::SyncState;
+use crate::flow_sync::key::FlowKey;
+use crate::flow_sync::peer::{Peer, Pending};
+use crate::flow_sync::replicated_flows::ReplicatedFlows;
+use crate::flow_sync::store::Flows;
+
+/// Flow table positions that one tick scans per peer.
+const POSITIONS_PER_TICK: u64 = 1 << 14;
+
+impl FlowSender {
+    /// Scans the next part of the flow table for flows that a syncing peer lacks.
+    pub(super) fn continue_full_sync(&self, id: NodeId, peer: &mut Peer, flows: &impl Flows, now: Time) {
+        let Some(mut full_sync) = peer.full_sync.filter(|full_sync| full_sync.is_scanning()) else { return };
+        full_sync.add_credit(now);
+        let end = (full_sync.scan_cursor + POSITIONS_PER_TICK).min(flows.places());
+        // Half of the queue stays free, so that a full sync does not crowd out new flows.
+        while full_sync.scan_cursor < end && peer.pending.len() < self.limits.pending / 2 {
+            if let Some((key, flow)) = find_assured(flows, full_sync.scan_cursor, now)
+                && let slot = self.slot(&key)
+                && (peer.wanted.contains(slot)
+                    || self.view.sends_extra_replica(self.own.node, slot, flow.record.service))
+            {
+                self.replicas.record_local(key, flow.entry.backend());
+                if needs_update(flows, &flow, self.replicas.replica_at(&key, id), now) {
+                    if !full_sync.take_credit(self.limits.flows_per_second) {
+                        break;
+                    }
+                    peer.push(Pending::new(key, now));
+                }
+            }
+            full_sync.scan_cursor += 1;
+        }
+        peer.full_sync = Some(full_sync);
+        if full_sync.scan_cursor >= flows.places() {
+            peer.end_scan(now);
+        }
+    }
+
+    /// Checks part of the flow table, so that each flow is checked a few times within the shortest idle timeout. Sends
+    /// active flows again before peers drop them, and removes ended flows from [`ReplicatedFlows`].
+    pub(super) fn continue_refresh_round(&mut self, flows: &impl Flows, now: Time) {
+        let elapsed = now - self.last_tick.replace(now).unwrap_or(now);
+        let shortest_idle = flows.idle().iter().copied().filter(|idle| *idle > 0).min().unwrap_or(30);
+        let round_ns = (u64::from(shortest_idle) * 1_000_000_000 / REFRESHES_PER_TIMEOUT).max(1_000_000_000);
+        // Positions to check now: places * elapsed / round_ns. The remainder counts next time.
+        let dividend = elapsed.as_nanos() * u128::from(flows.places()) + u128::from(self.scan_remainder);
+        self.scan_remainder = (dividend % u128::from(round_ns)) as u64;
+        let mut positions = (dividend / u128::from(round_ns)).min(u128::from(flows.places())) as u64;
+        while positions > 0 {
+            let end = (self.scan_cursor + positions).min(flows.places());
+            positions -= end - self.scan_cursor;
+            self.refresh_until(end, flows, now);
+            if self.scan_cursor >= flows.places() {
+                self.collect_garbage_until(ReplicatedFlows::PARTS);
+                self.scan_cursor = 0;
+                self.cleaned_parts = 0;
+                self.replicas.end_round();
+                self.refreshed_flows = self.replicas.len();
+            }
+        }
+        // Cleaning keeps pace with the scan of the flow table.
+        self.collect_garbage_until(
+            (u128::from(self.scan_cursor) * ReplicatedFlows::PARTS as u128 / u128::from(flows.places().max(1)))
+                as usize,
+        );
+    }
+
+    /// Continues the refresh round up to this position.
+    fn refresh_until(&mut self, end: u64, flows: &impl Flows, now: Time) {
+        while self.scan_cursor < end {
+            if let Some((key, flow)) = find_assured(flows, self.scan_cursor, now) {
+                self.refresh_flow(flows, key, &flow, now);
+                if self.has_own_finished_binding(&flow) {
+                    self.finished.push(key);
+                }
+            }
+            self.scan_cursor += 1;
+            if self.scan_cursor.is_multiple_of(WAYS as u64) {
+                self.scan_cursor = flows.skip_empty(self.scan_cursor..end);
+            }
+        }
+    }
+
+    /// Queues a flow for the owners whose replicas are outdated. Extra replicas are not tracked, so they are refreshed
+    /// together with those of the owners.
+    fn refresh_flow(&mut self, flows: &impl Flows, key: FlowKey, flow: &Flow, now: Time) {
+        let slot = self.slot(&key);
+        if !self.peers.values().any(|peer| peer.wanted.contains(slot)) {
+            return;
+        }
+        self.replicas.record_local(key, flow.entry.backend());
+        let is_outside = self.view.is_outside(slot, self.own.node);
+
+        if is_outside && !self.owns_scheduled_vip(&key, flow) && self.replicas.origin(&key).node != self.own.node {
+            return;
+        }
+        // Only three replicas per flow are recorded. So a node outside the ranks refreshes only the first owner, which
+        // refreshes the others.
+        let owner = self.view.owner(slot);
+        let is_refreshed = |id: NodeId, peer: &Peer| peer.state() == SyncState::InSync && (!is_outside || id == owner);
+        let mut is_outdated = false;
+        for (&id, peer) in self.peers.iter_mut().filter(|(id, peer)| is_refreshed(**id, peer)) {
+            if peer.wanted.contains(slot) && needs_update(flows, flow, self.replicas.replica_at(&key, id), now) {
+                peer.push(Pending::new(key, now));
+                is_outdated = true;
+            }
+        }
+        if is_outdated && self.view.extra_replica_services.contains(&flow.record.service) {
+            for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && !peer.wanted.contains(slot)) {
+                peer.push(Pending::new(key, now));
+            }
+        }
+    }
+
+    /// Returns whether this node owns the flow's VIP as a whole. It is then the only node that sees the flow's packets.
+    fn owns_scheduled_vip(&self, key: &FlowKey, flow: &Flow) -> bool {
+        self.view.extra_replica_services.contains(&flow.record.service)
+            && self.view.owner(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask())) == self.own.node
+    }
+
+    fn collect_garbage_until(&mut self, part: usize) {
+        (self.cleaned_parts..part).for_each(|part| self.replicas.collect_garbage(part));
+        self.cleaned_parts = self.cleaned_parts.max(part);
+    }
+}
+
+/// Returns the flow at a flow table position, if it is replicated.
+fn find_assured(flows: &impl Flows, place: u64, now: Time) -> Option<(FlowKey, Flow)> {
+    let flow = flows.at(place).filter(|flow| is_replicated(flows, flow, now))?;
+    Some((FlowKey::new(&flow.record.tuple, flow.v6), flow))
+}
