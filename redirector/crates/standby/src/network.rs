@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::{Connection, Endpoint, EndpointConfig, TokioRuntime, TransportConfig};
 use redirector_policy::lease::{Request, Response};
-use redirector_transport::quic::SupervisorCredentials;
+use redirector_transport::quic::{SupervisorCredentials, bind};
 use redirector_types::node::{NodeId, name};
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use tokio::sync::mpsc;
@@ -37,7 +37,7 @@ const RECEIVE_BUFFER: usize = 8 << 20;
 
 pub(crate) fn endpoint(credentials: &SupervisorCredentials, port: u16) -> io::Result<Endpoint> {
     let server = (port != 0).then(|| credentials.server());
-    let socket = credentials.bind(port)?;
+    let socket = bind(port)?;
     // Without `CAP_NET_ADMIN`, `net.core.rmem_max` limits the size.
     set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER)
         .or_else(|_| set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER))?;

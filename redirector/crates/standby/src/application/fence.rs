@@ -8,7 +8,7 @@ use redirector_types::time::Time;
 
 use super::program::TOKEN_VARIABLE;
 
-/// The variable with the names of those nodes.
+/// The environment variable that lists the nodes to fence.
 const NODES_VARIABLE: &str = "REDIRECTOR_FENCE";
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -17,11 +17,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Fence {
     script: Option<String>,
-    /// The running hook, its fencing token, and its start.
+    /// The running hook, its fencing token, and when it started.
     running: Option<(Child, Token, Time)>,
-    /// The last token for which it has succeeded.
+    /// The last fencing token for which the hook has succeeded.
     fenced_token: Token,
-    /// Why it has failed, and when.
+    /// Why the hook last failed, and when.
     failure: Option<(String, Time)>,
 }
 
@@ -67,7 +67,7 @@ impl Fence {
             Ok(Some(status)) => self.failure = Some((format!("the hook --fence has failed ({status})"), now)),
             Ok(None) | Err(_) => {
                 if now - *started_at >= TIMEOUT {
-                    // It may have ended just now.
+                    // Fails only if the hook has just exited.
                     let _ = child.kill();
                 }
                 return;

@@ -66,8 +66,6 @@ impl KeepaliveListener {
     /// # Errors
     /// Another supervisor listens there, or a socket cannot be created; the error names its path.
     pub(crate) fn listen(datagrams: &Path, lines: &Path) -> io::Result<Self> {
-        let with_path =
-            |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         // The other supervisor would miss all keepalives, kill its healthy application, and drain the node.
         if UnixDatagram::unbound()?.connect(datagrams).is_ok() {
             let why = "another supervisor of this name runs: stop it, or choose another --name";
@@ -90,10 +88,9 @@ impl KeepaliveListener {
 
     /// Returns whether a keepalive arrived since the last call. Never blocks.
     pub(crate) fn poll(&mut self) -> bool {
-        let by_datagram = self.read_datagrams();
+        let mut received = self.read_datagrams();
         self.accept();
         let mut idle = Vec::with_capacity(self.clients.len());
-        let mut received = by_datagram;
         let mut active = Vec::new();
         for mut client in self.clients.drain(..) {
             match client.read_lines() {
@@ -179,6 +176,10 @@ impl KeepaliveConnection {
         }
         if has_line { ReadResult::Keepalive } else { ReadResult::Idle }
     }
+}
+
+fn with_path(path: &Path, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

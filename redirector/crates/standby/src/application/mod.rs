@@ -1,5 +1,5 @@
-//! The supervised application, with and without a standby group. [`Lifecycle`] decides, and this module has the
-//! processes.
+//! The supervised application, with or without a standby group. [`Lifecycle`] makes the decisions, and this module
+//! starts and stops the processes.
 
 pub(crate) mod fence;
 mod keepalive;
@@ -24,7 +24,7 @@ use rustix::process::{getpid, set_child_subreaper};
 use crate::checkpoints::Checkpoints;
 use crate::error::Error;
 
-/// What shows that the application is healthy.
+/// Decides whether the application is healthy, from keepalives or probes.
 pub trait LivenessCheck {
     /// Returns whether the check has passed since the last call. `has_keepalive`: a keepalive has arrived.
     fn has_passed(&mut self, has_keepalive: bool) -> bool;
@@ -73,7 +73,7 @@ impl Application {
         Self::new(program, liveness, None)
     }
 
-    /// Creates the application of a standby group. It has its socket at this path.
+    /// Creates the application of a standby group. `socket` is where it gets checkpoints and events.
     pub(crate) fn in_group(
         mut program: Program,
         liveness: Box<dyn LivenessCheck>,
@@ -81,7 +81,8 @@ impl Application {
         socket: &Path,
     ) -> Result<Self, Error> {
         program.environment.push((redirector_client::SOCKET_VARIABLE, socket.into()));
-        // It is in the run directory: a boot undoes a promotion, as a fence does, and the loop waits for no disk.
+        // The marker is in the run directory: a reboot undoes a promotion, and the supervisor's loop must not block on
+        // a disk.
         let marker = socket.with_file_name("promoted");
         let is_promoted = fs::exists(&marker).map_err(Error::file(&marker))?;
         let mut application = Self::new(program, liveness, Some(GroupParts { events, marker }))?;
@@ -112,7 +113,7 @@ impl Application {
         Ok(Self { lifecycle: Lifecycle::new(promotion, timeouts), runner })
     }
 
-    /// Returns its state.
+    /// Returns the lifecycle state, as of the last [`Self::step`].
     pub fn state(&self) -> &Lifecycle {
         &self.lifecycle
     }

@@ -14,11 +14,11 @@ use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_proce
 /// An application that exits this early has probably not been able to start.
 const EARLY_EXIT: Duration = Duration::from_secs(2);
 
-/// How the processes are found that have left the application's process group.
+/// How the supervisor finds processes that have left the application's process group.
 pub(super) enum Confinement {
     /// They share a PID namespace, so they end even if the supervisor is killed. That needs root.
     Namespace(Sandbox),
-    /// They become children of the supervisor when their parents end. With those that are killed and not yet reaped.
+    /// The supervisor adopts them as their subreaper. The list has those that are killed but not yet reaped.
     Orphans(Vec<Pid>),
 }
 
@@ -38,7 +38,7 @@ impl Confinement {
         }
     }
 
-    /// Returns whether it has processes. The application must have been reaped.
+    /// Returns whether any process is left. Call it only after the application has been reaped.
     fn has_processes(&self) -> bool {
         match self {
             Self::Namespace(sandbox) => sandbox.has_processes(),
@@ -74,21 +74,21 @@ impl Processes {
     /// Returns how the application has ended, if it has, and what the user can do about it.
     pub(super) fn describe_exit(&mut self) -> Option<String> {
         let status = self.main.as_mut()?.try_wait().ok()??;
-        let lived = self.started_at.elapsed();
+        let uptime = self.started_at.elapsed();
         let how = match (status.code(), status.signal()) {
             (Some(code), _) => format!("exited with status {code}"),
             (None, Some(signal)) => format!("was ended by signal {signal}"),
             (None, None) => "ended".to_owned(),
         };
         // The processes of a hook are not the application's.
-        let has_left_some = self.hook.is_none() && self.confinement.has_processes();
-        let advice = match has_left_some {
+        let has_orphans = self.hook.is_none() && self.confinement.has_processes();
+        let advice = match has_orphans {
             true if status.success() => " and left processes behind: it daemonizes, so start it in the foreground",
             true => " and left processes behind",
-            false if lived < EARLY_EXIT => ": see its own output for the reason",
+            false if uptime < EARLY_EXIT => ": see its own output for the reason",
             false => "",
         };
-        Some(format!("the application {how} after {lived:.1?}{advice}"))
+        Some(format!("the application {how} after {uptime:.1?}{advice}"))
     }
 
     /// Returns how the last hook has ended, if it has.
@@ -122,6 +122,7 @@ impl Processes {
     /// Reaps the killed processes, and returns whether all have ended.
     pub(super) fn have_ended(&mut self) -> bool {
         let is_running = |child: &mut Option<Child>| child.as_mut().is_some_and(|it| matches!(it.try_wait(), Ok(None)));
+        // No short circuit: both children must be reaped.
         if is_running(&mut self.main) | is_running(&mut self.hook) {
             return false;
         }
@@ -132,10 +133,11 @@ impl Processes {
     }
 }
 
-/// Kills the orphans, and reaps those that it has killed before. Returns whether none is left. Each may leave new ones.
+/// Kills all orphans, and reaps those of the previous call. Returns whether none is left. Call it repeatedly, since a
+/// killed process may leave new orphans.
 fn kill_orphans(killed: &mut Vec<Pid>) -> bool {
     for orphan in killed.drain(..) {
-        // One that has not ended yet is found again.
+        // A process that has not exited yet is found again below.
         let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
     }
     *killed = children();

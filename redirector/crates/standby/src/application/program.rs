@@ -22,9 +22,9 @@ pub enum StandbyMode {
     Events,
     /// It runs, and shell commands change its role.
     Hooks {
-        /// Makes it active.
+        /// Shell command that makes the application active.
         promote: String,
-        /// Makes it stand by.
+        /// Shell command that makes the application a standby.
         demote: String,
     },
 }
@@ -34,19 +34,19 @@ pub enum StandbyMode {
 pub struct Program {
     /// The program and its arguments.
     pub command: Vec<OsString>,
-    /// Further variables for it and its hooks.
+    /// Additional environment variables for the application and its hooks.
     pub environment: Vec<(&'static str, OsString)>,
-    /// The user as which they run. `None`: that of the supervisor.
+    /// The user that runs the application and its hooks. `None`: the supervisor's user.
     pub user: Option<User>,
-    /// What it does on a standby.
+    /// What the application does while this host is a standby.
     pub mode: StandbyMode,
-    /// Where it may send keepalives as datagrams.
+    /// Unix socket for keepalives as datagrams, passed as `NOTIFY_SOCKET`.
     pub notify_socket: PathBuf,
-    /// Where it may send keepalives as lines.
+    /// Unix socket for keepalives as lines, passed as `KEEPALIVE_SOCKET`.
     pub keepalive_socket: PathBuf,
-    /// The signal that asks it to stop.
+    /// The signal for a graceful stop.
     pub kill_signal: Signal,
-    /// Time limit for it to become healthy, and for a promotion.
+    /// Time limit for the application to become healthy, and for a promotion.
     pub start_timeout: Duration,
     /// Time limit for an orderly stop, and for a demotion.
     pub stop_timeout: Duration,

@@ -24,7 +24,7 @@ const SECTION_MAX: usize = 1 << 20;
 const TOTAL_MAX: usize = 64 << 20;
 const OVERHEAD: usize = 64;
 
-/// Time between two shipments of timed commits.
+/// Interval at which timed commits are sent to the standbys.
 pub(crate) const TIMED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A watcher that has missed the changes of more sections gets all sections again.
@@ -38,7 +38,7 @@ pub(crate) enum CheckpointError {
     #[error("this instance is not active, so it cannot commit")]
     NotActive,
     #[error("the lease ended before the standby had the commit: it may or may not survive")]
-    Unsure,
+    OutcomeUnknown,
     #[error("a section's name has {0} bytes: write 1 to {NAME_MAX}")]
     Name(usize),
     #[error("section {0:?} has {1} bytes, and the limit is {SECTION_MAX}: split it")]
@@ -53,12 +53,12 @@ pub(crate) enum CheckpointError {
 
 type Changes = Vec<(String, Option<Arc<Section>>)>;
 
-/// The checkpoints of this host, and the role that its application has been told.
+/// The checkpoints of this host, and the role that was announced to its application.
 pub(crate) struct Checkpoints {
     pub(crate) is_enabled: bool,
     writer: Arc<Writer>,
     state: Mutex<State>,
-    /// Wakes the watchers.
+    /// Notified when a section or the announced role changes.
     changed: Notify,
 }
 
@@ -77,7 +77,7 @@ struct State {
 /// The names of the sections that a watcher must get. `None`: all of them.
 type Unseen = Option<BTreeSet<String>>;
 
-/// One client's place in the events.
+/// What one client of `/watch` has received so far.
 pub(crate) struct Watcher {
     unseen: Arc<Mutex<Unseen>>,
     token: Option<Token>,
@@ -96,6 +96,7 @@ impl State {
             };
             self.bytes = self.bytes + size(name, section.as_ref()) - size(name, old.as_ref());
         }
+        debug_assert_eq!(self.bytes == 0, self.sections.is_empty(), "the byte count follows the sections");
         self.watchers.retain(|watcher| watcher.strong_count() > 0);
         for watcher in self.watchers.iter().filter_map(Weak::upgrade) {
             let mut unseen = watcher.lock();
@@ -107,13 +108,20 @@ impl State {
         }
     }
 
-    fn present(&self, names: impl IntoIterator<Item = String>) -> Changes {
-        names.into_iter().map(|name| (self.sections.get(&name).cloned(), name)).map(|(it, name)| (name, it)).collect()
+    /// Returns the current content of these sections; `None` for a deleted one.
+    fn current(&self, names: impl IntoIterator<Item = String>) -> Changes {
+        names
+            .into_iter()
+            .map(|name| {
+                let section = self.sections.get(&name).cloned();
+                (name, section)
+            })
+            .collect()
     }
 
-    fn ship(&mut self, source: &Source) -> u64 {
+    fn send_unsent(&mut self, source: &Source) -> u64 {
         let unsent = std::mem::take(&mut self.unsent);
-        source.send(&Operation::Commit(self.present(unsent)))
+        source.send(&Operation::Commit(self.current(unsent)))
     }
 }
 
@@ -122,15 +130,15 @@ impl Checkpoints {
         Self { is_enabled, writer, state: Mutex::default(), changed: Notify::new() }
     }
 
-    /// Makes all changes or none. Of two changes of one section, the later one counts.
+    /// Applies changes atomically. If a section appears twice, the later change wins.
     pub(crate) async fn commit(&self, changes: Vec<Change>, mode: Mode) -> Result<(), CheckpointError> {
         if !self.is_enabled {
             return Err(CheckpointError::Disabled);
         }
-        let changes = changes.into_iter().map(accept).collect::<Result<BTreeMap<_, _>, _>>()?;
+        let changes = changes.into_iter().map(validate).collect::<Result<BTreeMap<_, _>, _>>()?;
         let source = self.writer.source().map_err(|_| CheckpointError::NotActive)?;
         source.wait_for_capacity().await.map_err(|_| CheckpointError::NotActive)?;
-        let number = {
+        let sequence = {
             let mut state = self.state.lock();
             // The lease may have ended during the wait for the lock, and the sections may be a standby's copy by now.
             source.check_lease().map_err(|_| CheckpointError::NotActive)?;
@@ -141,26 +149,26 @@ impl Checkpoints {
             }
             state.unsent.extend(changes.keys().cloned());
             state.apply(&changes.into_iter().collect());
-            (mode == Mode::Sync).then(|| state.ship(&source))
+            (mode == Mode::Sync).then(|| state.send_unsent(&source))
         };
         self.changed.notify_waiters();
-        match number {
-            Some(number) => source.replicated(number).await.map_err(|_| CheckpointError::Unsure),
+        match sequence {
+            Some(sequence) => source.replicated(sequence).await.map_err(|_| CheckpointError::OutcomeUnknown),
             None => Ok(()),
         }
     }
 
     /// Sends the timed commits, if there are any.
-    pub(crate) fn ship_timed(&self) {
+    pub(crate) fn send_timed(&self) {
         let mut state = self.state.lock();
         if let Some(source) = self.writer.source().ok().filter(|_| !state.unsent.is_empty()) {
-            state.ship(&source);
+            state.send_unsent(&source);
         }
     }
 
-    /// Sends the timed commits. Returns a number that comes after all changes so far.
+    /// Sends the timed commits. Returns a sequence number that covers all changes so far.
     pub(crate) fn flush(&self, source: &Source) -> u64 {
-        self.state.lock().ship(source)
+        self.state.lock().send_unsent(source)
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Option<Arc<Section>>, CheckpointError> {
@@ -263,11 +271,11 @@ impl Checkpoints {
         }
         let unseen = watcher.unseen.lock().replace(BTreeSet::new());
         let is_all = unseen.is_none();
-        let changes = state.present(unseen.unwrap_or_else(|| state.sections.keys().cloned().collect()));
+        let changes = state.current(unseen.unwrap_or_else(|| state.sections.keys().cloned().collect()));
         let token = state.announced;
         drop(state);
         let changes: Vec<Change> =
-            changes.into_iter().map(|(name, section)| present(name, section.as_deref())).collect();
+            changes.into_iter().map(|(name, section)| to_change(name, section.as_deref())).collect();
         if is_all {
             Some(Event::State { sections: changes })
         } else if !changes.is_empty() {
@@ -281,8 +289,8 @@ impl Checkpoints {
     }
 }
 
-/// Checks a change of a client.
-fn accept(change: Change) -> Result<(String, Option<Arc<Section>>), CheckpointError> {
+/// Checks the name, size and checksum of a client's change.
+fn validate(change: Change) -> Result<(String, Option<Arc<Section>>), CheckpointError> {
     let Change { name, data, crc32c: expected } = change;
     if !(1..=NAME_MAX).contains(&name.len()) {
         return Err(CheckpointError::Name(name.len()));
@@ -298,7 +306,7 @@ fn accept(change: Change) -> Result<(String, Option<Arc<Section>>), CheckpointEr
     Ok((name, Some(Arc::new(Section { data, checksum }))))
 }
 
-/// Converts a section for a client, which checks it.
-fn present(name: String, section: Option<&Section>) -> Change {
+/// Converts a section for a client. The checksum lets the client verify it.
+fn to_change(name: String, section: Option<&Section>) -> Change {
     Change { name, data: section.map(|it| it.data.clone()), crc32c: section.map(|it| it.checksum) }
 }

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 
-use super::{CheckpointError, Checkpoints, present};
+use super::{CheckpointError, Checkpoints, to_change};
 
 /// Longest body of a request, and so of a commit.
 const BODY_MAX: usize = 16 << 20;
@@ -31,12 +31,12 @@ const CONNECTIONS_MAX: usize = 256;
 
 type Shared = State<Arc<Checkpoints>>;
 
-/// A status with its reason.
-struct Refused(StatusCode, String);
+/// An HTTP error status, and the text of the response.
+struct HttpError(StatusCode, String);
 
-type Outcome<T = StatusCode> = Result<T, Refused>;
+type Outcome<T = StatusCode> = Result<T, HttpError>;
 
-impl From<CheckpointError> for Refused {
+impl From<CheckpointError> for HttpError {
     fn from(error: CheckpointError) -> Self {
         let status = match error {
             CheckpointError::Name(_) | CheckpointError::Checksum(_) | CheckpointError::Disabled => {
@@ -45,13 +45,13 @@ impl From<CheckpointError> for Refused {
             CheckpointError::NotActive => StatusCode::CONFLICT,
             CheckpointError::SectionSize(..) | CheckpointError::TotalSize(_) => StatusCode::PAYLOAD_TOO_LARGE,
             CheckpointError::Damaged(_) => StatusCode::INTERNAL_SERVER_ERROR,
-            CheckpointError::Unsure => StatusCode::SERVICE_UNAVAILABLE,
+            CheckpointError::OutcomeUnknown => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self(status, error.to_string())
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         (self.0, self.1 + "\n").into_response()
     }
@@ -67,8 +67,8 @@ struct Options {
 /// Serves clients forever.
 pub(crate) async fn serve(listener: UnixListener, checkpoints: Arc<Checkpoints>) {
     let router = Router::new()
-        .route("/sections", get(all))
-        .route("/sections/{*name}", get(one).put(put).delete(delete))
+        .route("/sections", get(get_sections))
+        .route("/sections/{*name}", get(get_section).put(put).delete(delete))
         .route("/commit", post(commit))
         .route("/watch", get(watch))
         .route("/confirm", post(confirm))
@@ -94,15 +94,15 @@ pub(crate) async fn serve(listener: UnixListener, checkpoints: Arc<Checkpoints>)
     }
 }
 
-async fn all(State(checkpoints): Shared) -> Json<Vec<Change>> {
+async fn get_sections(State(checkpoints): Shared) -> Json<Vec<Change>> {
     let sections = checkpoints.with_all(|sections| sections);
-    Json(sections.into_iter().map(|(name, section)| present(name, Some(&section))).collect())
+    Json(sections.into_iter().map(|(name, section)| to_change(name, Some(&section))).collect())
 }
 
-async fn one(State(checkpoints): Shared, Path(name): Path<String>) -> Outcome<Response> {
+async fn get_section(State(checkpoints): Shared, Path(name): Path<String>) -> Outcome<Response> {
     match checkpoints.get(&name)? {
         Some(section) => Ok(([(CHECKSUM_HEADER, section.checksum.to_string())], section.data.clone()).into_response()),
-        None => Err(Refused(StatusCode::NOT_FOUND, format!("there is no section {name:?}"))),
+        None => Err(HttpError(StatusCode::NOT_FOUND, format!("there is no section {name:?}"))),
     }
 }
 
@@ -144,7 +144,7 @@ async fn confirm(State(checkpoints): Shared, body: Bytes) -> Outcome {
     match parse(&body)? {
         Event::Promote { token } => checkpoints.confirm(Some(Token(token))),
         Event::Demote => checkpoints.confirm(None),
-        _ => return Err(Refused(StatusCode::BAD_REQUEST, "only `promote` and `demote` are confirmed".to_owned())),
+        _ => return Err(HttpError(StatusCode::BAD_REQUEST, "only `promote` and `demote` are confirmed".to_owned())),
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -152,7 +152,7 @@ async fn confirm(State(checkpoints): Shared, body: Bytes) -> Outcome {
 /// Reads JSON. The content type does not matter, so that `curl -d` works.
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Outcome<T> {
     serde_json::from_slice(bytes)
-        .map_err(|error| Refused(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")))
+        .map_err(|error| HttpError(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")))
 }
 
 #[cfg(test)]

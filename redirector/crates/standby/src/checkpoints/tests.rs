@@ -54,7 +54,7 @@ async fn timed_commits_travel_together_and_before_a_later_synchronous_one() {
     }
     let Operation::Commit(changes) = queue.try_recv().unwrap().1.decode().unwrap() else { panic!("no commit") };
     assert!(changes.iter().map(|(name, _)| name).eq(["a", "b", "c"]));
-    checkpoints.ship_timed();
+    checkpoints.send_timed();
     assert!(queue.is_empty());
 }
 
@@ -76,7 +76,7 @@ async fn flipped_bit_reaches_neither_standby_nor_application() {
 fn watcher_gets_all_changes_before_its_promotion_and_none_of_the_old_holder_after_it() {
     let standby = Checkpoints::new(true, Arc::default());
     let mut watcher = standby.watch();
-    let changes = vec![accept(Change::put("call", b"x")).unwrap()];
+    let changes = vec![validate(Change::put("call", b"x")).unwrap()];
     assert_eq!(standby.event(&mut watcher), Some(Event::State { sections: Vec::new() }));
     standby.follow(Epoch::default(), &changes).unwrap();
     standby.writer.replace(None);

@@ -1,4 +1,4 @@
-//! The application's calls, by inode numbers and handles.
+//! The file system operations behind the FUSE mount, by inode number and file handle.
 
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -13,14 +13,14 @@ use parking_lot::MutexGuard;
 use rustix::fs::{OFlags, StatVfs};
 use rustix::io::Errno;
 
+use super::inodes::Dentry;
 use super::store::plain;
-use super::tree::Place;
 use super::{Files, State};
 use crate::files::entry::{Attributes, Entry, EntryKind, Timestamp};
 use crate::stream::operation::{FileChange, Operation};
 use crate::stream::source::{NoLease, Source};
 
-/// The rest of a call that has made its change here, and waits for a disk or for the standbys.
+/// An operation that has made its local change, and still waits for the disk or the standbys.
 pub(super) type Pending<T> = BoxFuture<'static, io::Result<T>>;
 
 /// A file, as the kernel gets it.
@@ -30,7 +30,7 @@ pub(super) struct Inode {
     pub(super) may_cache: bool,
 }
 
-pub(super) fn since_1970(time: SystemTime) -> Timestamp {
+pub(super) fn unix_time(time: SystemTime) -> Timestamp {
     match time.duration_since(UNIX_EPOCH) {
         Ok(after) => (after.as_secs() as i64, after.subsec_nanos().into()),
         // Most file systems store nothing before 1901.
@@ -40,10 +40,10 @@ pub(super) fn since_1970(time: SystemTime) -> Timestamp {
 
 /// Returns the time for a change. All hosts store that of the active instance, so that their manifests are equal.
 pub(super) fn now() -> Timestamp {
-    since_1970(SystemTime::now())
+    unix_time(SystemTime::now())
 }
 
-/// Makes a change here, and returns its number in the stream.
+/// Applies a change locally and queues it for the standbys. Returns its sequence number.
 fn change(state: &mut State, source: &Source, change: FileChange) -> io::Result<u64> {
     state.store.apply(&change)?;
     Ok(source.send(&Operation::File(change)))
@@ -70,7 +70,7 @@ impl Files {
         }
     }
 
-    /// Locks for a change of an entry, when the standbys have room for it.
+    /// Waits until the standbys' queues have room, then locks the state for a change.
     fn lock_for_change(&self) -> io::Result<(MutexGuard<'_, State>, Arc<Source>)> {
         self.runtime.block_on(self.writer.source()?.wait_for_capacity())?;
         self.lock_active()
@@ -82,30 +82,30 @@ impl Files {
     }
 
     fn describe(&self, state: &mut State, number: u64) -> io::Result<Inode> {
-        let metadata = match state.tree.path(number) {
+        let metadata = match state.inodes.path(number) {
             Some(path) => state.store.metadata(&path)?,
             None => state.removed(number)?.metadata()?,
         };
         Ok(Inode { number, metadata, may_cache: self.may_cache(state) })
     }
 
-    pub(super) fn look_up(&self, place: Place) -> io::Result<Inode> {
+    pub(super) fn look_up(&self, dentry: Dentry) -> io::Result<Inode> {
         let mut state = self.lock();
-        let path = state.child(&place)?;
+        let path = state.child(&dentry)?;
         let metadata = state.store.metadata(&path)?;
-        Ok(Inode { number: state.tree.number(place), metadata, may_cache: self.may_cache(&state) })
+        Ok(Inode { number: state.inodes.number(dentry), metadata, may_cache: self.may_cache(&state) })
     }
 
     pub(super) fn inode(&self, number: u64) -> io::Result<Inode> {
         self.describe(&mut self.lock(), number)
     }
 
-    pub(super) fn create(&self, place: Place, kind: EntryKind, attributes: Attributes) -> io::Result<Inode> {
+    pub(super) fn create(&self, dentry: Dentry, kind: EntryKind, attributes: Attributes) -> io::Result<Inode> {
         let (mut state, source) = self.lock_for_change()?;
         let attributes = Attributes { modified: Some(now()), ..attributes };
-        let entry = Entry { path: state.child(&place)?.into(), kind, attributes };
+        let entry = Entry { path: state.child(&dentry)?.into(), kind, attributes };
         change(&mut state, &source, FileChange::Create(entry))?;
-        let number = state.tree.number(place);
+        let number = state.inodes.number(dentry);
         self.describe(&mut state, number)
     }
 
@@ -115,7 +115,7 @@ impl Files {
         }
         self.with_repair(|| {
             let (mut state, source) = self.lock_for_change()?;
-            match state.tree.path(number) {
+            match state.inodes.path(number) {
                 Some(path) => drop(change(&mut state, &source, FileChange::Set { path: path.into(), attributes })?),
                 None => plain::set_unlinked(state.removed(number)?, &attributes)?,
             }
@@ -123,21 +123,22 @@ impl Files {
         })
     }
 
-    /// Like a rename, it waits for the standbys. Programs such as SQLite commit by either, and may not sync it.
-    pub(super) fn remove(&self, place: &Place) -> io::Result<Pending<()>> {
+    /// Removes an entry. Like a rename, this waits for the standbys: programs such as SQLite commit a transaction this
+    /// way, without an `fsync`.
+    pub(super) fn remove(&self, dentry: &Dentry) -> io::Result<Pending<()>> {
         let (mut state, source) = self.lock_for_change()?;
-        let path = state.child(place)?.into();
-        let sent = change(&mut state, &source, FileChange::Remove { path })?;
-        state.tree.remove(place);
-        Ok(replicated(source, sent))
+        let path = state.child(dentry)?.into();
+        let sequence = change(&mut state, &source, FileChange::Remove { path })?;
+        state.inodes.remove(dentry);
+        Ok(replicated(source, sequence))
     }
 
-    pub(super) fn rename(&self, from: &Place, to: Place) -> io::Result<Pending<()>> {
+    pub(super) fn rename(&self, from: &Dentry, to: Dentry) -> io::Result<Pending<()>> {
         let (mut state, source) = self.lock_for_change()?;
         let rename = FileChange::Rename { from: state.child(from)?.into(), to: state.child(&to)?.into() };
-        let sent = change(&mut state, &source, rename)?;
-        state.tree.rename(from, to);
-        Ok(replicated(source, sent))
+        let sequence = change(&mut state, &source, rename)?;
+        state.inodes.rename(from, to);
+        Ok(replicated(source, sequence))
     }
 
     /// Returns a handle, and whether the kernel may cache the content.
@@ -163,15 +164,15 @@ impl Files {
     pub(super) fn read(&self, number: u64, handle: u64, offset: u64, length: u64) -> io::Result<Vec<u8>> {
         let mut state = self.lock();
         let file = state.file(handle)?;
-        let Some(path) = state.tree.path(number) else { return plain::read(&file, offset, length as usize) };
+        let Some(path) = state.inodes.path(number) else { return plain::read(&file, offset, length as usize) };
         let read = state.store.prepare_read(&path, offset, length)?;
         drop(state);
 
-        // Only a read under the lock tells damage from a concurrent write.
+        // A checksum mismatch may come from a concurrent write. Only a read under the lock proves damage.
         read.run().or_else(|_| {
             self.with_repair(|| {
                 let mut state = self.lock();
-                match state.tree.path(number) {
+                match state.inodes.path(number) {
                     Some(path) => state.store.read(&path, offset, length),
                     None => plain::read(&*state.file(handle)?, offset, length as usize),
                 }
@@ -179,13 +180,13 @@ impl Files {
         })
     }
 
-    /// Its result is the number of bytes. A full disk may take only the first ones.
+    /// Writes, and yields the number of bytes written. On a full disk, the write may be short.
     pub(super) fn write(&self, number: u64, handle: u64, offset: u64, data: &[u8]) -> io::Result<Pending<usize>> {
         let (written, source) = self.with_repair(|| {
             let (mut state, source) = self.lock_active()?;
             let file = state.file(handle)?;
             let modified = now();
-            let Some(path) = state.tree.path(number) else {
+            let Some(path) = state.inodes.path(number) else {
                 state.store.check_space(data.len() as u64)?;
                 return Ok((file.write_at(data, offset)?, source));
             };
@@ -211,7 +212,7 @@ impl Files {
         let mut children = Vec::new();
         for (path, item) in state.store.manifest().children(&state.path(number)?) {
             let name = path.file_name().unwrap_or_default().to_owned();
-            children.push((state.tree.number((number, name.clone())), item.kind().clone(), name));
+            children.push((state.inodes.number((number, name.clone())), item.kind().clone(), name));
         }
         Ok(children)
     }

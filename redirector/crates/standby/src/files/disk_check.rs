@@ -21,16 +21,16 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A disk with less room above its reserve counts as full.
-const FULL_BELOW: u64 = 1 << 20;
+const FULL_BELOW_BYTES: u64 = 1 << 20;
 
-/// The results of the checks. They end when this is dropped.
+/// Handle of the checking thread. Dropping it stops the thread.
 pub(crate) struct DiskCheck {
     directory: PathBuf,
-    last: Arc<Mutex<Last>>,
+    last: Arc<Mutex<CheckResult>>,
 }
 
 #[derive(Default)]
-struct Last {
+struct CheckResult {
     /// Set while a check runs.
     started_at: Option<Time>,
     error: Option<String>,
@@ -40,7 +40,7 @@ struct Last {
 impl DiskCheck {
     /// Starts to check the disk of a directory, by writing to `file`.
     pub(crate) fn start(directory: &Path, file: File) -> io::Result<Self> {
-        let last = Arc::<Mutex<Last>>::default();
+        let last = Arc::<Mutex<CheckResult>>::default();
         let results = Arc::downgrade(&last);
         worker::spawn("disk check", move || {
             while let Some(last) = results.upgrade() {
@@ -70,14 +70,14 @@ impl DiskCheck {
     }
 }
 
-fn check(file: &File) -> Last {
+fn check(file: &File) -> CheckResult {
     let space = rustix::fs::fstatvfs(file);
-    let is_full = space.is_ok_and(|space| store::available_bytes(&space) < FULL_BELOW);
+    let is_full = space.is_ok_and(|space| store::available_bytes(&space) < FULL_BELOW_BYTES);
     match file.write_all_at(&[0; 512], 0).and_then(|()| file.sync_data()) {
-        Ok(()) => Last { is_full, ..Last::default() },
+        Ok(()) => CheckResult { is_full, ..CheckResult::default() },
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-            Last { is_full: true, ..Last::default() }
+            CheckResult { is_full: true, ..CheckResult::default() }
         }
-        Err(error) => Last { error: Some(error.to_string()), ..Last::default() },
+        Err(error) => CheckResult { error: Some(error.to_string()), ..CheckResult::default() },
     }
 }

@@ -15,7 +15,7 @@ pub(crate) struct Entry {
 pub(crate) enum EntryKind {
     File,
     Directory,
-    /// With its target.
+    /// A symbolic link, with its target.
     Symlink(OsString),
 }
 

@@ -8,110 +8,31 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
-    BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, MountOption, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, SessionACL, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 use parking_lot::Mutex;
-use redirector_base::worker;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, statx};
-use rustix::mount::{UnmountFlags, unmount};
+use rustix::fs::{Mode, OFlags};
 
 use super::Files;
-use super::calls::{Inode, now, since_1970};
+use super::calls::{Inode, now, unix_time};
 use super::store;
 use crate::files::entry::{Attributes, EntryKind, Timestamp};
-
-const NAME: &str = "redirector";
-
-/// Requests that are served at the same time. One that waits for a sync or for a standby occupies no thread.
-const THREADS: usize = 8;
 
 /// How long the kernel may cache names and attributes on the active instance.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
-/// The mounted directory. Dropping it unmounts it.
-pub(crate) struct Mount {
-    path: PathBuf,
-    hides_files: bool,
-    device: (u32, u32),
-    /// Its thread has the other end.
-    session: Weak<()>,
-}
-
-impl Mount {
-    /// Removes a mount that a killed supervisor has left at a path.
-    pub(crate) fn remove_stale(path: &Path) {
-        if matches!(rustix::fs::statvfs(path), Err(rustix::io::Errno::NOTCONN)) {
-            detach(path);
-        }
-    }
-
-    pub(crate) fn new(path: &Path, files: Arc<Files>) -> io::Result<Self> {
-        let hides_files = path.read_dir()?.next().is_some();
-        let mut config = Config::default();
-        let names = [MountOption::FSName(NAME.to_owned()), MountOption::Subtype(NAME.to_owned())];
-        config.mount_options = [&names[..], &[MountOption::DefaultPermissions, MountOption::NoAtime]].concat();
-        config.acl = SessionACL::All;
-        config.n_threads = Some(THREADS);
-        let directory = Directory { files, listings: Mutex::default(), last_listing: AtomicU64::new(0) };
-        let session = Session::new(directory, path, &config)?;
-        let is_running = Arc::new(());
-        let running = Arc::downgrade(&is_running);
-        worker::spawn("fuse", move || {
-            let _is_running = is_running;
-            if let Err(error) = session.run() {
-                tracing::error!(%error, "the replicated directory has failed");
-            }
-        })?;
-        Ok(Self { path: path.to_owned(), hides_files, device: device_at(path)?, session: running })
-    }
-
-    /// Returns the mount point if it no longer leads to the replicated directory. It never blocks.
-    pub(crate) fn lost(&self) -> Option<&Path> {
-        (self.session.strong_count() == 0 || !self.is_on_top()).then_some(&self.path)
-    }
-
-    fn is_on_top(&self) -> bool {
-        device_at(&self.path).is_ok_and(|device| device == self.device)
-    }
-
-    /// Returns the mount point, if it was not empty.
-    pub(crate) fn hidden_files(&self) -> Option<&Path> {
-        self.hides_files.then_some(&self.path)
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        if self.is_on_top() {
-            detach(&self.path);
-        }
-    }
-}
-
-fn detach(path: &Path) {
-    // Other processes may still have files open.
-    if let Err(error) = unmount(path, UnmountFlags::DETACH) {
-        tracing::warn!(directory = %path.display(), %error, "cannot unmount");
-    }
-}
-
-/// Returns the device of a path, without a request to its file system.
-fn device_at(path: &Path) -> io::Result<(u32, u32)> {
-    let status = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-    Ok((status.stx_dev_major, status.stx_dev_minor))
-}
-
 type Listing = Vec<(u64, EntryKind, OsString)>;
 
-struct Directory {
+/// The FUSE file system.
+pub(super) struct Directory {
     files: Arc<Files>,
     /// The entries of each open directory, as of its first read. Offsets must not shift while it is read.
     listings: Mutex<HashMap<u64, Arc<Listing>>>,
@@ -147,28 +68,28 @@ impl Inode {
     }
 }
 
-fn entry(reply: ReplyEntry, result: io::Result<Inode>) {
+fn reply_entry(reply: ReplyEntry, result: io::Result<Inode>) {
     match result {
         Ok(inode) => reply.entry(&inode.cache_time(), &inode.attributes(), Generation(0)),
         Err(error) => reply.error(error.into()),
     }
 }
 
-fn attributes(reply: ReplyAttr, result: io::Result<Inode>) {
+fn reply_attributes(reply: ReplyAttr, result: io::Result<Inode>) {
     match result {
         Ok(inode) => reply.attr(&inode.cache_time(), &inode.attributes()),
         Err(error) => reply.error(error.into()),
     }
 }
 
-fn data(reply: ReplyData, result: io::Result<Vec<u8>>) {
+fn reply_data(reply: ReplyData, result: io::Result<Vec<u8>>) {
     match result {
         Ok(data) => reply.data(&data),
         Err(error) => reply.error(error.into()),
     }
 }
 
-fn done(reply: ReplyEmpty, result: io::Result<()>) {
+fn reply_empty(reply: ReplyEmpty, result: io::Result<()>) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error.into()),
@@ -181,12 +102,16 @@ fn caching(may_cache: bool) -> FopenFlags {
 
 fn timestamp(time: TimeOrNow) -> Timestamp {
     match time {
-        TimeOrNow::SpecificTime(time) => since_1970(time),
+        TimeOrNow::SpecificTime(time) => unix_time(time),
         TimeOrNow::Now => now(),
     }
 }
 
 impl Directory {
+    pub(super) fn new(files: Arc<Files>) -> Self {
+        Self { files, listings: Mutex::default(), last_listing: AtomicU64::new(0) }
+    }
+
     /// Creates an entry. It inherits the group of a directory with the setgid bit.
     fn make(
         &self,
@@ -218,11 +143,11 @@ impl Directory {
 
 impl Filesystem for Directory {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(reply, self.files.look_up((parent.0, name.to_owned())));
+        reply_entry(reply, self.files.look_up((parent.0, name.to_owned())));
     }
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        attributes(reply, self.files.inode(inode.0));
+        reply_attributes(reply, self.files.inode(inode.0));
     }
 
     fn setattr(
@@ -246,11 +171,11 @@ impl Filesystem for Directory {
     ) {
         let mode = mode.map(|mode| mode & 0o7777);
         let modified = modified.map(timestamp);
-        attributes(reply, self.files.set(inode.0, Attributes { size, mode, user, group, modified }));
+        reply_attributes(reply, self.files.set(inode.0, Attributes { size, mode, user, group, modified }));
     }
 
     fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
-        data(reply, self.files.link_target(inode.0).map(|target| target.as_bytes().to_vec()));
+        reply_data(reply, self.files.link_target(inode.0).map(|target| target.as_bytes().to_vec()));
     }
 
     fn mknod(
@@ -266,18 +191,18 @@ impl Filesystem for Directory {
     ) {
         match rustix::fs::FileType::from_raw_mode(mode) {
             rustix::fs::FileType::RegularFile => {
-                entry(reply, self.make(parent, name, EntryKind::File, Some(mode), owner))
+                reply_entry(reply, self.make(parent, name, EntryKind::File, Some(mode), owner))
             }
             _ => reply.error(Errno::EOPNOTSUPP),
         }
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, owner: Owner, reply: ReplyEntry) {
-        entry(reply, self.make(parent, name, EntryKind::Directory, Some(mode), owner));
+        reply_entry(reply, self.make(parent, name, EntryKind::Directory, Some(mode), owner));
     }
 
     fn symlink(&self, _: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
-        entry(reply, self.make(parent, name, EntryKind::Symlink(target.into()), None, owner));
+        reply_entry(reply, self.make(parent, name, EntryKind::Symlink(target.into()), None, owner));
     }
 
     fn link(&self, _: &Request, _: INodeNo, _: INodeNo, _: &OsStr, reply: ReplyEntry) {
@@ -285,11 +210,11 @@ impl Filesystem for Directory {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.files.finish(self.files.remove(&(parent.0, name.to_owned())), |result| done(reply, result));
+        self.files.finish(self.files.remove(&(parent.0, name.to_owned())), |result| reply_empty(reply, result));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.files.finish(self.files.remove(&(parent.0, name.to_owned())), |result| done(reply, result));
+        self.files.finish(self.files.remove(&(parent.0, name.to_owned())), |result| reply_empty(reply, result));
     }
 
     fn rename(
@@ -308,7 +233,7 @@ impl Filesystem for Directory {
             return reply.error(Errno::EINVAL);
         }
         let renamed = self.files.rename(&(parent.0, name.to_owned()), (new_parent.0, new_name.to_owned()));
-        self.files.finish(renamed, |result| done(reply, result));
+        self.files.finish(renamed, |result| reply_empty(reply, result));
     }
 
     fn create(
@@ -356,7 +281,7 @@ impl Filesystem for Directory {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        data(reply, self.files.read(inode.0, handle.0, offset, length.into()));
+        reply_data(reply, self.files.read(inode.0, handle.0, offset, length.into()));
     }
 
     fn write(
@@ -392,11 +317,11 @@ impl Filesystem for Directory {
     }
 
     fn fsync(&self, _: &Request, inode: INodeNo, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
-        self.files.finish(self.files.sync(inode.0, Some(handle.0), is_data_only), |result| done(reply, result));
+        self.files.finish(self.files.sync(inode.0, Some(handle.0), is_data_only), |result| reply_empty(reply, result));
     }
 
     fn fsyncdir(&self, _: &Request, inode: INodeNo, _: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
-        self.files.finish(self.files.sync(inode.0, None, is_data_only), |result| done(reply, result));
+        self.files.finish(self.files.sync(inode.0, None, is_data_only), |result| reply_empty(reply, result));
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {

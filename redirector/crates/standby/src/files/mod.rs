@@ -10,15 +10,16 @@
 mod calls;
 pub(crate) mod disk_check;
 pub(crate) mod entry;
-pub(crate) mod fuse;
+mod fuse;
+mod inodes;
+mod maintenance;
+pub(crate) mod mount;
 mod repair;
 pub(crate) mod resync;
 pub(crate) mod store;
 mod sync;
 #[cfg(test)]
 mod tests;
-mod tree;
-mod upkeep;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -28,6 +29,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use inodes::{Dentry, InodeTable};
+use maintenance::Maintenance;
 use parking_lot::{Mutex, MutexGuard};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::worker;
@@ -37,14 +40,12 @@ use rustix::io::Errno;
 use store::{Status, Store};
 use sync::SyncRequest;
 use tokio::runtime::Handle;
-use tree::{Place, Tree};
-use upkeep::Upkeep;
 
 use crate::stream::source::{NoLease, Source};
 use crate::stream::{Epoch, Writer};
 
-/// A host that could not store a generation leaves the lease to others for this long.
-const FAILURE_TIME: Duration = Duration::from_secs(5);
+/// After it has failed to store a generation, a host is not eligible for this long.
+const FAILURE_HOLD_DOWN: Duration = Duration::from_secs(5);
 
 /// Longest name of an entry, in bytes.
 const NAME_MAX: usize = 255;
@@ -64,7 +65,7 @@ pub(crate) struct Files {
     /// Held while a bad block is fetched.
     repairing: Mutex<()>,
     status: Arc<Mutex<Status>>,
-    /// When and why a generation could last not be stored.
+    /// When and why storing a generation last failed.
     failure: Mutex<Option<(Time, String)>>,
     has_set_aside: AtomicBool,
     needs_scan: AtomicBool,
@@ -78,7 +79,7 @@ struct State {
     has_begun: bool,
     /// The position of the last completed sync, and how many changes the store had when it began.
     last_sync: Option<(Position, u64)>,
-    tree: Tree,
+    inodes: InodeTable,
     /// The inode number and the file of each handle.
     handles: HashMap<u64, (u64, Arc<File>)>,
     last_handle: u64,
@@ -86,10 +87,10 @@ struct State {
 
 impl State {
     fn path(&self, number: u64) -> io::Result<PathBuf> {
-        self.tree.path(number).ok_or_else(|| Errno::STALE.into())
+        self.inodes.path(number).ok_or_else(|| Errno::STALE.into())
     }
 
-    fn child(&self, (parent, name): &Place) -> io::Result<PathBuf> {
+    fn child(&self, (parent, name): &Dentry) -> io::Result<PathBuf> {
         // FUSE passes longer names on.
         if name.len() > NAME_MAX {
             return Err(Errno::NAMETOOLONG.into());
@@ -119,7 +120,7 @@ impl Files {
             epoch: Epoch::default(),
             has_begun: false,
             last_sync: None,
-            tree: Tree::default(),
+            inodes: InodeTable::default(),
             handles: HashMap::new(),
             last_handle: 0,
         };
@@ -136,9 +137,9 @@ impl Files {
         });
 
         let weak = Arc::downgrade(&files);
-        let upkeep = Upkeep::new(&files, storage);
+        let maintenance = Maintenance::new(&files, storage);
         worker::spawn("sync", move || sync::serve(&weak, &requests))?;
-        worker::spawn("upkeep", move || upkeep.run())?;
+        worker::spawn("maintenance", move || maintenance.run())?;
         Ok(files)
     }
 
@@ -149,7 +150,7 @@ impl Files {
 
     /// Returns why this host cannot be promoted at present, without blocking.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.failure.lock().clone().filter(|(at, _)| at.elapsed() < FAILURE_TIME).map(|(_, why)| why)
+        self.failure.lock().clone().filter(|(at, _)| at.elapsed() < FAILURE_HOLD_DOWN).map(|(_, why)| why)
     }
 
     /// Returns whether files are set aside, without blocking.
@@ -169,13 +170,14 @@ impl Files {
         if state.epoch != epoch {
             state.epoch = epoch;
             state.has_begun = false;
-            state.tree.clear();
+            state.inodes.clear();
             state.handles.clear();
         }
         state
     }
 
-    /// Locks for the work of the active instance. No change comes before its generation is on the disk.
+    /// Locks the state, if this instance has the lease. The first call stores the new generation, so that no change
+    /// reaches the disk before it.
     fn lock_active(&self) -> io::Result<(MutexGuard<'_, State>, Arc<Source>)> {
         let mut state = self.lock();
         let source = self.writer.source()?;

@@ -47,13 +47,13 @@ impl Files {
     fn fetch_block(&self) -> io::Result<bool> {
         let (mut state, source) = self.lock_active()?;
         let Some((path, block)) = state.store.bad_block() else { return Ok(true) };
-        let number = state.tree.number_of(&path);
+        let number = state.inodes.number_of(&path);
         let responses = source.fetch(&Operation::Fetch { path: path.into(), block });
         drop(state);
 
         while let Ok(data) = responses.recv_timeout(TIMEOUT) {
             let (mut state, _) = self.lock_active()?;
-            let Some(path) = state.tree.path(number) else { return Ok(true) };
+            let Some(path) = state.inodes.path(number) else { return Ok(true) };
             if state.store.repair(&path, block, &data)? {
                 return Ok(true);
             }

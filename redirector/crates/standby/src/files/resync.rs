@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Files;
 use super::store::checksums::{BLOCK, Checksums};
-use super::store::naming;
+use super::store::with_path;
 use crate::stream::Epoch;
 use crate::stream::operation::{Differences, FileChange, Operation, Summary};
 use crate::stream::source::Link;
@@ -47,7 +47,7 @@ impl Files {
         let listing = state.store.listing(summary);
         let entries = listing.entries.iter().map(|listed| &listed.entry);
         let listed =
-            entries.map(|it| (state.tree.number_of(it.path.as_ref()), it.attributes.size.unwrap_or(0))).collect();
+            entries.map(|it| (state.inodes.number_of(it.path.as_ref()), it.attributes.size.unwrap_or(0))).collect();
         let (link, queue) = open()?;
         link.send(&Operation::Listing(listing))?;
         Ok((link, queue, listed))
@@ -60,7 +60,7 @@ impl Files {
             let file = listed.get(*index as usize).ok_or_else(|| io::Error::other("it names an unlisted file"))?;
             files.push((*file, checksums));
         }
-        link.count(|progress| progress.total_bytes = files.iter().map(|((_, size), _)| size).sum())?;
+        link.update_progress(|progress| progress.total_bytes = files.iter().map(|((_, size), _)| size).sum())?;
 
         let mut done = 0;
         for ((number, size), checksums) in files {
@@ -70,17 +70,19 @@ impl Files {
                 next = self.with_repair(|| self.send_blocks(link, number, checksums, block))?;
                 // Later bytes were written after the listing, so the standby has them.
                 next = next.filter(|block| block * BLOCK < size);
-                link.count(|progress| progress.compared_bytes = done + next.map_or(size, |block| block * BLOCK))?;
+                link.update_progress(|progress| {
+                    progress.compared_bytes = done + next.map_or(size, |block| block * BLOCK)
+                })?;
             }
             done += size;
         }
         Ok(())
     }
 
-    /// Sends the next blocks of a file that differ, from `from` on. Returns where to go on.
+    /// Sends the differing blocks of one step, starting at block `from`. Returns where the next step starts.
     fn send_blocks(&self, link: &Link, number: u64, theirs: &Checksums, from: u64) -> io::Result<Option<u64>> {
         let (mut state, _) = self.lock_active()?;
-        let Some(path) = state.tree.path(number) else { return Ok(None) };
+        let Some(path) = state.inodes.path(number) else { return Ok(None) };
         let item = state.store.manifest().get(&path)?;
         let ours = item.checksums();
         let modified = item.attributes().modified.unwrap_or_default();
@@ -93,7 +95,7 @@ impl Files {
         for run in differing.chunk_by(|block, next| block + 1 == *next) {
             let offset = run[0] * BLOCK;
             let data = state.store.read(&path, offset, run.len() as u64 * BLOCK)?;
-            link.count(|progress| progress.copied_bytes += data.len() as u64)?;
+            link.update_progress(|progress| progress.copied_bytes += data.len() as u64)?;
             link.send(&Operation::File(FileChange::Write { path: path.clone().into(), offset, data, modified }))?;
         }
         Ok(Some(end))
@@ -106,7 +108,7 @@ impl Files {
             return Err(io::Error::other("this instance has another role now"));
         }
         match operation {
-            Operation::File(change) => state.store.apply(change).map_err(naming(change.path()))?,
+            Operation::File(change) => state.store.apply(change).map_err(with_path(change.path()))?,
             Operation::Listing(listing) => return Ok(Some(Response::Differences(state.store.adopt(listing)?))),
             Operation::Sync { targets, position } => {
                 let flush = state.store.flush(targets)?;

@@ -25,7 +25,7 @@ pub(super) struct SyncRequest {
     /// The inode number.
     number: u64,
     is_data_only: bool,
-    /// Gets the batch's number in the stream, when this host's disk has it.
+    /// Receives the batch's sequence number once the batch is durable on this host.
     reply: oneshot::Sender<Result<u64, Errno>>,
 }
 
@@ -43,12 +43,12 @@ pub(super) fn serve(files: &Weak<Files>, requests: &Receiver<SyncRequest>) {
 }
 
 impl Files {
-    /// Ends when this disk and those of the standbys have a file or directory.
+    /// Starts an `fsync`. It completes when the entry is durable here and on the standbys.
     pub(super) fn sync(&self, number: u64, handle: Option<u64>, is_data_only: bool) -> io::Result<Pending<()>> {
         let (mut state, source) = self.lock_active()?;
         // A stale or lost file must not fail the others in its batch.
         let path = match handle {
-            Some(handle) => state.file(handle).map(|_| state.tree.path(number))?,
+            Some(handle) => state.file(handle).map(|_| state.inodes.path(number))?,
             None => Some(state.path(number)?),
         };
         if let Some(path) = path {
@@ -58,8 +58,8 @@ impl Files {
         let (reply, result) = oneshot::channel();
         self.syncs.send(SyncRequest { number, is_data_only, reply }).map_err(|_| Errno::IO)?;
         let pending = async move {
-            let sent = result.await.map_err(|_| Errno::IO)??;
-            Ok(source.replicated(sent).await?)
+            let sequence = result.await.map_err(|_| Errno::IO)??;
+            Ok(source.replicated(sequence).await?)
         };
         Ok(pending.boxed())
     }
@@ -69,22 +69,22 @@ impl Files {
         let mut targets = Vec::new();
         for &SyncRequest { number, is_data_only, .. } in batch {
             // A file that was removed need not survive.
-            targets.extend(state.tree.path(number).map(|path| SyncTarget { path: path.into(), is_data_only }));
+            targets.extend(state.inodes.path(number).map(|path| SyncTarget { path: path.into(), is_data_only }));
         }
         let last = state.store.history().position.ok_or(NoLease)?;
         let flush = state.store.flush(&targets)?;
         let changes = state.store.changes();
-        // A new position costs each host a write to its disk. Without a change, the last one says the same.
+        // A new position costs each host a disk write, so it is skipped if nothing has changed.
         let is_needed = !flush.is_empty() || state.last_sync != Some((last, changes));
         let position = if is_needed { Position { syncs: last.syncs + batch.len() as u64, ..last } } else { last };
-        let sent = source.send(&Operation::Sync { targets, position });
+        let sequence = source.send(&Operation::Sync { targets, position });
         drop(state);
 
         if is_needed {
             self.complete(&flush, Some(position))?;
             self.lock().last_sync = Some((position, changes));
         }
-        Ok(sent)
+        Ok(sequence)
     }
 
     /// Makes all changes durable, and stores their checksums.

@@ -7,15 +7,15 @@ use redirector_policy::lease::{CopyId, Origin, Token};
 use redirector_types::node::NodeId;
 use tokio::runtime::Builder;
 
+use super::inodes::ROOT;
 use super::resync::Response;
 use super::store::files_in;
-use super::tree::ROOT;
 use super::*;
 use crate::files::entry::Attributes;
 use crate::stream::operation::Operation;
 use crate::stream::source::Link;
 
-fn place(name: &str) -> Place {
+fn place(name: &str) -> Dentry {
     (ROOT, name.into())
 }
 

@@ -23,14 +23,14 @@ use crate::stream::Epoch;
 use crate::stream::frame::Frame;
 use crate::stream::operation::{Operation, Summary};
 
-/// The pause after a failure doubles from the first to the longest one.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// Bounds of the exponential backoff between connection attempts.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Most changes that wait for the disk. The others wait at the active instance.
 const QUEUE_LENGTH: usize = 64;
 
-/// The active instance.
+/// The active instance from which a standby replicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Upstream {
     pub(crate) token: Token,
@@ -38,22 +38,22 @@ pub(crate) struct Upstream {
     pub(crate) address: SocketAddr,
 }
 
-/// Follows an active instance, without an end. Nothing changes after the epoch.
+/// Replicates until cancelled, and reconnects after errors. Writes stop when the epoch ends.
 pub(crate) async fn follow(replica: Arc<Replica>, upstream: Upstream, epoch: Epoch) {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = BACKOFF_MIN;
     loop {
         let started = Time::now();
         let Err(error) = connect_and_apply(&replica, upstream, epoch).await;
-        if started.elapsed() > 5 * LONGEST_PAUSE {
-            pause = FIRST_PAUSE;
+        if started.elapsed() > 5 * BACKOFF_MAX {
+            backoff = BACKOFF_MIN;
         }
         // The first attempts may come before the holder has its lease.
-        if pause == LONGEST_PAUSE || error.raw_os_error().is_some() || error.kind() == ErrorKind::StorageFull {
+        if backoff == BACKOFF_MAX || error.raw_os_error().is_some() || error.kind() == ErrorKind::StorageFull {
             let problem = format!("cannot replicate from {} at {}: {error}", name(upstream.node), upstream.address);
             *replica.problem.lock() = Some(problem);
         }
-        sleep(pause).await;
-        pause = LONGEST_PAUSE.min(2 * pause);
+        sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(2 * backoff);
     }
 }
 
@@ -79,7 +79,7 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
         revoked = credentials.close_when_revoked(&connection) => Err(revoked),
     };
     connection.close(0u32.into(), b"");
-    // The next connection must not overtake this one.
+    // Wait for the queued changes, or those of the next connection could be applied before them.
     applier.await??;
     Err(ended)
 }
@@ -101,7 +101,7 @@ async fn read(stream: &mut RecvStream, frames: mpsc::Sender<(u64, Frame)>) -> io
 
 /// A change that the standby has made.
 struct Applied {
-    number: u64,
+    sequence: u64,
     response: Option<Response>,
     ends_resync: bool,
 }
@@ -121,8 +121,8 @@ async fn reply(
         if timeout(KEEPALIVE, applied.recv_many(&mut batch, usize::MAX)).await == Ok(0) {
             return Err(io::Error::other("a change has failed"));
         }
-        for Applied { number, response, ends_resync } in batch.drain(..) {
-            last = number;
+        for Applied { sequence, response, ends_resync } in batch.drain(..) {
+            last = sequence;
             is_synced = is_synced || ends_resync;
             let reply = match response {
                 Some(Response::Differences(differences)) => Reply::Differences(differences),
@@ -131,7 +131,7 @@ async fn reply(
             };
             Frame::encode(&reply).write(last, stream).await?;
         }
-        // The resync of the next connection repairs it.
+        // Reconnect, since the resync at the start of a connection repairs the damage.
         if let Some(damage) = replica.file_damage().filter(|_| is_synced) {
             return Err(io::Error::other(damage));
         }
@@ -144,7 +144,7 @@ fn apply_all(
     mut frames: mpsc::Receiver<(u64, Frame)>,
     results: &mpsc::UnboundedSender<Applied>,
 ) -> io::Result<()> {
-    while let Some((number, frame)) = frames.blocking_recv() {
+    while let Some((sequence, frame)) = frames.blocking_recv() {
         let operation = frame.decode()?;
         let ends_resync = matches!(operation, Operation::SyncAll);
         let response = match (operation, &replica.files) {
@@ -157,7 +157,7 @@ fn apply_all(
             *replica.problem.lock() = None;
         }
         // If the connection has ended, so does the queue.
-        let _ = results.send(Applied { number, response, ends_resync });
+        let _ = results.send(Applied { sequence, response, ends_resync });
     }
     Ok(())
 }

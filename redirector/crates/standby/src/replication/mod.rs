@@ -74,7 +74,7 @@ impl Replica {
 /// The first frame of a standby.
 #[derive(Debug, Serialize, Deserialize)]
 struct Hello {
-    /// The fencing token of the holder that it wants.
+    /// The fencing token that the standby expects the active instance to have.
     token: Token,
     copy: CopyId,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use redirector_policy::lease::{CopyId, View};
-use redirector_transport::quic::{Handshakes, Place};
+use redirector_transport::quic::{Place, Handshakes};
 use redirector_types::node::{NodeId, name};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -18,7 +18,7 @@ use super::{Hello, KEEPALIVE, Replica, Reply, Welcome, transport};
 use crate::files::resync::Listed;
 use crate::network::HANDSHAKE_TIMEOUT;
 use crate::stream::frame::Frame;
-use crate::stream::operation::{Operation, Summary};
+use crate::stream::operation::{Differences, Operation, Summary};
 use crate::stream::source::{Link, Queue, Source};
 
 /// Serves the standbys that connect, whenever this instance is active.
@@ -29,8 +29,8 @@ pub(crate) async fn listen(endpoint: Endpoint, replica: Arc<Replica>, view: watc
         while connections.try_join_next().is_some() {}
         let is_instance =
             |address| view.borrow().iter().flat_map(|view| view.hosts.values()).any(|host| host.address == address);
-        if let Some((incoming, place)) = handshakes.admit(incoming, is_instance) {
-            connections.spawn(serve(incoming, place, replica.clone(), view.clone()));
+        if let Some((incoming, permit)) = handshakes.admit(incoming, is_instance) {
+            connections.spawn(serve(incoming, permit, replica.clone(), view.clone()));
         }
     }
 }
@@ -44,12 +44,12 @@ struct Standby {
     connection: Connection,
     streams: (SendStream, RecvStream),
     /// How long the standby may send nothing before the connection times out.
-    patience: Duration,
+    idle_timeout: Duration,
 }
 
 async fn serve(
     incoming: quinn::Incoming,
-    place: Place,
+    permit: Place,
     replica: Arc<Replica>,
     mut view: watch::Receiver<Option<View>>,
 ) {
@@ -60,7 +60,7 @@ async fn serve(
         Ok(Err(error)) => return tracing::debug!(%address, %error, "replication connection rejected"),
         Err(_) => return,
     };
-    drop(place);
+    drop(permit);
 
     let id = standby.node;
     let node = name(id);
@@ -101,48 +101,34 @@ async fn handshake(
         source,
         connection,
         streams: (send, receive),
-        patience: view.lease.max(5 * KEEPALIVE),
+        idle_timeout: view.lease.max(5 * KEEPALIVE),
     })
 }
 
 /// Closes a link when it is dropped.
-struct Open(Link);
+struct LinkGuard(Link);
 
-impl Drop for Open {
+impl Drop for LinkGuard {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
 async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infallible> {
-    let Standby { node, copy, summary, source, streams: (mut send, mut receive), patience, .. } = standby;
+    let Standby { node, copy, summary, source, streams: (mut send, mut receive), idle_timeout, .. } = standby;
     // A copy that still counts as in sync could be promoted halfway through its resync.
     source.release(node).await.map_err(io::Error::other)?;
     let shared = replica.clone();
     let begun = spawn_blocking(move || begin(&shared, &source, node, copy, &summary)).await?;
     *replica.problem.lock() = begun.as_ref().err().map(|error| format!("cannot replicate: {error}"));
-    let (open, mut queue, listed) = begun?;
-    let link = &open.0;
+    let (guard, mut queue, listed) = begun?;
+    let link = &guard.0;
     let (responses, mut differences) = mpsc::channel(1);
     let write = async {
-        while let Some((number, frame)) = queue.recv().await {
-            frame.write(number, &mut send).await?;
+        while let Some((sequence, frame)) = queue.recv().await {
+            frame.write(sequence, &mut send).await?;
         }
         Err(io::Error::other("the connection was replaced, or the lease has ended"))
-    };
-    let read = async {
-        loop {
-            let timed_out = |_| io::Error::other(format!("it has sent nothing for {patience:?}"));
-            let (number, frame) = timeout(patience, Frame::read(&mut receive)).await.map_err(timed_out)??;
-            match frame.decode()? {
-                Reply::Acknowledge { is_eligible } if link.acknowledge(number, is_eligible)? => {
-                    replica.wake_supervisor.notify_one()
-                }
-                Reply::Acknowledge { .. } => {}
-                Reply::Differences(files) => responses.try_send(files).map_err(io::Error::other)?,
-                Reply::Block(data) => link.deliver(data)?,
-            }
-        }
     };
     let sync = async {
         if let Some(files) = replica.files.clone() {
@@ -157,8 +143,30 @@ async fn replicate(standby: Standby, replica: &Arc<Replica>) -> io::Result<Infal
     };
     tokio::select! {
         ended = write => ended,
-        ended = read => ended,
+        ended = read_replies(&mut receive, link, replica, &responses, idle_timeout) => ended,
         ended = sync => ended,
+    }
+}
+
+/// Handles a standby's replies until its connection fails or times out.
+async fn read_replies(
+    stream: &mut RecvStream,
+    link: &Link,
+    replica: &Replica,
+    differences: &mpsc::Sender<Differences>,
+    idle_timeout: Duration,
+) -> io::Result<Infallible> {
+    loop {
+        let timed_out = |_| io::Error::other(format!("it has sent nothing for {idle_timeout:?}"));
+        let (sequence, frame) = timeout(idle_timeout, Frame::read(stream)).await.map_err(timed_out)??;
+        match frame.decode()? {
+            Reply::Acknowledge { is_eligible } if link.acknowledge(sequence, is_eligible)? => {
+                replica.wake_supervisor.notify_one()
+            }
+            Reply::Acknowledge { .. } => {}
+            Reply::Differences(files) => differences.try_send(files).map_err(io::Error::other)?,
+            Reply::Block(data) => link.deliver(data)?,
+        }
     }
 }
 
@@ -169,7 +177,7 @@ fn begin(
     node: NodeId,
     copy: CopyId,
     summary: &Summary,
-) -> io::Result<(Open, Queue, Listed)> {
+) -> io::Result<(LinkGuard, Queue, Listed)> {
     let open = || {
         replica.checkpoints.with_all(|sections| {
             let (link, queue) = Link::open(source, node, copy)?;
@@ -181,5 +189,5 @@ fn begin(
         Some(files) => files.begin_resync(summary, open)?,
         None => open().map(|(link, queue)| (link, queue, Vec::new()))?,
     };
-    Ok((Open(link), queue, listed))
+    Ok((LinkGuard(link), queue, listed))
 }

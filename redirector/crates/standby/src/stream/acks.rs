@@ -15,12 +15,13 @@ struct Awaited {
 }
 
 impl Acks {
-    /// Begins with the other copies that were in sync with the last holder. Changes count from 1.
+    /// Starts with the other copies that were in sync with the previous holder. Sequence numbers start at 1.
     pub fn new(in_sync: impl IntoIterator<Item = NodeId>) -> Self {
         Self(in_sync.into_iter().map(|node| (node, Awaited { acknowledged: 0, is_connected: false })).collect())
     }
 
-    /// Returns whether it waits for a node. Such a copy must not be synced again: it might be promoted half way.
+    /// Returns whether writers wait for this node. Such a copy must not be resynced: it could be promoted halfway
+    /// through.
     pub fn awaits(&self, node: NodeId) -> bool {
         self.0.contains_key(&node)
     }
@@ -31,13 +32,13 @@ impl Acks {
     }
 
     /// Records that a standby has all changes up to a number.
-    pub fn acknowledge(&mut self, node: NodeId, number: u64) {
+    pub fn acknowledge(&mut self, node: NodeId, sequence: u64) {
         if let Some(awaited) = self.0.get_mut(&node).filter(|awaited| awaited.is_connected) {
-            awaited.acknowledged = number;
+            awaited.acknowledged = sequence;
         }
     }
 
-    /// Records that a standby gets no more changes. Later ones wait until it is dropped.
+    /// Records that a standby has disconnected. Writers keep waiting for it until [`Self::drop_stale`] removes it.
     pub fn disconnect(&mut self, node: NodeId) {
         if let Some(awaited) = self.0.get_mut(&node) {
             awaited.is_connected = false;
@@ -52,7 +53,7 @@ impl Acks {
     }
 
     /// Returns whether the change with this number is replicated.
-    pub fn is_replicated(&self, number: u64) -> bool {
-        self.0.values().all(|awaited| awaited.acknowledged >= number)
+    pub fn is_replicated(&self, sequence: u64) -> bool {
+        self.0.values().all(|awaited| awaited.acknowledged >= sequence)
     }
 }

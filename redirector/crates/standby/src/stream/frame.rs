@@ -40,23 +40,23 @@ impl Frame {
         self.payload.len()
     }
 
-    pub(crate) async fn write(&self, number: u64, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    pub(crate) async fn write(&self, sequence: u64, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         check_length(self.payload.len())?;
         let length = self.payload.len() as u32;
         stream
-            .write_all(&[&number.to_le_bytes()[..], &length.to_le_bytes(), &self.checksum.to_le_bytes()].concat())
+            .write_all(&[&sequence.to_le_bytes()[..], &length.to_le_bytes(), &self.checksum.to_le_bytes()].concat())
             .await?;
         stream.write_all(&self.payload).await
     }
 
     pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(u64, Self)> {
-        let number = stream.read_u64_le().await?;
+        let sequence = stream.read_u64_le().await?;
         let length = stream.read_u32_le().await? as usize;
         let checksum = stream.read_u32_le().await?;
         check_length(length)?;
         let mut payload = vec![0; length];
         stream.read_exact(&mut payload).await?;
-        Ok((number, Self { payload, checksum }))
+        Ok((sequence, Self { payload, checksum }))
     }
 }
 

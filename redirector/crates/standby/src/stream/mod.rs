@@ -16,7 +16,13 @@ use source::{NoLease, Source};
 
 /// Who may change the state of this host: its application, or the replication from another instance.
 #[derive(Default)]
-pub(crate) struct Writer(Mutex<(Epoch, Option<Arc<Source>>)>);
+pub(crate) struct Writer(Mutex<WriterState>);
+
+#[derive(Default)]
+struct WriterState {
+    epoch: Epoch,
+    source: Option<Arc<Source>>,
+}
 
 /// Counts the changes of the [`Writer`]. Work of an earlier epoch must change nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,17 +32,17 @@ impl Writer {
     /// Starts a new epoch. With a source, the application writes in it.
     pub(crate) fn replace(&self, source: Option<Arc<Source>>) -> Epoch {
         let mut writer = self.0.lock();
-        *writer = (Epoch(writer.0.0 + 1), source);
-        writer.0
+        *writer = WriterState { epoch: Epoch(writer.epoch.0 + 1), source };
+        writer.epoch
     }
 
     pub(crate) fn epoch(&self) -> Epoch {
-        self.0.lock().0
+        self.0.lock().epoch
     }
 
     /// Returns the source, if this instance has the lease.
     pub(crate) fn source(&self) -> Result<Arc<Source>, NoLease> {
-        let source = self.0.lock().1.clone().ok_or(NoLease)?;
+        let source = self.0.lock().source.clone().ok_or(NoLease)?;
         source.check_lease()?;
         Ok(source)
     }

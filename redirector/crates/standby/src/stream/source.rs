@@ -50,9 +50,9 @@ pub(crate) struct Source {
 
 struct State {
     valid_until: Time,
-    /// Number of the last change, and of the last link.
+    /// Sequence number of the last change.
     last: u64,
-    last_link: u64,
+    last_link_id: u64,
     acks: Acks,
     links: BTreeMap<NodeId, LinkState>,
 }
@@ -60,25 +60,34 @@ struct State {
 struct LinkState {
     id: u64,
     queue: mpsc::UnboundedSender<(u64, Arc<Frame>)>,
-    /// Number, size and time of each change that it has not acknowledged, and the sum of their sizes.
-    pending: VecDeque<(u64, usize, Time)>,
+    /// Changes that the standby has not acknowledged, oldest first.
+    pending: VecDeque<PendingChange>,
     pending_bytes: usize,
-    /// The last change that it has acknowledged, and when.
-    acknowledged: (u64, Time),
+    /// The last sequence number that the standby has acknowledged.
+    acknowledged: u64,
+    acknowledged_at: Time,
     follower: Follower,
-    /// It is a follower when it has acknowledged this change.
+    /// The standby is in sync once it has acknowledged this sequence number.
     complete_at: Option<u64>,
     progress: Progress,
-    /// Who waits for each block that was requested from it.
+    /// The callers that wait for a requested block, oldest first.
     fetches: VecDeque<Sender<Vec<u8>>>,
 }
 
+struct PendingChange {
+    sequence: u64,
+    bytes: usize,
+    queued_at: Time,
+}
+
 impl LinkState {
-    fn push(&mut self, number: u64, frame: &Arc<Frame>, now: Time) {
-        self.pending.push_back((number, frame.size() + OVERHEAD, now));
-        self.pending_bytes += frame.size() + OVERHEAD;
+    fn push(&mut self, sequence: u64, frame: &Arc<Frame>, now: Time) {
+        debug_assert!(self.pending.back().is_none_or(|last| last.sequence < sequence), "changes are queued in order");
+        let bytes = frame.size() + OVERHEAD;
+        self.pending.push_back(PendingChange { sequence, bytes, queued_at: now });
+        self.pending_bytes += bytes;
         // If its connection has ended, the link is about to be closed.
-        let _ = self.queue.send((number, frame.clone()));
+        let _ = self.queue.send((sequence, frame.clone()));
     }
 }
 
@@ -90,7 +99,7 @@ impl Source {
         valid_until: Time,
         in_sync: impl IntoIterator<Item = NodeId>,
     ) -> Arc<Self> {
-        let state = State { valid_until, last: 0, last_link: 0, acks: Acks::new(in_sync), links: BTreeMap::new() };
+        let state = State { valid_until, last: 0, last_link_id: 0, acks: Acks::new(in_sync), links: BTreeMap::new() };
         Arc::new(Self { token, origin, state: Mutex::new(state), changed: Notify::new() })
     }
 
@@ -139,13 +148,13 @@ impl Source {
         blocks
     }
 
-    pub(crate) fn is_replicated(&self, number: u64) -> bool {
-        self.state.lock().acks.is_replicated(number)
+    pub(crate) fn is_replicated(&self, sequence: u64) -> bool {
+        self.state.lock().acks.is_replicated(sequence)
     }
 
     /// Waits until a change is replicated.
-    pub(crate) async fn replicated(&self, number: u64) -> Result<(), NoLease> {
-        self.wait(|state| state.acks.is_replicated(number)).await
+    pub(crate) async fn replicated(&self, sequence: u64) -> Result<(), NoLease> {
+        self.wait(|state| state.acks.is_replicated(sequence)).await
     }
 
     /// Waits until no queue is full.
@@ -159,11 +168,11 @@ impl Source {
         self.wait(|state| !state.acks.awaits(node)).await
     }
 
-    async fn wait(&self, holds: impl Fn(&State) -> bool) -> Result<(), NoLease> {
+    async fn wait(&self, condition: impl Fn(&State) -> bool) -> Result<(), NoLease> {
         loop {
             // Subscribe before the check, or an acknowledgement in between would not wake this writer.
             let changed = self.changed.notified();
-            let is_done = holds(&self.state.lock());
+            let is_done = condition(&self.state.lock());
             self.check_lease()?;
             if is_done {
                 return Ok(());
@@ -174,24 +183,24 @@ impl Source {
 
     /// Returns the standbys that have all changes.
     pub(crate) fn followers(&self) -> BTreeMap<NodeId, Follower> {
-        let is_complete = |link: &LinkState| link.complete_at.is_some_and(|at| link.acknowledged.0 >= at);
+        let is_complete = |link: &LinkState| link.complete_at.is_some_and(|at| link.acknowledged >= at);
         let state = self.state.lock();
         state.links.iter().filter(|(_, link)| is_complete(link)).map(|(node, link)| (*node, link.follower)).collect()
     }
 
-    /// Returns how far each connected standby is.
+    /// Returns the lag and resync progress of each connected standby.
     pub(crate) fn progress(&self) -> BTreeMap<NodeId, Progress> {
         let progress = |link: &LinkState| Progress {
             lag_bytes: link.pending_bytes as u64,
-            lag_ms: link.pending.front().map_or(0, |(_, _, at)| at.elapsed().as_millis() as u64),
+            lag_ms: link.pending.front().map_or(0, |oldest| oldest.queued_at.elapsed().as_millis() as u64),
             ..link.progress
         };
         self.state.lock().links.iter().map(|(node, link)| (*node, progress(link))).collect()
     }
 
-    fn close(&self, node: NodeId, is_it: impl Fn(&LinkState) -> bool) {
+    fn close(&self, node: NodeId, should_close: impl Fn(&LinkState) -> bool) {
         let mut state = self.state.lock();
-        if state.links.get(&node).is_some_and(is_it) {
+        if state.links.get(&node).is_some_and(should_close) {
             state.links.remove(&node);
             state.acks.disconnect(node);
             self.changed.notify_waiters();
@@ -215,15 +224,16 @@ impl Link {
         if state.acks.awaits(node) || state.links.contains_key(&node) {
             return Err(io::Error::other("it has another connection"));
         }
-        state.last_link += 1;
-        let id = state.last_link;
+        state.last_link_id += 1;
+        let id = state.last_link_id;
         let (queue, waiting) = mpsc::unbounded_channel();
         let link = LinkState {
             id,
             queue,
             pending: VecDeque::new(),
             pending_bytes: 0,
-            acknowledged: (0, Time::now()),
+            acknowledged: 0,
+            acknowledged_at: Time::now(),
             follower: Follower { copy, is_eligible: false },
             complete_at: None,
             progress: Progress::default(),
@@ -255,8 +265,8 @@ impl Link {
     }
 
     /// Waits until this standby has acknowledged a change, or the link is closed.
-    pub(crate) async fn acknowledged(&self, number: u64) -> io::Result<()> {
-        let is_open = |link: &LinkState| link.id == self.id && link.acknowledged.0 < number;
+    pub(crate) async fn acknowledged(&self, sequence: u64) -> io::Result<()> {
+        let is_open = |link: &LinkState| link.id == self.id && link.acknowledged < sequence;
         self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_open)).await.map_err(io::Error::other)
     }
 
@@ -266,7 +276,7 @@ impl Link {
         self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_full)).await.map_err(io::Error::other)
     }
 
-    /// Takes the response to the oldest fetch.
+    /// Passes a block to the caller of the oldest fetch.
     pub(crate) fn deliver(&self, block: Vec<u8>) -> io::Result<()> {
         if let Some(waiter) = self.with(|link, _, _| link.fetches.pop_front())? {
             // Another standby may have been faster.
@@ -275,37 +285,41 @@ impl Link {
         Ok(())
     }
 
-    /// Makes writers wait for this standby. It is a follower when its disk has all earlier changes.
+    /// Ends the resync: writers wait for this standby from now on. It is in sync once all earlier changes are on its
+    /// disk.
     pub(crate) fn complete(&self) -> io::Result<()> {
-        self.with(|link, _, acks| acks.add(self.node, link.acknowledged.0))?;
-        let number = self.send(&Operation::SyncAll)?;
-        self.with(|link, _, _| link.complete_at = Some(number))
+        self.with(|link, _, acks| acks.add(self.node, link.acknowledged))?;
+        let sequence = self.send(&Operation::SyncAll)?;
+        self.with(|link, _, _| link.complete_at = Some(sequence))
     }
 
-    pub(crate) fn count(&self, update: impl FnOnce(&mut Progress)) -> io::Result<()> {
+    pub(crate) fn update_progress(&self, update: impl FnOnce(&mut Progress)) -> io::Result<()> {
         self.with(|link, _, _| update(&mut link.progress))
     }
 
-    /// Takes an acknowledgement. Returns whether the standby has become a follower, or its eligibility has changed.
-    pub(crate) fn acknowledge(&self, number: u64, is_eligible: bool) -> io::Result<bool> {
+    /// Handles an acknowledgement. Returns whether the standby is newly in sync, or its eligibility has changed. Fails
+    /// if the standby has stalled.
+    pub(crate) fn acknowledge(&self, sequence: u64, is_eligible: bool) -> io::Result<bool> {
         let now = Time::now();
-        let (is_news, is_stalled) = self.with(|link, _, acks| {
-            let is_complete = link.complete_at.is_some_and(|at| link.acknowledged.0 < at && at <= number);
-            while let Some((_, size, _)) = link.pending.pop_front_if(|(pending, _, _)| *pending <= number) {
-                link.pending_bytes -= size;
-                link.acknowledged = (number, now);
+        let (has_changed, is_stalled) = self.with(|link, _, acks| {
+            let is_complete = link.complete_at.is_some_and(|at| link.acknowledged < at && at <= sequence);
+            while let Some(change) = link.pending.pop_front_if(|change| change.sequence <= sequence) {
+                link.pending_bytes -= change.bytes;
+                link.acknowledged = sequence;
+                link.acknowledged_at = now;
             }
-            acks.acknowledge(self.node, link.acknowledged.0);
+            debug_assert_eq!(link.pending_bytes == 0, link.pending.is_empty(), "the byte count follows the queue");
+            acks.acknowledge(self.node, link.acknowledged);
             // A standby with a hung disk may keep its connection alive, and would then block writers forever.
-            let holds_up = acks.awaits(self.node) || link.pending_bytes >= BACKLOG_MAX;
-            let since = link.pending.front().map_or(now, |(_, _, at)| link.acknowledged.1.max(*at));
+            let blocks_writers = acks.awaits(self.node) || link.pending_bytes >= BACKLOG_MAX;
+            let since = link.pending.front().map_or(now, |oldest| link.acknowledged_at.max(oldest.queued_at));
             let was_eligible = std::mem::replace(&mut link.follower.is_eligible, is_eligible);
-            (is_complete || was_eligible != is_eligible, holds_up && now - since >= STALL_TIMEOUT)
+            (is_complete || was_eligible != is_eligible, blocks_writers && now - since >= STALL_TIMEOUT)
         })?;
         self.source.changed.notify_waiters();
         if is_stalled {
             return Err(io::Error::other(format!("it has applied no change for {STALL_TIMEOUT:?}")));
         }
-        Ok(is_news)
+        Ok(has_changed)
     }
 }

@@ -27,7 +27,7 @@ use crate::checkpoints::{self, Checkpoints, TIMED_INTERVAL};
 use crate::error::Error;
 use crate::files::Files;
 use crate::files::disk_check::DiskCheck;
-use crate::files::fuse::Mount;
+use crate::files::mount::Mount;
 use crate::files::store::files_in;
 use crate::replication::Replica;
 use crate::stream::Writer;
@@ -38,16 +38,16 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an ending supervisor waits for its disk.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a supervisor needs to know.
+/// Configuration of a supervisor.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Name of the standby group.
     pub group: String,
-    /// This node.
+    /// Id of the node on which the supervisor runs.
     pub node: NodeId,
     /// The agents to ask first. They name the voters. This node's own agent is always asked.
     pub agents: BTreeMap<NodeId, SocketAddr>,
-    /// The application.
+    /// How to run the application and its hooks.
     pub program: Program,
     /// The shell command that stops hosts which have lost the lease.
     pub fence: Option<String>,
@@ -61,7 +61,7 @@ pub struct Settings {
     pub socket: PathBuf,
 }
 
-pub(super) struct Host {
+pub(super) struct HostResources {
     pub(super) replica: Arc<Replica>,
     pub(super) disk: DiskCheck,
     /// The name of a damaged section, by the last check.
@@ -69,13 +69,13 @@ pub(super) struct Host {
     /// The runtime of the replication and the socket.
     pub(super) data: Handle,
     mount: Option<Mount>,
-    _runtime: Background,
+    _runtime: DetachedRuntime,
 }
 
 /// A runtime that is dropped without waiting. One of its threads may wait for a dead disk.
-struct Background(Option<Runtime>);
+struct DetachedRuntime(Option<Runtime>);
 
-impl Drop for Background {
+impl Drop for DetachedRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -83,14 +83,14 @@ impl Drop for Background {
     }
 }
 
-impl Host {
+impl HostResources {
     pub(super) fn set_up(settings: &Settings, credentials: Arc<SupervisorCredentials>) -> Result<Self, Error> {
         let Settings { storage, has_checkpoints, .. } = settings;
         let disk = DiskCheck::start(storage, lock(storage)?).map_err(Error::system("start a thread"))?;
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("replication").enable_all().build();
         let runtime = runtime.map_err(Error::system("start a thread"))?;
         let data = runtime.handle().clone();
-        let runtime = Background(Some(runtime));
+        let runtime = DetachedRuntime(Some(runtime));
         let writer = Arc::<Writer>::default();
         let mounted = settings.directory.as_ref().map(|path| mount(settings, path, &writer, &data)).transpose()?;
         let (files, mount) = mounted.unzip();
@@ -101,7 +101,7 @@ impl Host {
         let damage = Arc::<Mutex<_>>::default();
         data.spawn(checkpoints::server::serve(listener, checkpoints.clone()));
         if *has_checkpoints {
-            data.spawn(ship_timed(checkpoints.clone()));
+            data.spawn(send_timed(checkpoints.clone()));
             data.spawn(scrub(checkpoints.clone(), damage.clone()));
         }
         let is_eligible = AtomicBool::new(false);
@@ -146,14 +146,14 @@ fn mount(settings: &Settings, path: &Path, writer: &Arc<Writer>, data: &Handle) 
         return Err(Error::Nested { mount: path, storage });
     }
     let plain = files_in(&storage);
-    let is_new = !files_in(&storage).exists();
+    let is_new = !plain.exists();
     fs::create_dir_all(&plain).map_err(Error::file(&plain))?;
     if is_new {
         copy_mode_and_owner(&path, &plain, settings.program.user.as_ref()).map_err(Error::file(&plain))?;
     }
     let files = Files::open(&storage, writer.clone(), data.clone()).map_err(Error::file(&storage))?;
     let mount = Mount::new(&path, files.clone()).map_err(|source| Error::Mount { path: path.clone(), source })?;
-    // Only into an empty storage can they be moved without overwriting the group's own files.
+    // The error advises moving the hidden files into the storage. That is safe only while the storage is empty.
     if mount.hidden_files().is_some()
         && matches!(files.status().files, FileState { position: None, is_empty: true, .. })
     {
@@ -175,10 +175,10 @@ fn listen(path: &Path, user: Option<&User>, data: &Handle) -> io::Result<UnixLis
     Ok(listener)
 }
 
-async fn ship_timed(checkpoints: Arc<Checkpoints>) {
+async fn send_timed(checkpoints: Arc<Checkpoints>) {
     loop {
         sleep(TIMED_INTERVAL).await;
-        checkpoints.ship_timed();
+        checkpoints.send_timed();
     }
 }
 

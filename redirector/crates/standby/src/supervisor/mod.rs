@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 pub use host::Settings;
-use host::{Host, random};
+use host::{HostResources, random};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::kill_timer::KillTimer;
 use redirector_base::real_time::{PriorityGuard, be_real_time};
@@ -22,7 +22,7 @@ use redirector_policy::lifecycle::Goal;
 use redirector_transport::quic::SupervisorCredentials;
 use redirector_types::node::{self, NodeId};
 use redirector_types::time::Time;
-use role::Role;
+use role::ReplicationRole;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -50,7 +50,7 @@ struct Supervisor {
     voters: Voters,
     application: Application,
     fence: Fence,
-    role: Role,
+    role: ReplicationRole,
     kill_timer: KillTimer,
     /// The problem that was last logged.
     problem: Option<String>,
@@ -58,9 +58,9 @@ struct Supervisor {
     is_known: bool,
     started_at: Time,
     is_ending: bool,
-    /// While it ends: since when its application has been off.
+    /// During shutdown: when the application was first seen stopped.
     off_since: Option<Time>,
-    host: Host,
+    host: HostResources,
 }
 
 /// Runs an instance of a standby group until SIGTERM or SIGINT. Then an active one hands over.
@@ -108,7 +108,7 @@ impl Supervisor {
         liveness: Box<dyn LivenessCheck>,
         responses: mpsc::Sender<(NodeId, Response)>,
     ) -> Result<Self, Error> {
-        let host = Host::set_up(&settings, credentials.clone())?;
+        let host = HostResources::set_up(&settings, credentials.clone())?;
         let mut voters = Voters::new(credentials, responses).map_err(Error::system("open a UDP socket"))?;
         voters.set(&settings.agents);
         let events = host.replica.checkpoints.clone();
@@ -117,7 +117,7 @@ impl Supervisor {
             voters,
             application: Application::in_group(settings.program.clone(), liveness, events, &settings.socket)?,
             fence: Fence::new(settings.fence.clone()),
-            role: Role::default(),
+            role: ReplicationRole::default(),
             kill_timer: KillTimer::new().map_err(Error::system("create a timer"))?,
             problem: None,
             is_known: false,

@@ -8,33 +8,33 @@ use redirector_types::node::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::host::Host;
+use super::host::HostResources;
 use crate::network;
 use crate::replication::follow::{Upstream, follow};
 use crate::replication::serve::listen;
 use crate::stream::source::Source;
 
-/// Dropping a [`JoinSet`] ends its task.
+/// The replication tasks of this host. Each is in a [`JoinSet`], which cancels it when dropped.
 #[derive(Default)]
-pub(super) struct Role {
+pub(super) struct ReplicationRole {
     pub(super) source: Option<Arc<Source>>,
-    /// The number of the source's last change, while it leaves.
+    /// During a handover: the sequence number that the standbys must reach.
     flushed_at: Option<u64>,
     following: Option<(Upstream, JoinSet<()>)>,
-    /// Whether it has connected again because of a damaged section.
+    /// Whether this standby has already reconnected to repair a damaged section.
     is_repairing: bool,
     /// The port, and the task that listens at it.
     listener: Option<(u16, JoinSet<()>)>,
-    /// Why it cannot listen.
+    /// Why the replication port cannot be opened.
     pub(super) failure: Option<String>,
     view: watch::Sender<Option<View>>,
     /// Whether this host's copy has been part of a standby group since the start.
     pub(super) is_used: bool,
 }
 
-impl Role {
+impl ReplicationRole {
     /// Follows the instance's duty. `may_follow` is false while this host cannot take changes.
-    pub(super) fn update(&mut self, host: &Host, instance: &Instance, me: NodeId, may_follow: bool) {
+    pub(super) fn update(&mut self, host: &HostResources, instance: &Instance, me: NodeId, may_follow: bool) {
         if self.view.borrow().as_ref() != instance.view() {
             self.view.send_replace(instance.view().cloned());
         }
@@ -42,12 +42,13 @@ impl Role {
             (Duty::Serve(_) | Duty::Leave(_), Some(view)) => self.act_as_source(host, instance, view, me),
             (_, view) => self.follow(host, view.filter(|_| may_follow).and_then(|view| upstream(view, me))),
         }
+        debug_assert!(self.source.is_none() || self.following.is_none(), "replication runs in one direction");
         if let Some(view) = instance.view() {
             self.listen(host, view.port);
         }
     }
 
-    fn act_as_source(&mut self, host: &Host, instance: &Instance, view: &View, me: NodeId) {
+    fn act_as_source(&mut self, host: &HostResources, instance: &Instance, view: &View, me: NodeId) {
         let valid_until = instance.deadlines().stop;
         let source = self.source.get_or_insert_with(|| {
             tracing::info!(token = view.record.token.0, "lease acquired");
@@ -67,7 +68,7 @@ impl Role {
         self.is_used = true;
     }
 
-    fn follow(&mut self, host: &Host, upstream: Option<Upstream>) {
+    fn follow(&mut self, host: &HostResources, upstream: Option<Upstream>) {
         // A new connection replaces all sections. Reconnect only once, or each step would abort the repair.
         let is_damaged = host.damage.lock().is_some();
         let must_repair = is_damaged && !std::mem::replace(&mut self.is_repairing, true);
@@ -93,7 +94,7 @@ impl Role {
         });
     }
 
-    fn listen(&mut self, host: &Host, port: u16) {
+    fn listen(&mut self, host: &HostResources, port: u16) {
         if self.listener.as_ref().is_some_and(|(known, _)| *known == port) {
             return;
         }
@@ -110,7 +111,7 @@ impl Role {
     }
 
     /// Returns whether the standbys have all changes of an application that has stopped.
-    pub(super) fn is_flushed(&mut self, host: &Host, duty: Duty, activity: Activity) -> bool {
+    pub(super) fn is_flushed(&mut self, host: &HostResources, duty: Duty, activity: Activity) -> bool {
         let (Some(source), Duty::Leave(_), Activity::Idle | Activity::Stuck) = (&self.source, duty, activity) else {
             return false;
         };

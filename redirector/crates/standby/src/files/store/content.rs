@@ -14,7 +14,7 @@ use super::checksums::{BLOCK, EXTENT, checksum, units};
 use super::{Store, plain};
 use crate::files::entry::Timestamp;
 
-/// A read, with the checksums that it must find. It can run without the store.
+/// A prepared read with its expected checksums. It runs without the store's lock.
 pub(crate) struct CheckedRead {
     file: File,
     bytes: Range<u64>,
@@ -50,7 +50,7 @@ impl CheckedRead {
 /// Drops clean pages from the page cache, and starts to write the dirty ones.
 fn release_cache(file: &File, bytes: &Range<u64>) {
     if let Some(length) = NonZeroU64::new(bytes.end - bytes.start) {
-        // It is only advice.
+        // The kernel may ignore the advice, so an error does not matter.
         let _ = fadvise(file, bytes.start, Some(length), Advice::DontNeed);
     }
 }
@@ -77,7 +77,7 @@ impl Store {
         })
     }
 
-    /// Writes, and returns how many bytes. A full disk may take only the first ones.
+    /// Returns the number of bytes written. On a full disk, the write may be short.
     pub(crate) fn write(&mut self, path: &Path, offset: u64, data: &[u8], modified: Timestamp) -> io::Result<usize> {
         let file = self.open(path, OFlags::RDWR)?;
         let size = self.manifest.get(path)?.size();

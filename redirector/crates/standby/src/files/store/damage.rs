@@ -22,7 +22,7 @@ pub(super) struct Damage {
     entries: BTreeMap<PathBuf, Fault>,
     /// Whether the journal has lost records.
     pub(super) is_in_journal: bool,
-    /// Whether no standby has supplied a bad block. Until then, an active instance does not hand over for one.
+    /// Whether a repair from the standbys has failed. Only then does a bad block make the active instance hand over.
     is_unrepaired: bool,
     /// Whether damage was accepted for a resync that has not ended.
     pub(super) is_being_repaired: bool,
@@ -41,7 +41,7 @@ impl Damage {
         self.entries.is_empty() && !self.is_in_journal
     }
 
-    pub(super) fn lose(&mut self, path: PathBuf) {
+    pub(super) fn mark_lost(&mut self, path: PathBuf) {
         self.entries.insert(path, Fault::Lost);
     }
 
@@ -78,8 +78,8 @@ impl Damage {
             let journal = files.with_file_name("manifest").join("journal");
             return Some(format!("the files are damaged: {} does not match its checksums", journal.display()));
         }
-        let counts = |(_, fault): &(&PathBuf, &Fault)| matches!(fault, Fault::Lost) || self.is_unrepaired;
-        let what = match self.entries.iter().find(counts)? {
+        let prevents_promotion = |(_, fault): &(&PathBuf, &Fault)| matches!(fault, Fault::Lost) || self.is_unrepaired;
+        let what = match self.entries.iter().find(prevents_promotion)? {
             (path, Fault::Lost) => {
                 format!("{} is missing or unreadable, or has another size", files.join(path).display())
             }
@@ -105,20 +105,20 @@ impl Store {
             Ok(metadata) if is_expected(&metadata) => Ok(metadata),
             Err(error) if !is_missing(&error) => Err(error),
             _ => {
-                self.damage.lose(path.to_owned());
+                self.damage.mark_lost(path.to_owned());
                 self.publish();
                 Err(Errno::IO.into())
             }
         }
     }
 
-    /// Checks that some entries exist, from a path on. Returns where to go on.
+    /// Checks that `count` entries exist, starting at `from`. Returns where the next call should start.
     pub(crate) fn scan(&mut self, from: &Path, count: usize) -> Option<PathBuf> {
         let paths = self.manifest.starting_at(from).map(|(path, _)| path.clone());
         let mut paths: Vec<PathBuf> = paths.take(count.saturating_add(1)).collect();
         let next = if paths.len() > count { paths.pop() } else { None };
         for path in paths {
-            // It records a lost entry. The check of the disk reports other errors.
+            // The call records a lost entry as damage. The disk check reports other errors.
             let _ = self.metadata(&path);
         }
         next
@@ -157,11 +157,12 @@ impl Store {
         self.publish();
     }
 
-    /// Makes the manifest say what is on the disk. The copy must be marked as inconsistent before.
+    /// Updates the manifest to match the damaged files. The copy must already be marked as inconsistent.
     pub(super) fn accept_damage(&mut self) -> io::Result<()> {
         if self.damage.is_empty() {
             return Ok(());
         }
+        debug_assert!(self.history.is_inconsistent, "a copy with accepted damage must not look consistent");
         // The directory itself may have been removed.
         self.plain = plain::Plain::open(self.plain.path())?;
         self.scan(Path::new(""), usize::MAX);

@@ -23,7 +23,7 @@ use crate::stream::operation::RecoveredFiles;
 const FORMAT: &[u8] = b"redirector-manifest-2\n";
 
 /// Zeros that are kept after the last frame, in bytes. With them, a full disk still allows removals and promotions.
-const SPARE: u64 = 256 << 10;
+const PREALLOCATED_BYTES: u64 = 256 << 10;
 
 /// The checksums of some extents. `None` withdraws the promise for an extent.
 pub(super) type Extents = Vec<(u64, Option<Vec<u64>>)>;
@@ -82,7 +82,7 @@ impl Journal {
             if let Some(frame) = payload.and_then(|payload| postcard::from_bytes::<Vec<Record>>(payload).ok()) {
                 records.extend(frame);
             } else {
-                // It may have withdrawn any earlier promise.
+                // The lost frame may have withdrawn any earlier promise, so none of them can be trusted.
                 records.push(Record::Withdraw("".into()));
                 is_damaged = true;
             }
@@ -91,7 +91,8 @@ impl Journal {
         let file = File::options().write(true).open(path)?;
         let rest = bytes.get(end..).unwrap_or_default();
         let end = end as u64;
-        // A frame behind the torn one must not come back when the gap is filled.
+        // Erase everything after a torn frame. Otherwise an old frame could become valid again when new ones fill the
+        // gap.
         if rest.iter().any(|byte| *byte != 0) {
             file.write_all_at(&vec![0; rest.len()], end)?;
             file.sync_data()?;
@@ -109,8 +110,10 @@ impl Journal {
         self.capacity = self.capacity.max(self.end);
 
         // On a full disk, the spare room is used up until there is space again.
-        if self.capacity - self.end < SPARE && self.file.write_all_at(&vec![0; SPARE as usize], self.capacity).is_ok() {
-            self.capacity += SPARE;
+        if self.capacity - self.end < PREALLOCATED_BYTES
+            && self.file.write_all_at(&vec![0; PREALLOCATED_BYTES as usize], self.capacity).is_ok()
+        {
+            self.capacity += PREALLOCATED_BYTES;
         }
         Ok(self.file.clone())
     }
@@ -122,14 +125,14 @@ impl Journal {
 
     /// Returns whether most of its records may be obsolete.
     pub(super) fn is_long(&self) -> bool {
-        self.end > 2 * self.rewritten_end + 4 * SPARE
+        self.end > 2 * self.rewritten_end + 4 * PREALLOCATED_BYTES
     }
 
     /// Replaces all records.
     pub(super) fn rewrite(&mut self, records: &[Record]) -> io::Result<()> {
         let mut bytes = [FORMAT, &encode(records)?].concat();
         let end = bytes.len() as u64;
-        bytes.resize((end + SPARE) as usize, 0);
+        bytes.resize((end + PREALLOCATED_BYTES) as usize, 0);
 
         // The new file is open before it gets its name, so no failure leaves this journal with the old one.
         let next = self.path.with_extension("next");
@@ -138,7 +141,7 @@ impl Journal {
         written.and_then(|()| fs::rename(&next, &self.path)).inspect_err(|_| drop(fs::remove_file(&next)))?;
         self.file = Arc::new(file);
         self.end = end;
-        self.capacity = end + SPARE;
+        self.capacity = end + PREALLOCATED_BYTES;
         self.rewritten_end = end;
         File::open(self.path.parent().unwrap_or(&self.path))?.sync_all()
     }

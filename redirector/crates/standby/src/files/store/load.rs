@@ -70,7 +70,7 @@ impl Store {
         for (path, promise) in promises {
             let attributes = Attributes { size: Some(promise.size), ..Attributes::default() };
             store.manifest.insert(path.clone(), promised_item(promise, attributes));
-            store.damage.lose(path);
+            store.damage.mark_lost(path);
         }
         store.publish();
         Ok(store)
@@ -79,17 +79,17 @@ impl Store {
     /// Lists the plain files at and below a path. Special files are set aside, and unreadable entries are damage.
     fn find_entries(&mut self, top: &Path) -> Vec<Entry> {
         let found = self.plain.list(top);
-        let place = self.place_to_set_aside();
+        let destination = self.set_aside_directory();
         for (path, error) in found.unusable.into_iter().filter(|(_, error)| !is_missing(error)) {
             tracing::warn!(file = %self.plain.path().join(&path).display(), %error, "cannot replicate a stored file");
-            if error.kind() != ErrorKind::Unsupported || self.set_aside(&path, &place).is_err() {
-                self.damage.lose(path);
+            if error.kind() != ErrorKind::Unsupported || self.set_aside(&path, &destination).is_err() {
+                self.damage.mark_lost(path);
             }
         }
         found.entries
     }
 
-    /// Adds an entry that is on the disk. What its promise does not cover is taken as it is.
+    /// Adds an entry that was found on the disk. Data that its promise does not cover is accepted unverified.
     fn add_found(&mut self, entry: Entry, promise: Option<Promise>) {
         let path = PathBuf::from(entry.path);
         let now = self.manifest.tick();
@@ -100,7 +100,7 @@ impl Store {
 
         if let Err(error) = self.read_unpromised(&path, &mut item, now) {
             tracing::warn!(file = %self.plain.path().join(&path).display(), %error, "cannot read a stored file");
-            self.damage.lose(path.clone());
+            self.damage.mark_lost(path.clone());
         }
         item.edited_at = (!item.is_settled()).then_some(now);
         if !item.is_settled() {
@@ -129,7 +129,7 @@ impl Store {
         Ok(())
     }
 
-    /// Takes an entry, and everything below it, as it is on the disk.
+    /// Adds an entry and everything below it to the manifest, unverified.
     pub(super) fn add_tree(&mut self, top: &Path) {
         self.find_entries(top).into_iter().for_each(|entry| self.add_found(entry, None));
     }

@@ -36,13 +36,13 @@ pub(crate) struct Item {
     digest: Option<Digest>,
 }
 
-/// What two hosts compare.
+/// The hashes by which two hosts compare an entry.
 #[derive(Clone, Copy)]
 pub(super) struct Digest {
     pub(super) bucket: u16,
-    /// Of the data alone.
+    /// Hash of the data alone.
     pub(super) content: u64,
-    /// Of path, kind, attributes and data.
+    /// Hash of path, kind, attributes and data.
     pub(super) entry: u64,
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Manifest {
     items: BTreeMap<PathBuf, Item>,
     /// The entries that may not be settled.
     pub(super) unsettled: BTreeSet<PathBuf>,
-    /// Counts the changes.
+    /// Logical clock, advanced by each change.
     pub(super) clock: u64,
 }
 

@@ -50,7 +50,7 @@ use crate::stream::operation::FileChange;
 
 /// The directory leaves this many bytes of its file system free, or a twentieth if that is less. The cluster's log may
 /// be on the same disk, and without it no standby can be promoted.
-const RESERVE: u64 = 64 << 20;
+const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Longest path below the directory. Each entry has its whole path, so nesting without a limit would exhaust the memory.
 const PATH_BYTES_MAX: usize = 16 << 10;
@@ -67,7 +67,7 @@ pub(crate) fn set_aside_in(storage: &Path) -> PathBuf {
 
 /// Returns how many more bytes the directory may take of a file system.
 pub(crate) fn available_bytes(space: &StatVfs) -> u64 {
-    let reserve = RESERVE.min(space.f_blocks.saturating_mul(space.f_frsize) / 20);
+    let reserve = RESERVE_BYTES.min(space.f_blocks.saturating_mul(space.f_frsize) / 20);
     space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(reserve)
 }
 
@@ -82,11 +82,12 @@ pub(crate) struct Store {
     status: Arc<Mutex<Status>>,
 }
 
-/// What the supervisor reports. It is kept apart from the store, whose user may wait for a dead disk.
+/// What the supervisor reports. It has its own lock, since the store's may be held by a thread that waits for a dead
+/// disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Status {
     pub(crate) files: FileState,
-    /// What is damaged.
+    /// Describes the damage that prevents a promotion.
     pub(crate) damage: Option<String>,
     pub(crate) repairs: u32,
 }
@@ -204,7 +205,7 @@ impl Store {
         match self.plain.create(entry) {
             // Another program has put a file among the plain files.
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                self.set_aside(path, &self.place_to_set_aside())?;
+                self.set_aside(path, &self.set_aside_directory())?;
                 self.plain.create(entry)?;
             }
             result => result?,
@@ -232,9 +233,10 @@ impl Store {
         result
     }
 
-    /// A failed change is not replicated. If a part of it was made, only a repair makes the copies equal again.
+    /// Marks an entry as damaged after a change has failed halfway. A failed change is not replicated, so only a repair
+    /// makes the copies equal again.
     fn report_partial_change(&mut self, path: &Path) {
-        self.damage.lose(path.to_owned());
+        self.damage.mark_lost(path.to_owned());
         self.publish();
     }
 
@@ -248,7 +250,7 @@ impl Store {
         match self.plain.remove(path) {
             // The manifest has nothing below it, so these files are not ours to delete.
             Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
-                self.set_aside(path, &self.place_to_set_aside())?;
+                self.set_aside(path, &self.set_aside_directory())?;
             }
             Err(error) if !is_missing(&error) => return Err(error),
             _ => {}
@@ -284,7 +286,7 @@ impl Store {
 }
 
 /// Adds the path to the error of a standby. The application gets bare error numbers.
-pub(crate) fn naming(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+pub(crate) fn with_path(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{error}, at {}", path.display()))
 }
 

@@ -26,7 +26,7 @@ const OWN_MARK: &str = "user.redirector";
 /// The kernel resolves only shorter paths in one call.
 const PATH_MAX: usize = 4096;
 
-/// So many of the longest names fit into such a path.
+/// This many path components of the maximum length fit into [`PATH_MAX`].
 const NAMES_PER_CALL: usize = 15;
 
 /// The result of [`Plain::list`].
@@ -144,7 +144,8 @@ impl Plain {
         self.set(path, &entry.attributes).inspect_err(|_| drop(self.remove(path)))
     }
 
-    /// Marks a file as one of the standby group. If the file system cannot, a resync only sets aside more than it must.
+    /// Marks a file as created by the standby group. Without extended attributes, a resync merely sets aside more files
+    /// than necessary.
     pub(super) fn mark_as_own(&self, path: &Path) {
         if let Ok(file) = self.file(path, OFlags::RDONLY)
             && let Ok(metadata) = file.metadata()
@@ -243,21 +244,24 @@ impl Plain {
 
 /// Opens a path of any length.
 fn open_below(directory: &File, path: &Path, flags: OFlags) -> io::Result<File> {
-    let open = |directory: &File, path: &Path, flags: OFlags| -> io::Result<File> {
-        // Another program may have put a FIFO there, which must not block.
-        let flags = if flags.contains(OFlags::PATH) { flags } else { flags | OFlags::NONBLOCK };
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        Ok(at::openat2(directory, path, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), resolve)?.into())
-    };
     let mut rest = if path.as_os_str().is_empty() { Path::new(".") } else { path };
     let mut reached = None;
     while rest.as_os_str().len() >= PATH_MAX {
         let mut names = rest.iter();
         let first: PathBuf = names.by_ref().take(NAMES_PER_CALL).collect();
-        reached = Some(open(reached.as_ref().unwrap_or(directory), &first, OFlags::PATH | OFlags::DIRECTORY)?);
+        reached =
+            Some(open_short_path(reached.as_ref().unwrap_or(directory), &first, OFlags::PATH | OFlags::DIRECTORY)?);
         rest = names.as_path();
     }
-    open(reached.as_ref().unwrap_or(directory), rest, flags)
+    open_short_path(reached.as_ref().unwrap_or(directory), rest, flags)
+}
+
+/// Opens a path shorter than [`PATH_MAX`], without leaving `directory` or following a symbolic link.
+fn open_short_path(directory: &File, path: &Path, flags: OFlags) -> io::Result<File> {
+    // Another program may have put a FIFO there, which must not block.
+    let flags = if flags.contains(OFlags::PATH) { flags } else { flags | OFlags::NONBLOCK };
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    Ok(at::openat2(directory, path, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), resolve)?.into())
 }
 
 /// Copies all but the holes. XFS and Btrfs share the blocks.

@@ -17,7 +17,7 @@ use super::{Store, plain};
 use crate::files::entry::EntryKind;
 use crate::stream::operation::SyncTarget;
 
-/// A sync of the disk. It runs without the store, so that other calls go on.
+/// A prepared sync of the disk. It runs without the store's lock, so that other calls can continue.
 pub(crate) struct Flush {
     /// The manifest's clock when it began.
     began_at: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Flush {
 }
 
 enum Scope {
-    /// Each file, and whether its data is enough.
+    /// These files, each with whether `fdatasync` is enough.
     Files(BTreeMap<PathBuf, (File, bool)>),
     /// The file system of this directory.
     FileSystem(File),
@@ -75,7 +75,7 @@ impl Store {
         let mut covers = BTreeMap::new();
         for target in targets {
             let mut path = Path::new(&target.path);
-            // After a crash, PostgreSQL syncs each of its files.
+            // Skipping durable files speeds up PostgreSQL, which syncs every file after a crash.
             if self.manifest.get(path)?.is_durable_file() {
                 continue;
             }

@@ -6,28 +6,28 @@ use std::path::{Path, PathBuf};
 
 use super::damage::is_missing;
 use super::manifest::BUCKETS;
-use super::{Store, naming};
+use super::{Store, with_path};
 use crate::files::entry::{Entry, EntryKind};
 use crate::stream::operation::{Differences, ListedEntry, Listing, RecoveredFiles, Summary};
 
 /// What a standby must change. All lists have parents before their children.
 #[derive(Default)]
-struct Plan {
+struct ResyncPlan {
     /// Entries that the active instance does not have, or has with another kind.
     obsolete: Vec<PathBuf>,
     /// Files with other content or another size.
     outdated: Vec<PathBuf>,
-    /// The files of either sort that another program has created.
+    /// Obsolete or outdated files that another program has created.
     foreign: Vec<PathBuf>,
-    /// Those whose version on the active instance is [unverified](super::unverified).
-    doubtful: Vec<PathBuf>,
+    /// Obsolete or outdated files whose version on the active instance is [unverified](super::unverified).
+    unverified_on_source: Vec<PathBuf>,
     /// Size of the data in the files that are missing, or that replace foreign ones.
     incoming_bytes: u64,
-    /// The same for all files after the resync.
+    /// Size of the data in all files after the resync.
     final_bytes: u64,
 }
 
-impl Plan {
+impl ResyncPlan {
     fn replaced(&self) -> Vec<&Path> {
         self.obsolete.iter().chain(&self.outdated).map(PathBuf::as_path).collect()
     }
@@ -72,13 +72,14 @@ impl Store {
             return Ok(Differences::new());
         }
 
-        // A damaged source may be unable to finish. After its first attempt, nothing of value is left to keep.
+        // A resync from a damaged source may never finish, so keep a consistent copy. An inconsistent one is not worth
+        // keeping.
         let is_last_good_copy = listing.is_damaged && !self.history.is_inconsistent;
         let may_be_better = is_last_good_copy || !history.contains(&self.history);
         // An entry with a corrupt inode can be neither removed nor replaced, but the directory above it can.
         let is_obstructed = !self.damage.is_empty()
             && self.plain.list(Path::new("")).unusable.iter().any(|(_, error)| !is_missing(error));
-        let sets_copy_aside = |plan: &Plan| is_obstructed || may_be_better && !plan.replaced().is_empty();
+        let sets_copy_aside = |plan: &ResyncPlan| is_obstructed || may_be_better && !plan.replaced().is_empty();
         let plan = self.plan(listing);
         if sets_copy_aside(&plan) {
             self.check_space_to_set_aside(plan.final_bytes)?;
@@ -105,15 +106,15 @@ impl Store {
     }
 
     /// Removes the entries that cannot be updated in place.
-    fn make_room(&mut self, plan: &Plan) -> io::Result<()> {
-        if let Err(error) = self.keep_until_next_crash(&plan.doubtful) {
+    fn make_room(&mut self, plan: &ResyncPlan) -> io::Result<()> {
+        if let Err(error) = self.keep_until_next_crash(&plan.unverified_on_source) {
             tracing::warn!(%error, "cannot keep a copy of the files that differ after the crash");
         }
         self.withdraw(&plan.replaced())?;
         self.set_files_aside(&plan.foreign)?;
         for path in plan.obsolete.iter().rev() {
             if self.manifest.get(path).is_ok() {
-                self.remove(path).map_err(naming(path))?;
+                self.remove(path).map_err(with_path(path))?;
             }
         }
         Ok(())
@@ -135,12 +136,13 @@ impl Store {
         self.store_history(history)
     }
 
-    fn plan(&mut self, listing: &Listing) -> Plan {
+    fn plan(&mut self, listing: &Listing) -> ResyncPlan {
         let mut listed: BTreeMap<&Path, &ListedEntry> =
             listing.entries.iter().map(|listed| (Path::new(&listed.entry.path), listed)).collect();
         let token = self.history.position.map(|position| position.token).unwrap_or_default();
 
-        let mut plan = Plan { final_bytes: listed.values().map(|listed| listed.data_bytes).sum(), ..Plan::default() };
+        let mut plan =
+            ResyncPlan { final_bytes: listed.values().map(|listed| listed.data_bytes).sum(), ..ResyncPlan::default() };
         for (path, digest, item) in self.manifest.digests() {
             if !listing.buckets.contains(&digest.bucket) {
                 plan.final_bytes += item.data_bytes();
@@ -164,7 +166,7 @@ impl Store {
             listed.remove(path.as_path());
             let recovered = listing.recovered.get(path.as_os_str());
             if recovered.is_some_and(|recovered| token < recovered.token && digest.content != recovered.content) {
-                plan.doubtful.push(path.clone());
+                plan.unverified_on_source.push(path.clone());
             }
         }
         plan.incoming_bytes = listed.values().map(|listed| listed.data_bytes).sum();
@@ -190,8 +192,8 @@ impl Store {
             let path = Path::new(&entry.path);
             match self.manifest.get(path) {
                 Ok(item) if item.attributes == entry.attributes => {}
-                Ok(_) => self.set(path, &entry.attributes).map_err(naming(path))?,
-                Err(_) => self.create(entry).map_err(naming(path))?,
+                Ok(_) => self.set(path, &entry.attributes).map_err(with_path(path))?,
+                Err(_) => self.create(entry).map_err(with_path(path))?,
             }
             let item = self.manifest.edit(path)?;
             if entry.kind == EntryKind::File && item.digest(path).content != *content {

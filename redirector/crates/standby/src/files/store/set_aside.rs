@@ -16,17 +16,17 @@ use super::{Store, available_bytes, set_aside_in};
 const LAST_CRASH_BYTES_MAX: u64 = 1 << 30;
 
 impl Store {
-    pub(super) fn place_to_set_aside(&self) -> PathBuf {
+    pub(super) fn set_aside_directory(&self) -> PathBuf {
         let time = UNIX_EPOCH + Duration::from_millis(wall_clock_ms());
         set_aside_in(&self.storage).join(humantime::format_rfc3339_millis(time).to_string())
     }
 
-    /// Moves a plain file or directory to the same path below `place`.
-    pub(super) fn set_aside(&self, path: &Path, place: &Path) -> io::Result<()> {
-        if !place.exists() {
-            tracing::warn!(directory = %place.display(), "setting replaced files aside for review");
+    /// Moves a plain file or directory to the same path below `destination`.
+    pub(super) fn set_aside(&self, path: &Path, destination: &Path) -> io::Result<()> {
+        if !destination.exists() {
+            tracing::warn!(directory = %destination.display(), "setting replaced files aside for review");
         }
-        self.plain.move_to(path, &Plain::open(place)?)
+        self.plain.move_to(path, &Plain::open(destination)?)
     }
 
     pub(super) fn set_files_aside(&mut self, paths: &[PathBuf]) -> io::Result<()> {
@@ -34,9 +34,9 @@ impl Store {
             return Ok(());
         }
         self.withdraw(&paths.iter().map(PathBuf::as_path).collect::<Vec<_>>())?;
-        let place = self.place_to_set_aside();
+        let destination = self.set_aside_directory();
         for path in paths {
-            self.set_aside(path, &place)?;
+            self.set_aside(path, &destination)?;
             self.manifest.remove(path);
             self.damage.remove(path);
         }
@@ -47,13 +47,13 @@ impl Store {
     /// crash cannot split it. Then the copy takes `history`, and gets back all entries that are not `obsolete`.
     pub(super) fn set_copy_aside(&mut self, obsolete: &[PathBuf], history: History) -> io::Result<()> {
         let root = Path::new("");
-        let place = self.place_to_set_aside();
-        tracing::warn!(directory = %place.display(), "setting this host's files aside for review");
+        let destination = self.set_aside_directory();
+        tracing::warn!(directory = %destination.display(), "setting this host's files aside for review");
         self.withdraw(&[root])?;
         fs::create_dir_all(set_aside_in(&self.storage))?;
         let files = self.plain.path().canonicalize()?;
-        fs::rename(&files, &place)?;
-        let empty = Plain::open(&files).inspect_err(|_| drop(fs::rename(&place, &files)))?;
+        fs::rename(&files, &destination)?;
+        let empty = Plain::open(&files).inspect_err(|_| drop(fs::rename(&destination, &files)))?;
         let old = std::mem::replace(&mut self.plain, empty);
 
         let mut items = self.manifest.remove(root).into_iter();
@@ -76,12 +76,12 @@ impl Store {
         if paths.is_empty() {
             return Ok(());
         }
-        let place = self.storage.join("last-crash");
-        match fs::remove_dir_all(&place) {
+        let destination = self.storage.join("last-crash");
+        match fs::remove_dir_all(&destination) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let kept = Plain::open(&place)?;
+        let kept = Plain::open(&destination)?;
         let mut room = LAST_CRASH_BYTES_MAX.min(available_bytes(&self.space()?) / 10);
         for path in paths {
             if let Some(rest) = room.checked_sub(self.manifest.get(path)?.data_bytes()) {

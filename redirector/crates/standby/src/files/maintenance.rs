@@ -10,9 +10,9 @@ use redirector_base::clock::TimeExt as _;
 use redirector_types::time::Time;
 
 use super::Files;
+use super::inodes::ROOT;
 use super::store::checksums::BLOCK;
 use super::store::set_aside_in;
-use super::tree::ROOT;
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -31,7 +31,7 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const SCRUBBED_BYTES_PER_TICK: u64 = 1 << 20;
 const SCRUBBED_FILE_BYTES_MIN: u64 = 32 << 10;
 
-pub(super) struct Upkeep {
+pub(super) struct Maintenance {
     files: Weak<Files>,
     set_aside: PathBuf,
     /// When to sync next, and the number of changes at the last sync.
@@ -40,12 +40,12 @@ pub(super) struct Upkeep {
     /// When the next scan begins, and where the present one goes on.
     scan_at: Time,
     scanning: Option<PathBuf>,
-    /// The same for the scrub, with a block.
+    /// When the next scrub begins, and the file and block at which the current one continues.
     scrub_at: Time,
     scrubbing: Option<(PathBuf, u64)>,
 }
 
-impl Upkeep {
+impl Maintenance {
     pub(super) fn new(files: &Arc<Files>, storage: &Path) -> Self {
         let now = Time::now();
         Self {
@@ -89,7 +89,8 @@ impl Upkeep {
 
         files.settle()?;
         self.settled_changes = changes;
-        // An older image must be behind this copy even if the application never syncs. On a standby, this does nothing.
+        // Advance the position, so that a restored disk image counts as older even if the application never calls
+        // `fsync`. On a standby, this does nothing.
         drop(files.sync(ROOT, None, true));
         files.lock().store.compact()
     }
@@ -130,7 +131,7 @@ fn next_data(files: &Files, (from, block): (PathBuf, u64)) -> Option<(PathBuf, u
 fn scrub_part(files: &Files, path: &Path, offset: u64) -> u64 {
     let Ok(read) = files.lock().store.prepare_read(path, offset, SCRUBBED_BYTES_PER_TICK) else { return 0 };
     read.bypass_cache();
-    // Only a read under the lock tells damage from a concurrent write.
+    // A checksum mismatch may come from a concurrent write. Only a read under the lock proves damage.
     let data = read.run().or_else(|_| files.lock().store.read(path, offset, SCRUBBED_BYTES_PER_TICK));
     data.map_or(SCRUBBED_BYTES_PER_TICK, |data| data.len() as u64)
 }

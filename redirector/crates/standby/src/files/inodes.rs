@@ -7,23 +7,23 @@ use std::path::{Path, PathBuf};
 /// FUSE gives the root this number.
 pub(crate) const ROOT: u64 = 1;
 
-/// A directory's number, and a name in it.
-pub(crate) type Place = (u64, OsString);
+/// The inode number of a directory, and a name in it.
+pub(crate) type Dentry = (u64, OsString);
 
 #[derive(Default)]
-pub(crate) struct Tree {
-    places: HashMap<u64, Place>,
-    numbers: HashMap<Place, u64>,
+pub(crate) struct InodeTable {
+    dentries: HashMap<u64, Dentry>,
+    numbers: HashMap<Dentry, u64>,
     /// How many numbers were given out.
     used: u64,
 }
 
-impl Tree {
+impl InodeTable {
     /// Returns the number of an entry that exists.
-    pub(crate) fn number(&mut self, place: Place) -> u64 {
-        *self.numbers.entry(place).or_insert_with_key(|place| {
+    pub(crate) fn number(&mut self, dentry: Dentry) -> u64 {
+        *self.numbers.entry(dentry).or_insert_with_key(|dentry| {
             self.used += 1;
-            self.places.insert(ROOT + self.used, place.clone());
+            self.dentries.insert(ROOT + self.used, dentry.clone());
             ROOT + self.used
         })
     }
@@ -37,31 +37,32 @@ impl Tree {
     pub(crate) fn path(&self, mut number: u64) -> Option<PathBuf> {
         let mut names = Vec::new();
         while number != ROOT {
-            let (parent, name) = self.places.get(&number)?;
+            let (parent, name) = self.dentries.get(&number)?;
             names.push(name);
             number = *parent;
         }
         Some(names.into_iter().rev().collect())
     }
 
-    pub(crate) fn remove(&mut self, place: &Place) {
-        if let Some(number) = self.numbers.remove(place) {
-            self.places.remove(&number);
+    pub(crate) fn remove(&mut self, dentry: &Dentry) {
+        if let Some(number) = self.numbers.remove(dentry) {
+            self.dentries.remove(&number);
         }
     }
 
-    pub(crate) fn rename(&mut self, from: &Place, to: Place) {
+    pub(crate) fn rename(&mut self, from: &Dentry, to: Dentry) {
         let moved = self.numbers.remove(from);
         self.remove(&to);
         if let Some(number) = moved {
             self.numbers.insert(to.clone(), number);
-            self.places.insert(number, to);
+            self.dentries.insert(number, to);
         }
+        debug_assert_eq!(self.dentries.len(), self.numbers.len(), "each map is the inverse of the other");
     }
 
     /// Forgets all numbers, so that the kernel uses nothing that it has cached.
     pub(crate) fn clear(&mut self) {
-        self.places.clear();
+        self.dentries.clear();
         self.numbers.clear();
     }
 }
