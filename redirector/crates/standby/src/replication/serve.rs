@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use redirector_policy::lease::{CopyId, View};
-use redirector_transport::quic::{Place, Handshakes};
+use redirector_transport::quic::{HandshakePermit, Handshakes};
 use redirector_types::node::{NodeId, name};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -49,7 +49,7 @@ struct Standby {
 
 async fn serve(
     incoming: quinn::Incoming,
-    permit: Place,
+    permit: HandshakePermit,
     replica: Arc<Replica>,
     mut view: watch::Receiver<Option<View>>,
 ) {

@@ -41,15 +41,16 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A host's request. Its address is the source of the connection.
 #[derive(Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The join token.
+    /// The join token, as `redirector pki token` prints it.
     pub token: String,
-    /// Node or witness.
+    /// The role that the host asks for. The token must allow it.
     pub role: MemberRole,
     /// The host's name. If a member has its address already, it gets the name of that one.
     pub name: String,
-    /// For the host's own key, in PEM.
+    /// Certificate signing request for the host's key, in PEM.
     pub signing_request: String,
-    /// The same for a new key, if the host had the other one before. It counts unless that is still a member's key.
+    /// A signing request for a fresh key, if the host's key existed before. It is used unless the old key still belongs
+    /// to a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_signing_request: Option<String>,
     /// The id that the host must get, since its data directory belongs to that member.
@@ -72,9 +73,9 @@ pub type JoinResponse = Result<Welcome, String>;
 /// What a new member needs for its files.
 #[derive(Serialize, Deserialize)]
 pub struct Welcome {
-    /// The member's name.
+    /// The member's name. It differs from the requested one if a member had the host's address already.
     pub name: String,
-    /// The member's id.
+    /// The id in the member's certificate, 1 to 254.
     pub id: NodeId,
     /// The trusted CAs, in PEM.
     pub ca: String,
@@ -95,7 +96,7 @@ pub struct Welcome {
 pub struct NodeWelcome {
     /// The CA's key, in PEM.
     pub ca_key: String,
-    /// The cluster's key.
+    /// The cluster's shared secret, from which the flow hash key is derived.
     pub key: [u8; 16],
     /// The key of path heartbeats, if one is configured.
     pub path_heartbeat_key: Option<[u8; 16]>,

@@ -34,7 +34,7 @@ pub fn acceptor(
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Makes the host's handshake.
+/// Performs the TLS handshake of the joining host.
 pub(super) async fn connect(stream: TcpStream, token: &Token) -> io::Result<TlsStream<TcpStream>> {
     let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let config = config.map_err(io::Error::other)?.dangerous();

@@ -18,7 +18,7 @@ use super::certificate::{Certificate, pem, sha256};
 use super::{Error, NodeName, join_server_name};
 
 /// Certificates are valid from one day before their creation, for nodes whose clocks are slow.
-pub(crate) const CLOCKS_APART: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A certificate authority (CA) with its key.
 pub struct Authority {
@@ -46,7 +46,7 @@ impl Authority {
         let unusable = |what| Error::Content { path: certificate.to_owned(), what };
         let mut trusted = pem(certificate)?.into_iter().zip(Certificate::read(certificate)?);
         let pair = read_key(key)?;
-        let Some((der, parsed)) = trusted.find(|(der, _)| has_key(der, &pair)) else {
+        let Some((der, parsed)) = trusted.find(|(_, parsed)| parsed.key == hash_of(&pair)) else {
             let what = format!("is not the key of {}", certificate.display());
             return Err(Error::Content { path: key.to_owned(), what });
         };
@@ -84,7 +84,7 @@ impl Authority {
     /// The key cannot be generated, or its certificate cannot be signed.
     pub fn join_server(&self, cluster: u32) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
         let name = join_server_name(cluster);
-        let mut wanted = params(&name, &name, CLOCKS_APART)?;
+        let mut wanted = params(&name, &name, CLOCK_SKEW_MAX)?;
         wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let key = new_key()?;
         let chain = vec![wanted.signed_by(&key, &self.issuer)?.der().clone(), self.der.clone()];
@@ -144,12 +144,12 @@ pub(super) fn params(dns: &str, common_name: &str, lifetime: Duration) -> Result
     let mut params = CertificateParams::new([dns.to_owned()])?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
-    // The default derives from the key, which a renewed certificate keeps.
+    // The default serial number derives from the key, so a renewed certificate would repeat it.
     let mut serial = [0; 16];
     getrandom::fill(&mut serial)?;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     let now = x509_parser::time::ASN1Time::now().to_datetime();
-    params.not_before = now - CLOCKS_APART;
+    params.not_before = now - CLOCK_SKEW_MAX;
     params.not_after = now + lifetime;
     Ok(params)
 }
@@ -162,13 +162,6 @@ pub(super) fn node_params(name: NodeName, lifetime: Duration) -> Result<Certific
     wanted.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     wanted.use_authority_key_identifier_extension = true;
     Ok(wanted)
-}
-
-/// Returns whether a certificate contains this key.
-fn has_key(certificate: &[u8], key: &KeyPair) -> bool {
-    use x509_parser::prelude::{FromDer as _, X509Certificate};
-    X509Certificate::from_der(certificate)
-        .is_ok_and(|(_, parsed)| *parsed.public_key().subject_public_key.data == *key.public_key_raw())
 }
 
 #[cfg(test)]
@@ -194,7 +187,7 @@ mod tests {
         fs::write(&path, authority.sign(&request, name, HOUR).unwrap()).unwrap();
         let signed = Certificate::read(&path).unwrap().remove(0);
         assert_eq!((signed.node, signed.authority), (Some(name), false));
-        assert!(has_key(&pem(&path).unwrap()[0], &key));
+        assert_eq!(signed.key, hash_of(&key));
         assert!(authority.sign("no request", name, HOUR).is_err());
     }
 

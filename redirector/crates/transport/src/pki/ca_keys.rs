@@ -27,7 +27,7 @@ pub struct CaKeys {
 }
 
 impl CaKeys {
-    /// Takes the path of the key that signs.
+    /// Locates the key files from the path of the current signing key.
     pub fn at(path: &Path) -> Self {
         Self { new: path.with_added_extension("new"), current: path.to_owned(), old: path.with_added_extension("old") }
     }

@@ -30,7 +30,7 @@ pub struct Certificate {
     pub not_after: SystemTime,
     /// SHA-256 hash of its DER form.
     pub fingerprint: [u8; 32],
-    /// Identifies its key.
+    /// SHA-256 hash of its public key.
     pub key: KeyHash,
 }
 
@@ -91,11 +91,12 @@ impl Certificate {
 /// Returns the certificates of a PEM file in DER form, at least one.
 pub(crate) fn pem(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     use rustls::pki_types::pem::Error as Pem;
-    let wrong = |error| match error {
+    let to_error = |error| match error {
         Pem::Io(source) => Error::File { path: path.to_owned(), source },
         other => Error::Content { path: path.to_owned(), what: format!("not PEM: {other}") },
     };
-    let ders = CertificateDer::pem_file_iter(path).map_err(wrong)?.collect::<Result<Vec<_>, _>>().map_err(wrong)?;
+    let ders =
+        CertificateDer::pem_file_iter(path).map_err(to_error)?.collect::<Result<Vec<_>, _>>().map_err(to_error)?;
     if ders.is_empty() {
         let what = "holds no certificate (-----BEGIN CERTIFICATE-----)".to_owned();
         return Err(Error::Content { path: path.to_owned(), what });
@@ -109,13 +110,8 @@ fn time(seconds: i64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-/// SHA-256 from the cipher suite that every TLS 1.3 implementation must have (RFC 8446, section 9.1).
 pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
-    let suite = rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
     let mut digest = [0; 32];
-    if let Some(suite) = suite.tls13() {
-        let output = suite.common.hash_provider.hash(bytes);
-        digest.copy_from_slice(output.as_ref());
-    }
+    digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
     digest
 }

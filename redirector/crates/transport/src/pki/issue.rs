@@ -18,9 +18,9 @@ const AUTHORITY_DAYS: u32 = 3652;
 /// The files of a certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
-    /// The certificate's file.
+    /// Path of the certificate, which all users may read.
     pub certificate: PathBuf,
-    /// The key's file.
+    /// Path of the private key, which only its owner may read.
     pub key: PathBuf,
 }
 
@@ -32,17 +32,17 @@ pub struct Issued {
 /// leave existing files changed.
 pub fn init(directory: &Path, cluster: u32, force: bool) -> Result<Issued, Error> {
     check_directory(directory)?;
-    let made = Issued { certificate: directory.join("ca.crt"), key: directory.join("ca.key") };
-    for path in [&made.certificate, &made.key] {
+    let issued = Issued { certificate: directory.join("ca.crt"), key: directory.join("ca.key") };
+    for path in [&issued.certificate, &issued.key] {
         if !force && path.symlink_metadata().is_ok() {
             return Err(Error::Exists(path.clone()));
         }
     }
     let key = new_key()?;
     let certificate = authority_certificate(cluster, &key)?;
-    write(&made.key, &key.serialize_pem(), SECRET)?;
-    write(&made.certificate, &certificate, PUBLIC)?;
-    Ok(made)
+    write(&issued.key, &key.serialize_pem(), SECRET)?;
+    write(&issued.certificate, &certificate, PUBLIC)?;
+    Ok(issued)
 }
 
 /// Returns the self-signed certificate of a cluster's authority, in PEM.
@@ -83,10 +83,11 @@ pub fn issue(directory: &Path, name: &str, out: &Path, days: u32) -> Result<Issu
     let wanted = node_params(NodeName { node, cluster }, DAY * days)?;
     let key = new_key()?;
     let certificate = wanted.signed_by(&key, &issuer)?;
-    let made = Issued { certificate: out.join(format!("node-{name}.crt")), key: out.join(format!("node-{name}.key")) };
-    write(&made.key, &key.serialize_pem(), SECRET)?;
-    write(&made.certificate, &certificate.pem(), PUBLIC)?;
-    Ok(made)
+    let issued =
+        Issued { certificate: out.join(format!("node-{name}.crt")), key: out.join(format!("node-{name}.key")) };
+    write(&issued.key, &key.serialize_pem(), SECRET)?;
+    write(&issued.certificate, &certificate.pem(), PUBLIC)?;
+    Ok(issued)
 }
 
 fn check_directory(path: &Path) -> Result<(), Error> {

@@ -25,7 +25,7 @@ mod token;
 use std::io;
 use std::path::PathBuf;
 
-pub(crate) use authority::CLOCKS_APART;
+pub(crate) use authority::CLOCK_SKEW_MAX;
 pub use authority::{Authority, create_key, is_renewal_due, requested_key, signing_request};
 pub use ca_keys::CaKeys;
 pub use certificate::Certificate;
@@ -38,6 +38,7 @@ pub use token::{MemberRole, Token, TokenError, revoke_tokens};
 
 /// Why a certificate cannot be created or read.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages show what each field is")]
 pub enum Error {
     /// The directory does not exist.
     #[error("directory {} does not exist: create it with `mkdir -m 700 {}`", .0.display(), .0.display())]
@@ -53,39 +54,19 @@ pub enum Error {
     NoAuthority(PathBuf),
     /// Other users can access the authority's key.
     #[error("other users can access {} (mode {mode:03o}): run `chmod 600 {}`", .path.display(), .path.display())]
-    Exposed {
-        /// The key file.
-        path: PathBuf,
-        /// Its permissions.
-        mode: u32,
-    },
-    /// The node id is out of range.
+    Exposed { path: PathBuf, mode: u32 },
+    /// The text is not a valid node name.
     #[error("{0:?} is not the name of a node: write the `name` of its [[member]]")]
     Name(String),
     /// The validity is out of range.
     #[error("cannot issue a certificate for {asked} days: use 1 to {most}, the remaining validity of the authority")]
-    Days {
-        /// The requested number of days.
-        asked: u32,
-        /// The maximum number of days.
-        most: u32,
-    },
+    Days { asked: u32, most: u32 },
     /// A file cannot be read or written.
     #[error("{}: {source}", .path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     /// The content of a file is invalid.
     #[error("{}: {what}", .path.display())]
-    Content {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
+    Content { path: PathBuf, what: String },
     /// The authority is not valid by this host's clock.
     #[error("the CA is not valid now: check this host's clock, and the CA by `redirector pki show`")]
     AuthorityNotValid,

@@ -11,7 +11,7 @@ use redirector_types::node::NodeId;
 pub struct NodeName {
     /// The node's id, 1 to 254.
     pub node: NodeId,
-    /// The cluster's id.
+    /// `cluster.id` of the configuration.
     pub cluster: u32,
 }
 

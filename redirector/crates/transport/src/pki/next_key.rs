@@ -24,17 +24,17 @@ pub struct NextKey {
 }
 
 impl NextKey {
-    /// Takes the path of the key in use.
+    /// Locates the next key from the path of the key in use.
     pub fn of(current: &Path) -> Self {
         Self { next: current.with_added_extension("new"), current: current.to_owned() }
     }
 
-    /// Returns its path.
+    /// Returns the path of the next key, whether or not it exists.
     pub fn path(&self) -> &Path {
         &self.next
     }
 
-    /// Creates it. An earlier one is replaced, since that may be in a stolen copy.
+    /// Generates the next key. An existing one is replaced, since it may have been stolen along with the current key.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -42,12 +42,12 @@ impl NextKey {
         write(&self.next, &new_key()?.serialize_pem(), SECRET)
     }
 
-    /// Identifies it, if there is one.
+    /// Returns the hash of the next key. `None` if its file is missing or invalid.
     pub fn hash(&self) -> Option<KeyHash> {
         read_key(&self.next).ok().map(|key| hash_of(&key))
     }
 
-    /// Makes it the key in use, if the member's certificate is for it. Returns whether that is so.
+    /// Replaces the key in use by the next one, if the certificate is for the next one. Returns whether it did.
     ///
     /// # Errors
     /// A file cannot be read or written.
@@ -60,7 +60,7 @@ impl NextKey {
         self.remove().map(|()| true)
     }
 
-    /// Removes it.
+    /// Deletes the next key.
     ///
     /// # Errors
     /// The file does not exist, or cannot be removed.

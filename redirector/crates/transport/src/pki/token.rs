@@ -49,9 +49,9 @@ impl fmt::Display for MemberRole {
 /// A join token. It has no `Debug`, so that no log line gets its secret by mistake.
 #[derive(Clone)]
 pub struct Token {
-    /// The most that its holder may become.
+    /// The highest role that a host may get with this token.
     pub role: MemberRole,
-    /// The cluster's id.
+    /// Id of the cluster that the host joins.
     pub cluster: u32,
     /// SHA-256 hash of the CA's certificate.
     pub ca: [u8; 32],

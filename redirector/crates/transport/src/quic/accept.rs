@@ -9,33 +9,33 @@ use redirector_policy::access::Permission;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::dial::HANDSHAKE;
+use super::alerts::is_rejection;
+use super::dial::HANDSHAKE_TIMEOUT;
 use super::frame::Kind;
-use super::log_limiter::is_rejection;
 use super::member_keys::identify;
 use super::peer::Peer;
 use super::shared::Shared;
 use super::stream::FrameStream;
-use super::{Channel, Handshakes, Place, code, receive, tls};
+use super::{Channel, HandshakePermit, Handshakes, code, receive, tls};
 
 /// Accepts connections until the endpoint is closed.
 pub(super) async fn accept(shared: Arc<Shared>) {
     let mut handshakes = Handshakes::default();
     while let Some(incoming) = shared.endpoint.accept().await {
-        let is_proven = incoming.remote_address_validated();
+        let is_validated = incoming.remote_address_validated();
         match handshakes.admit(incoming, |address| shared.is_member_address(address)) {
-            Some((incoming, place)) => drop(shared.runtime.spawn(handle_incoming(shared.clone(), incoming, place))),
-            None if is_proven => drop(shared.crowded.fetch_add(1, Relaxed)),
+            Some((incoming, permit)) => drop(shared.runtime.spawn(handle_incoming(shared.clone(), incoming, permit))),
+            None if is_validated => drop(shared.over_limit.fetch_add(1, Relaxed)),
             None => {}
         }
     }
 }
 
 /// Completes a handshake, identifies the peer, and reads from the connection until it ends.
-async fn handle_incoming(shared: Arc<Shared>, incoming: quinn::Incoming, place: Place) {
+async fn handle_incoming(shared: Arc<Shared>, incoming: quinn::Incoming, permit: HandshakePermit) {
     let address = incoming.remote_address();
-    let accepted = tokio::time::timeout(HANDSHAKE, accept_peer(&shared, incoming)).await;
-    drop(place);
+    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, accept_peer(&shared, incoming)).await;
+    drop(permit);
     match accepted {
         Ok(Ok((Caller::Agent(peer), connection))) => receive::read_connection(shared, peer, connection).await,
         Ok(Ok((Caller::Supervisor(node), connection))) => {
@@ -47,8 +47,8 @@ async fn handle_incoming(shared: Arc<Shared>, incoming: quinn::Incoming, place: 
             }
         }
         Ok(Err(AcceptError::Rejected(why))) => {
-            shared.strangers.fetch_add(1, Relaxed);
-            if let Some(suppressed) = shared.pace.due() {
+            shared.unknown_senders.fetch_add(1, Relaxed);
+            if let Some(suppressed) = shared.log_limiter.due() {
                 tracing::warn!(%address, %why, suppressed, "connection rejected");
             }
         }
@@ -86,7 +86,7 @@ async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Call
     if name.cluster != shared.own.cluster {
         return Err(reject(format!("{name} is in another cluster than {}", shared.own)));
     }
-    if tls::is_of_supervisor(&connection) {
+    if tls::is_supervisor(&connection) {
         let is_peer = shared.peer(name.node).is_some_and(|peer| peer.role().has(Permission::HoldLease));
         if !is_peer && name.node != shared.own.node {
             return Err(reject(format!("{name} is not a node")));
@@ -102,6 +102,7 @@ async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Call
         return Err(reject(format!("{name} is not a member")));
     };
     shared.keys.check(&connection).map_err(AcceptError::Rejected)?;
+    // Another host with a copy of the certificate must not displace the real peer.
     if peer.is_at_its_address() && !peer.is_from_its_address(&connection) {
         let why = format!("{name} is already connected from {}", peer.address().ip());
         connection.close(code::SUPERSEDED, why.as_bytes());

@@ -13,7 +13,7 @@ use redirector_types::time::Time;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
-use crate::pki::CLOCKS_APART;
+use crate::pki::CLOCK_SKEW_MAX;
 
 /// Start and end of a certificate's validity.
 pub(super) type Validity = (SystemTime, SystemTime);
@@ -49,7 +49,7 @@ fn certificate_time(steady: SystemTime, wall: SystemTime, (from, until): Validit
     let is_valid = |time| from <= time && time <= until;
     match (is_valid(steady), is_valid(wall)) {
         (false, true) => wall,
-        (false, false) if steady < from => from + CLOCKS_APART,
+        (false, false) if steady < from => from + CLOCK_SKEW_MAX,
         _ => steady,
     }
 }
@@ -64,7 +64,7 @@ mod tests {
     fn clock_ignores_jumps_and_accepts_corrections() {
         let year = |year: u64| SystemTime::UNIX_EPOCH + Duration::from_secs((year - 1970) * 365 * 86_400);
         let own = (year(2024), year(2034));
-        let issued = year(2024) + CLOCKS_APART;
+        let issued = year(2024) + CLOCK_SKEW_MAX;
         assert_eq!(certificate_time(year(1970), year(1970), own), issued, "not earlier than the issue time");
         assert_eq!(certificate_time(year(1970), year(2090), own), issued);
         for (steady, wall, now) in [

@@ -11,8 +11,8 @@ use redirector_types::node::name;
 use redirector_types::time::Time;
 use tokio::time::{sleep, timeout};
 
+use super::alerts::{is_expiry, is_rejection, is_version_mismatch};
 use super::frame::{FrameError, Kind};
-use super::log_limiter::{is_expiry, is_rejection, is_version_mismatch};
 use super::peer::Peer;
 use super::shared::Shared;
 use super::stream::{FrameReadError, read_last_frame};
@@ -20,13 +20,13 @@ use super::{code, receive};
 use crate::pki::NodeName;
 
 /// Timeout of a dial attempt, and of an incoming handshake.
-pub(super) const HANDSHAKE: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Extra delay of the node with the higher id, so that both nodes rarely dial at once.
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// After a connection that lasted this long, dial delays start again from the shortest.
-const STEADY: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 enum DialError {
@@ -38,8 +38,8 @@ enum DialError {
     Welcome(FrameError),
     #[error("the peer does not support {}, which this node does: upgrade the older node", SupportedVersions::OWN)]
     NoCommonVersion,
-    #[error("no response within {HANDSHAKE:?}")]
-    Late,
+    #[error("no response within {HANDSHAKE_TIMEOUT:?}")]
+    TimedOut,
     #[error("{0}")]
     UnknownKey(String),
 }
@@ -63,7 +63,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>) {
                 connect(&shared, &peer).await;
                 continue;
             }
-            if since.elapsed() >= STEADY {
+            if since.elapsed() >= STABLE_AFTER {
                 backoff = Backoff::default();
             }
         }
@@ -84,7 +84,7 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>) {
 
 /// Dials the peer once. The new connection has a task of its own, which reads from it and ends with it.
 async fn connect(shared: &Arc<Shared>, peer: &Arc<Peer>) -> Option<Connection> {
-    match timeout(HANDSHAKE, dial(shared, peer)).await.unwrap_or(Err(DialError::Late)) {
+    match timeout(HANDSHAKE_TIMEOUT, dial(shared, peer)).await.unwrap_or(Err(DialError::TimedOut)) {
         Ok(connection) => {
             drop(shared.runtime.spawn(receive::read_connection(shared.clone(), peer.clone(), connection.clone())));
             Some(connection)
@@ -133,10 +133,12 @@ fn report_failure(peer: &Peer, error: &DialError) {
         }
         DialError::Connection(error) => (false, is_rejection(error)),
         DialError::UnknownKey(_) => (false, true),
-        DialError::Connect(_) | DialError::Welcome(_) | DialError::NoCommonVersion | DialError::Late => (false, false),
+        DialError::Connect(_) | DialError::Welcome(_) | DialError::NoCommonVersion | DialError::TimedOut => {
+            (false, false)
+        }
     };
     let failure = match error {
-        DialError::Late | DialError::Connection(ConnectionError::TimedOut) => DialFailure::NoResponse,
+        DialError::TimedOut | DialError::Connection(ConnectionError::TimedOut) => DialFailure::NoResponse,
         DialError::Connection(error @ ConnectionError::TransportError(_)) if is_expiry(error) => {
             DialFailure::PeerExpired
         }
@@ -155,11 +157,11 @@ fn report_failure(peer: &Peer, error: &DialError) {
     });
     let address = peer.address();
     match error {
-        DialError::Late | DialError::Connection(ConnectionError::TimedOut) => {
+        DialError::TimedOut | DialError::Connection(ConnectionError::TimedOut) => {
             tracing::debug!(peer = name(peer.id), %address, "no response")
         }
         error => {
-            if let Some(suppressed) = peer.pace.due() {
+            if let Some(suppressed) = peer.log_limiter.due() {
                 tracing::warn!(peer = name(peer.id), %address, %error, suppressed, "cannot connect");
             }
         }
@@ -173,11 +175,11 @@ struct Backoff(Duration);
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(50);
-    const MOST: Duration = Duration::from_secs(2);
+    const MAX: Duration = Duration::from_secs(2);
 
     fn next(&mut self, random: u32) -> Duration {
         let base = self.0;
-        self.0 = (base * 2).min(Self::MOST);
+        self.0 = (base * 2).min(Self::MAX);
         base / 2 + base.mul_f64(f64::from(random) / f64::from(u32::MAX))
     }
 }
@@ -204,7 +206,7 @@ mod tests {
         fn delays_double_up_to_the_limit(randoms in proptest::collection::vec(any::<u32>(), 1..40)) {
             let mut backoff = Backoff::default();
             for (round, random) in randoms.into_iter().enumerate() {
-                let base = (Backoff::FIRST * 2u32.pow(round.min(20) as u32)).min(Backoff::MOST);
+                let base = (Backoff::FIRST * 2u32.pow(round.min(20) as u32)).min(Backoff::MAX);
                 let delay = backoff.next(random);
                 prop_assert!(delay >= base / 2 && delay <= base * 3 / 2, "{delay:?} in round {round}");
             }

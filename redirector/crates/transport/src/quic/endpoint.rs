@@ -39,7 +39,7 @@ const UNLISTED_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Capacity of an inbox. Further messages wait at their senders.
-const INBOX: usize = 64;
+const INBOX_CAPACITY: usize = 64;
 
 /// Most request streams that a peer may open: all requests on three channels, twice. The second half is for abandoned
 /// requests whose end has not arrived yet.
@@ -49,7 +49,7 @@ const REQUEST_STREAMS: u32 = (2 * 3 * REQUESTS_MAX) as u32;
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
-    _end: Arc<End>,
+    _shutdown: Arc<ShutdownGuard>,
 }
 
 impl fmt::Debug for Transport {
@@ -59,12 +59,12 @@ impl fmt::Debug for Transport {
 }
 
 /// Ends the transport's thread when it is dropped.
-struct End {
+struct ShutdownGuard {
     shared: Arc<Shared>,
     _thread: oneshot::Sender<()>,
 }
 
-impl Drop for End {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         self.shared.end();
     }
@@ -99,9 +99,9 @@ pub fn start(
     let endpoint =
         Endpoint::new_with_abstract_socket(quic, Some(configs.server), socket.clone(), Arc::new(TokioRuntime))
             .map_err(failed)?;
-    let consensus = mpsc::channel(INBOX);
-    let flows = mpsc::channel(INBOX);
-    let control = mpsc::channel(INBOX);
+    let consensus = mpsc::channel(INBOX_CAPACITY);
+    let flows = mpsc::channel(INBOX_CAPACITY);
+    let control = mpsc::channel(INBOX_CAPACITY);
     let shared = Arc::new(Shared {
         own: identity.name,
         own_key: Mutex::new(identity.key_hash),
@@ -116,11 +116,11 @@ pub fn start(
         peers: RwLock::default(),
         connection_changes: watch::Sender::default(),
         inboxes: [consensus.0, flows.0, control.0],
-        supervisors: broadcast::Sender::new(INBOX),
-        strangers: AtomicU64::new(0),
-        crowded: AtomicU64::new(0),
+        supervisors: broadcast::Sender::new(INBOX_CAPACITY),
+        unknown_senders: AtomicU64::new(0),
+        over_limit: AtomicU64::new(0),
         unlisted: Mutex::default(),
-        pace: LogLimiter::default(),
+        log_limiter: LogLimiter::default(),
     });
     drop(shared.runtime.spawn(accept::accept(shared.clone())));
     let (_thread, ended) = oneshot::channel();
@@ -134,13 +134,13 @@ pub fn start(
     };
     worker::spawn("transport", run).map_err(StartError::Thread)?;
     drop(entered);
-    let transport = Transport { _end: Arc::new(End { shared: shared.clone(), _thread }), shared };
+    let transport = Transport { _shutdown: Arc::new(ShutdownGuard { shared: shared.clone(), _thread }), shared };
     transport.set_members(members);
     Ok((transport, Inboxes { consensus: consensus.1, flows: flows.1, control: control.1 }))
 }
 
-/// Opens a socket that listens at all addresses of the host. Its addresses may change, also while the agent is away: then
-/// its peers reach it at the new one and tell it the change.
+/// Opens a socket on all addresses of the host. So peers can still reach an agent whose address was changed while it
+/// was down.
 ///
 /// # Errors
 /// The port is in use.
@@ -170,7 +170,7 @@ impl Transport {
         self.shared.supervisors.subscribe()
     }
 
-    /// Loses all datagrams until this monotonic time, for a drill.
+    /// Drops all datagrams until this monotonic time, for a drill.
     pub fn set_drill_until(&self, time_ns: u64) {
         self.shared.socket.set_drill_until(time_ns);
     }
@@ -213,7 +213,7 @@ impl Transport {
         peers.values().filter(|peer| peer.is_connected()).map(|peer| peer.id).collect()
     }
 
-    /// Returns those of them that have the role of a node.
+    /// Returns the connected peers that are nodes, not witnesses.
     pub fn connected_nodes(&self) -> Vec<NodeId> {
         let peers = self.shared.peers.read();
         peers.values().filter(|peer| peer.is_connected() && peer.role() == PeerRole::Node).map(|peer| peer.id).collect()
@@ -260,7 +260,7 @@ impl Transport {
         self.shared.keys.get()
     }
 
-    /// Replaces those keys. Connections with any other key close, also those of supervisors.
+    /// Replaces the accepted keys. Connections with any other key are closed, also those of supervisors.
     pub fn set_member_keys(&self, keys: MemberKeys) {
         self.shared.keys.set(keys);
     }
@@ -314,12 +314,12 @@ impl Transport {
         *self.shared.validity.lock()
     }
 
-    /// Returns whether that certificate is valid now.
+    /// Returns whether this node's certificate is valid now.
     pub fn certificate_state(&self) -> CertificateState {
         CertificateState::now(self.validity(), self.shared.lifetime)
     }
 
-    /// Returns whether the agent renews that certificate.
+    /// Returns whether the agent renews this node's certificate automatically.
     pub fn is_renewed_by_agent(&self) -> bool {
         self.shared.lifetime.is_some()
     }
@@ -373,8 +373,8 @@ impl Transport {
         Counters {
             peers: peers.iter().map(|(&id, peer)| (id, peer.counters())).collect(),
             unlisted: unlisted.keys().copied().collect(),
-            unknown_senders: self.shared.strangers.load(Relaxed),
-            over_limit: self.shared.crowded.load(Relaxed),
+            unknown_senders: self.shared.unknown_senders.load(Relaxed),
+            over_limit: self.shared.over_limit.load(Relaxed),
         }
     }
 }

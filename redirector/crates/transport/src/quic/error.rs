@@ -37,7 +37,7 @@ pub enum RequestError {
     #[error("too many requests to {} are waiting for a response", name(*.0))]
     Busy(NodeId),
     #[error("{} did not respond in time", name(*.0))]
-    Late(NodeId),
+    TimedOut(NodeId),
     #[error("lost the connection to {} before the response", name(*.0))]
     Lost(NodeId),
     #[error("{} declined to respond", name(*.0))]

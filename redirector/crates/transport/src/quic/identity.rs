@@ -16,12 +16,13 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 
+use super::clock::Validity;
 use crate::crypto::provider;
 use crate::pki;
 use crate::pki::{Certificate, NodeName};
 
 /// Warn if the certificate expires within this time.
-const RENEW: Duration = Duration::from_secs(30 * 24 * 3600);
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Whether a certificate is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +41,7 @@ impl CertificateState {
     /// Compares start and end of a validity with this host's wall clock. `lifetime` is that of a certificate that the
     /// agent renews. Such a certificate needs attention only if its renewal is overdue.
     pub(super) fn now((from, until): (SystemTime, SystemTime), lifetime: Option<Duration>) -> Self {
-        let warning = lifetime.map_or(RENEW, |lifetime| RENEW.min(lifetime / 4));
+        let warning = lifetime.map_or(EXPIRY_WARNING, |lifetime| EXPIRY_WARNING.min(lifetime / 4));
         match SystemTime::now() {
             now if now < from => Self::NotYetValid,
             now if now > until => Self::Expired,
@@ -57,12 +58,11 @@ pub struct Identity {
     pub(super) roots: Arc<RootCertStore>,
     pub(super) key: Arc<CertifiedKey>,
     pub(super) key_hash: KeyHash,
-    /// The keys that it accepted when it last ran.
+    /// The keys that this member accepted when it last ran.
     pub(super) member_keys: MemberKeys,
     /// The configured lifetime, if the agent renews the certificate.
     pub(super) lifetime: Option<Duration>,
-    not_before: SystemTime,
-    not_after: SystemTime,
+    validity: Validity,
 }
 
 /// Why an identity cannot be used.
@@ -120,19 +120,9 @@ impl Identity {
         })?;
         let foreign = |source| IdentityError::Foreign { certificate: certificate.clone(), ca: ca.clone(), source };
         verify_issuer(&roots, &key.cert, name, &leaf).map_err(foreign)?;
-        let not_before = leaf.not_before;
-        let not_after = leaf.not_after;
+        let validity = (leaf.not_before, leaf.not_after);
         let member_keys = read_member_keys(&member_keys_file(certificate))?;
-        Ok(Self {
-            name,
-            roots,
-            key: Arc::new(key),
-            key_hash: leaf.key,
-            member_keys,
-            lifetime: None,
-            not_before,
-            not_after,
-        })
+        Ok(Self { name, roots, key: Arc::new(key), key_hash: leaf.key, member_keys, lifetime: None, validity })
     }
 
     /// Returns the node and the cluster that the certificate names.
@@ -143,12 +133,13 @@ impl Identity {
 
     /// Returns start and end of the certificate's validity.
     pub fn validity(&self) -> (SystemTime, SystemTime) {
-        (self.not_before, self.not_after)
+        self.validity
     }
 
     /// Logs a warning if peers reject the certificate because of its validity, or soon will.
     pub(super) fn log_validity(&self) {
-        let [from, until] = [self.not_before, self.not_after].map(humantime::format_rfc3339_seconds);
+        let (from, until) = self.validity;
+        let [from, until] = [from, until].map(humantime::format_rfc3339_seconds);
         match CertificateState::now(self.validity(), self.lifetime) {
             CertificateState::NotYetValid | CertificateState::Expired => {
                 tracing::error!(%from, %until, "peers reject this node's certificate now: check the clock, or renew it");
@@ -194,15 +185,15 @@ fn read_member_keys(path: &Path) -> Result<MemberKeys, pki::Error> {
 }
 
 fn read_authorities(path: &Path) -> Result<Arc<RootCertStore>, IdentityError> {
-    let wrong = |what| IdentityError::Authority { path: path.to_owned(), what };
+    let invalid = |what| IdentityError::Authority { path: path.to_owned(), what };
     let mut roots = RootCertStore::empty();
-    for (place, der) in pki::pem(path)?.into_iter().enumerate() {
-        let which = |error| wrong(format!("certificate {}: {error}", place + 1));
-        let certificate = Certificate::from_der(&der).map_err(which)?;
+    for (index, der) in pki::pem(path)?.into_iter().enumerate() {
+        let invalid_certificate = |error| invalid(format!("certificate {}: {error}", index + 1));
+        let certificate = Certificate::from_der(&der).map_err(invalid_certificate)?;
         if !certificate.authority {
-            return Err(which(format!("{} is not a CA certificate", certificate.subject)));
+            return Err(invalid_certificate(format!("{} is not a CA certificate", certificate.subject)));
         }
-        roots.add(der).map_err(|error| which(error.to_string()))?;
+        roots.add(der).map_err(|error| invalid_certificate(error.to_string()))?;
     }
     Ok(Arc::new(roots))
 }

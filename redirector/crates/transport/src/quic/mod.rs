@@ -23,6 +23,7 @@
 //! from clock jumps.
 
 mod accept;
+mod alerts;
 mod clock;
 mod counters;
 mod dial;
@@ -51,7 +52,7 @@ pub use counters::{Counters, PeerCounters};
 pub use endpoint::{Transport, bind, start};
 pub use error::{RequestError, StartError};
 pub use frame::FrameError;
-pub use handshakes::{Handshakes, Place};
+pub use handshakes::{HandshakePermit, Handshakes};
 pub use identity::{CertificateState, Identity, IdentityError, member_keys_file, store_member_keys};
 use redirector_policy::access::PeerRole;
 use redirector_types::node::NodeId;
@@ -61,11 +62,11 @@ use tokio::sync::{mpsc, oneshot};
 /// Topic of a message. Each channel has its own queues, streams and inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Channel {
-    /// Raft.
+    /// Raft messages, forwarded proposals, and reports to the leader.
     Consensus = 0,
-    /// Flow replication.
+    /// Batches of replicated flows. Witnesses may not send them.
     Flows = 1,
-    /// Everything else.
+    /// All other requests between agents.
     Control = 2,
 }
 
@@ -94,7 +95,7 @@ pub struct Incoming {
     pub from: NodeId,
     /// Role of the sender, from the list of members.
     pub role: PeerRole,
-    /// Payload.
+    /// At most 16 MiB. The transport does not check its content.
     pub payload: Vec<u8>,
     /// Sends the response to a request; `None` for a one-way message. If it is dropped, the peer learns that there is
     /// no response.

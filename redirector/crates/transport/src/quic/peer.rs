@@ -29,19 +29,19 @@ pub(super) struct Peer {
     pub(super) id: NodeId,
     own: NodeId,
     member: Mutex<Member>,
-    /// Tells that the address has changed.
+    /// Wakes the dialling task when the peer's address changes.
     pub(super) moved: Notify,
     connections: Mutex<Connections>,
     /// Connection used for sending.
     current: watch::Sender<Option<Connection>>,
-    pub(super) lanes: [SendQueue; 3],
+    pub(super) queues: [SendQueue; 3],
     /// How many connections there were.
     connections_made: AtomicU64,
     /// Changes of the connections of all peers.
     changes: watch::Sender<u64>,
     counters: Mutex<PeerCounters>,
     /// Limits log lines about failed and lost connections and bad frames.
-    pub(super) pace: LogLimiter,
+    pub(super) log_limiter: LogLimiter,
 }
 
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ struct Connections {
 }
 
 impl Peer {
-    pub(super) fn new(own: NodeId, member: Member, lanes: [SendQueue; 3], changes: watch::Sender<u64>) -> Arc<Self> {
+    pub(super) fn new(own: NodeId, member: Member, queues: [SendQueue; 3], changes: watch::Sender<u64>) -> Arc<Self> {
         Arc::new(Self {
             id: member.id,
             own,
@@ -61,11 +61,11 @@ impl Peer {
             moved: Notify::new(),
             connections: Mutex::default(),
             current: watch::Sender::new(None),
-            lanes,
+            queues,
             connections_made: AtomicU64::new(0),
             changes,
             counters: Mutex::default(),
-            pace: LogLimiter::default(),
+            log_limiter: LogLimiter::default(),
         })
     }
 
@@ -85,8 +85,8 @@ impl Peer {
         }
     }
 
-    pub(super) fn lane(&self, channel: Channel) -> &SendQueue {
-        &self.lanes[usize::from(channel.byte())]
+    pub(super) fn queue(&self, channel: Channel) -> &SendQueue {
+        &self.queues[usize::from(channel.byte())]
     }
 
     /// Returns whether this node dials at once, and the peer a little later. So both rarely dial at the same time.
@@ -144,9 +144,9 @@ impl Peer {
     /// Uses another connection for sending, if there is one.
     pub(super) fn deprioritize(&self, connection: &Connection) {
         let mut connections = self.connections.lock();
-        let of = |open: &Connection| open.stable_id() == connection.stable_id();
-        if let Some(place) = connections.open.iter().position(of) {
-            connections.open[..=place].rotate_right(1);
+        let is_same = |open: &Connection| open.stable_id() == connection.stable_id();
+        if let Some(index) = connections.open.iter().position(is_same) {
+            connections.open[..=index].rotate_right(1);
             self.update_current(&connections);
         }
     }

@@ -20,13 +20,13 @@ use super::stream::{FrameReadError, FrameStream, read_frame, read_last_frame};
 use super::{Channel, Incoming, code};
 
 /// Number of bad frames after which the connection is closed.
-pub(super) const STRIKES: u32 = 16;
+pub(super) const BAD_FRAMES_MAX: u32 = 16;
 
 struct PeerConnection {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     connection: Connection,
-    strikes: AtomicU32,
+    bad_frames: AtomicU32,
 }
 
 /// Adds the connection to the peer, and reads from it until it is closed.
@@ -34,7 +34,7 @@ pub(super) async fn read_connection(shared: Arc<Shared>, peer: Arc<Peer>, connec
     let Some(superseded) = peer.add_connection(&connection) else { return };
     superseded.into_iter().for_each(|old| drop(shared.runtime.spawn(close_superseded(old))));
     tracing::info!(peer = name(peer.id), address = %connection.remote_address(), "connected");
-    let context = Arc::new(PeerConnection { shared, peer, connection, strikes: AtomicU32::new(0) });
+    let context = Arc::new(PeerConnection { shared, peer, connection, bad_frames: AtomicU32::new(0) });
     let mut streams = JoinSet::new();
     let mut revoked = pin!(context.shared.keys.close_when_revoked(&context.connection));
     let error = loop {
@@ -52,7 +52,7 @@ pub(super) async fn read_connection(shared: Arc<Shared>, peer: Arc<Peer>, connec
         }
     };
     context.peer.remove_connection(&context.connection);
-    if let Some(suppressed) = context.peer.pace.due() {
+    if let Some(suppressed) = context.peer.log_limiter.due() {
         tracing::info!(peer = name(context.peer.id), %error, suppressed, "connection closed");
     }
 }
@@ -61,14 +61,14 @@ impl PeerConnection {
     /// Counts a bad frame. Closes the connection if the peer has another version, or has sent too many bad frames.
     fn count_bad_frame(&self, error: &FrameError) {
         self.peer.count(|counters| counters.damaged_frames += 1);
-        if let Some(suppressed) = self.peer.pace.due() {
+        if let Some(suppressed) = self.peer.log_limiter.due() {
             tracing::warn!(peer = name(self.peer.id), %error, suppressed, "frame rejected");
         }
-        let strikes = self.strikes.fetch_add(1, Relaxed) + 1;
+        let bad_frames = self.bad_frames.fetch_add(1, Relaxed) + 1;
         if let FrameError::Version { .. } = error {
             self.connection.close(code::VERSION, error.to_string().as_bytes());
-        } else if strikes >= STRIKES {
-            self.connection.close(code::DAMAGED, format!("{strikes} bad frames, the last: {error}").as_bytes());
+        } else if bad_frames >= BAD_FRAMES_MAX {
+            self.connection.close(code::DAMAGED, format!("{bad_frames} bad frames, the last: {error}").as_bytes());
         }
     }
 

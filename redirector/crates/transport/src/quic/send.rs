@@ -23,7 +23,7 @@ pub(super) fn enqueue(peer: &Peer, channel: Channel, payload: Vec<u8>) {
     if let Err(error) = &length {
         tracing::error!(peer = name(peer.id), ?channel, %error, "cannot send a message");
     }
-    let queued = length.is_ok() && peer.connection().is_some() && peer.lane(channel).put(payload);
+    let queued = length.is_ok() && peer.connection().is_some() && peer.queue(channel).put(payload);
     if !queued {
         peer.count(|counters| counters.dropped += 1);
     }
@@ -34,7 +34,7 @@ pub(super) async fn drain(peer: Arc<Peer>, channel: Channel, mut waiting: mpsc::
     let mut stream = ChannelStream { channel, current: peer.watch(), stream: None };
     while let Some(payload) = waiting.recv().await {
         let sent = stream.send(&payload).await;
-        peer.lane(channel).bytes.fetch_sub(payload.len(), Relaxed);
+        peer.queue(channel).bytes.fetch_sub(payload.len(), Relaxed);
         if sent {
             peer.count(|counters| counters.count_sent(&payload))
         } else {
@@ -108,9 +108,9 @@ pub(super) async fn request(
 ) -> Result<Vec<u8>, RequestError> {
     frame::check_length(&payload).map_err(RequestError::Oversized)?;
     let connection = peer.connection().ok_or(RequestError::Away(peer.id))?;
-    let _permit = peer.lane(channel).requests.try_acquire().map_err(|_| RequestError::Busy(peer.id))?;
+    let _permit = peer.queue(channel).requests.try_acquire().map_err(|_| RequestError::Busy(peer.id))?;
     let response = exchange(peer, &connection, channel, &payload);
-    tokio::time::timeout(timeout, response).await.unwrap_or(Err(RequestError::Late(peer.id)))
+    tokio::time::timeout(timeout, response).await.unwrap_or(Err(RequestError::TimedOut(peer.id)))
 }
 
 async fn exchange(

@@ -43,12 +43,12 @@ pub(super) struct Shared {
     pub(super) inboxes: [mpsc::Sender<Incoming>; 3],
     /// New connections of supervisors.
     pub(super) supervisors: broadcast::Sender<(NodeId, Connection)>,
-    pub(super) strangers: AtomicU64,
-    pub(super) crowded: AtomicU64,
+    pub(super) unknown_senders: AtomicU64,
+    pub(super) over_limit: AtomicU64,
     /// Nodes of this cluster that are not members here, and when they last tried to connect.
     pub(super) unlisted: Mutex<BTreeMap<NodeId, Time>>,
     /// Limits log lines about connections from unknown nodes.
-    pub(super) pace: LogLimiter,
+    pub(super) log_limiter: LogLimiter,
 }
 
 impl Shared {

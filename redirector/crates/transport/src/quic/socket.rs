@@ -15,7 +15,7 @@ use redirector_base::clock::now;
 #[derive(Debug)]
 pub(super) struct DrillSocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    /// Monotonic nanoseconds; 0: no drill.
+    /// End of the drill, in monotonic ns; 0 without a drill.
     drill_until: AtomicU64,
 }
 

@@ -36,28 +36,31 @@ impl From<ReadError> for FrameReadError {
 
 /// A stream that is reset, instead of finished, if it is dropped within a frame. So the reader does not count a damaged
 /// frame.
-pub(super) struct FrameStream(SendStream, bool);
+pub(super) struct FrameStream {
+    stream: SendStream,
+    is_mid_frame: bool,
+}
 
 impl FrameStream {
     pub(super) fn new(stream: SendStream) -> Self {
-        Self(stream, false)
+        Self { stream, is_mid_frame: false }
     }
 
     /// Writes a frame. The caller has checked the payload's length.
     pub(super) async fn write(&mut self, channel: Channel, kind: Kind, payload: &[u8]) -> Result<(), WriteError> {
-        self.1 = true;
-        self.0.write_all(&frame::header(channel, kind, payload)).await?;
-        self.0.write_all(payload).await?;
-        self.1 = false;
+        self.is_mid_frame = true;
+        self.stream.write_all(&frame::header(channel, kind, payload)).await?;
+        self.stream.write_all(payload).await?;
+        self.is_mid_frame = false;
         Ok(())
     }
 }
 
 impl Drop for FrameStream {
     fn drop(&mut self) {
-        if self.1 {
+        if self.is_mid_frame {
             // The stream may have ended already.
-            let _ = self.0.reset(code::ABANDONED);
+            let _ = self.stream.reset(code::ABANDONED);
         }
     }
 }

@@ -4,7 +4,6 @@
 //! name, and passes the connection to [`Transport::supervisors`](super::Transport::supervisors).
 
 use std::io;
-use std::net::UdpSocket;
 
 use parking_lot::RwLock;
 use quinn::Connection;
@@ -12,7 +11,7 @@ use redirector_types::node::NodeId;
 
 use super::member_keys::{AcceptedKeys, identify};
 use super::tls::{self, Configs};
-use super::{Identity, StartError, endpoint};
+use super::{Identity, StartError};
 use crate::pki::NodeName;
 
 /// The TLS settings of a supervisor.
@@ -50,14 +49,6 @@ impl SupervisorCredentials {
 
     fn configs(&self) -> Configs {
         self.configs.read().clone()
-    }
-
-    /// Opens a socket at all addresses of the host. With port 0, the kernel chooses a port.
-    ///
-    /// # Errors
-    /// If the port is in use.
-    pub fn bind(&self, port: u16) -> io::Result<UdpSocket> {
-        endpoint::bind(port)
     }
 
     /// Returns the settings for a connection to a node, and the name in that node's certificate.

@@ -65,32 +65,30 @@ fn build(
     accepted: Vec<Vec<u8>>,
     offered: Vec<Vec<u8>>,
 ) -> Result<Configs, StartError> {
-    let tls = |error: &dyn std::fmt::Display| StartError::Tls(error.to_string());
-    let shown = Arc::new(SingleCertAndKey::from(identity.key.clone()));
+    let certificate = Arc::new(SingleCertAndKey::from(identity.key.clone()));
     let clock = Arc::new(Clock::new(identity.validity()));
 
-    let verifier = WebPkiClientVerifier::builder_with_provider(identity.roots.clone(), provider())
-        .build()
-        .map_err(|error| tls(&error))?;
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(identity.roots.clone(), provider()).build().map_err(tls_error)?;
     let mut server = rustls::ServerConfig::builder_with_details(provider(), clock.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| tls(&error))?
+        .map_err(tls_error)?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(shown.clone());
+        .with_cert_resolver(certificate.clone());
     server.alpn_protocols = accepted;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
     let mut client = rustls::ClientConfig::builder_with_details(provider(), clock)
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| tls(&error))?
+        .map_err(tls_error)?
         .with_root_certificates(identity.roots.clone())
-        .with_client_cert_resolver(shown);
+        .with_client_cert_resolver(certificate);
     client.alpn_protocols = offered;
     client.resumption = Resumption::disabled();
 
-    let server = QuicServerConfig::try_from(server).map_err(|error| tls(&error))?;
-    let client = QuicClientConfig::try_from(client).map_err(|error| tls(&error))?;
+    let server = QuicServerConfig::try_from(server).map_err(tls_error)?;
+    let client = QuicClientConfig::try_from(client).map_err(tls_error)?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(server));
     server.transport_config(Arc::new(transport(requests)));
     let mut client = quinn::ClientConfig::new(Arc::new(client));
@@ -116,7 +114,7 @@ pub(super) fn negotiated_version(connection: &Connection) -> Option<ClusterVersi
 }
 
 /// Returns whether a supervisor has made a connection.
-pub(super) fn is_of_supervisor(connection: &Connection) -> bool {
+pub(super) fn is_supervisor(connection: &Connection) -> bool {
     negotiated_protocol(connection).is_some_and(|protocol| protocol.starts_with(SUPERVISOR_PROTOCOL))
 }
 
@@ -133,4 +131,8 @@ fn transport(requests: u32) -> TransportConfig {
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
         .datagram_send_buffer_size(DATAGRAM_BUFFER);
     transport
+}
+
+fn tls_error(error: impl std::fmt::Display) -> StartError {
+    StartError::Tls(error.to_string())
 }

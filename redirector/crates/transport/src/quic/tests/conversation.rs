@@ -65,7 +65,7 @@ async fn request_is_answered_declined_or_fails() {
     assert_eq!(ask(b"who".to_vec(), TIMEOUT).await, Ok(b"\x01who".to_vec()));
     assert_eq!(ask(b"decline".to_vec(), TIMEOUT).await, Err(RequestError::Declined(NodeId(2))));
     assert_eq!(ask(b"huge".to_vec(), TIMEOUT).await, Err(RequestError::Declined(NodeId(2))));
-    assert_eq!(ask(b"never".to_vec(), Duration::from_millis(50)).await, Err(RequestError::Late(NodeId(2))));
+    assert_eq!(ask(b"never".to_vec(), Duration::from_millis(50)).await, Err(RequestError::TimedOut(NodeId(2))));
     let long = ask(vec![0; PAYLOAD_MAX + 1], TIMEOUT).await;
     assert_eq!(long, Err(RequestError::Oversized(FrameError::Oversized(PAYLOAD_MAX + 1))));
     let large = vec![5; 3 << 20];

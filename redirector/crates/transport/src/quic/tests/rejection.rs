@@ -201,7 +201,7 @@ async fn bad_frames_are_counted_and_the_connection_stays_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn too_many_bad_frames_close_the_connection() {
     let (node, rogue, connection) = connected_rogue().await;
-    for _ in 0..receive::STRIKES {
+    for _ in 0..receive::BAD_FRAMES_MAX {
         let Ok(Ok(mut stream)) = timeout(TIMEOUT, connection.open_uni()).await else { break };
         let _ = stream.write_all(b"anything of sixteen bytes or more").await;
         let _ = stream.finish();
@@ -212,7 +212,7 @@ async fn too_many_bad_frames_close_the_connection() {
     };
     assert_eq!(error_code, code::DAMAGED);
     assert!(String::from_utf8_lossy(&reason).contains("16 bad frames"), "{reason:?}");
-    assert_eq!(node.counts(NodeId(2)).damaged_frames, u64::from(receive::STRIKES));
+    assert_eq!(node.counts(NodeId(2)).damaged_frames, u64::from(receive::BAD_FRAMES_MAX));
     // The peer may connect again: its fault may be fixed.
     rogue.dial(&node).await;
 }
