@@ -18,7 +18,7 @@ pub struct MaglevChange {
     pub id: u16,
     /// The pool, which names the table for the entries.
     pub pool: Pool,
-    /// The entries.
+    /// The whole new table.
     pub entries: Vec<MaglevEntry>,
 }
 
@@ -57,7 +57,7 @@ pub trait ClusterTables {
     /// Fails if the table that the pool names is missing or cannot be read.
     fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError>;
 
-    /// Returns that table as the committed state has it, without this node's times.
+    /// Returns a pool's Maglev table in the form of the committed state, without this node's migration deadlines.
     ///
     /// # Errors
     /// As for [`Self::maglev_table`].
@@ -92,8 +92,8 @@ pub fn follow(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Resul
     tables.set_maglev_entries(&changes)
 }
 
-/// Lets these pools treat unknown UDP flows as old ones again, as after a change. A pool that still has half of
-/// that time stays as it is, so repeated calls write nothing.
+/// Restarts the period in which these pools send unknown UDP flows to their previous backend. A pool with half of that
+/// period left is skipped, so repeated calls write nothing.
 ///
 /// # Errors
 /// [`MapsError`] if a pool cannot be read, or the kernel rejects a write.

@@ -5,64 +5,26 @@ use std::path::PathBuf;
 
 /// A pinned map is missing or cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages show what each field is")]
 pub enum MapsError {
     /// The directory has no data plane.
     #[error("no data plane is loaded at {directory}: run `systemctl start redirector` or `redirector load`")]
-    NotLoaded {
-        /// The directory of the pins.
-        directory: PathBuf,
-    },
+    NotLoaded { directory: PathBuf },
     /// The map cannot be opened, or has another layout.
     #[error("cannot open map {name} in {directory}")]
-    Open {
-        /// The directory of the pins.
-        directory: PathBuf,
-        /// The map.
-        name: &'static str,
-        /// The cause.
-        #[source]
-        source: Box<dyn Error + Send + Sync>,
-    },
+    Open { directory: PathBuf, name: &'static str, source: Box<dyn Error + Send + Sync> },
     /// The map cannot be read or written.
     #[error("map {name} cannot be {doing}")]
-    Use {
-        /// The map.
-        name: &'static str,
-        /// `read` or `written`.
-        doing: &'static str,
-        /// The cause.
-        #[source]
-        source: Box<dyn Error + Send + Sync>,
-    },
+    Use { name: &'static str, doing: &'static str, source: Box<dyn Error + Send + Sync> },
     /// A system call that the BPF library does not offer failed.
     #[error("map {name} cannot be {doing}")]
-    System {
-        /// The map.
-        name: &'static str,
-        /// The failed operation.
-        doing: &'static str,
-        /// The cause.
-        #[source]
-        source: std::io::Error,
-    },
+    System { name: &'static str, doing: &'static str, source: std::io::Error },
     /// The map is too small.
     #[error("{needed} {what} are configured, but the data plane was loaded for {size}; see `[map_sizes]`")]
-    Full {
-        /// The kind of entries.
-        what: &'static str,
-        /// The required number of entries.
-        needed: usize,
-        /// The size of the map.
-        size: usize,
-    },
+    Full { what: &'static str, needed: usize, size: usize },
     /// A flow table has grown too often, or its generations would be too large together.
     #[error(
         "a flow table of {size} flows cannot grow to {flows} any more: drain the node, and run `redirector unload`"
     )]
-    GrowthLimit {
-        /// The configured size.
-        flows: u32,
-        /// The present size.
-        size: usize,
-    },
+    GrowthLimit { flows: u32, size: usize },
 }

@@ -77,20 +77,20 @@ impl Flow {
 pub struct TableNeeds {
     /// The size to which the IPv4 flow table may grow; 0: no service has this family.
     pub flows4: u32,
-    /// The same for IPv6.
+    /// The size to which the IPv6 flow table may grow; 0: no service has this family.
     pub flows6: u32,
     /// Whether a TCP service may use source NAT.
     pub tcp_ports: bool,
-    /// The same for UDP.
+    /// Whether a UDP service may use source NAT.
     pub udp_ports: bool,
 }
 
 /// Numbers of tracked flows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowCounts {
-    /// IPv4 flows.
+    /// Entries in the IPv4 table, including replicas.
     pub v4: usize,
-    /// IPv6 flows.
+    /// Entries in the IPv6 table, including replicas.
     pub v6: usize,
     /// By backend id.
     by_backend: Vec<usize>,
@@ -118,7 +118,7 @@ impl FlowCounts {
 pub struct Occupancy {
     /// Entries in use; at most `capacity`.
     pub used: u64,
-    /// Entries that fit.
+    /// Entries that fit into the main buckets.
     pub capacity: u64,
 }
 
@@ -143,7 +143,7 @@ impl Occupancy {
 /// A connection whose ends the agent must reset.
 #[derive(Clone, Copy, Debug)]
 pub struct Reset {
-    /// Its flow.
+    /// The flow, already marked as ended.
     pub flow: Flow,
     /// Its sequence numbers, if this node has seen them.
     pub numbers: Option<SequenceNumbers>,

@@ -39,13 +39,13 @@ pub trait LivenessTables {
     /// Returns the alive bits of all nodes.
     fn alive(&self) -> NodeSet;
 
-    /// Returns entry `row` of the list of tracked peers.
-    fn tracked_peer(&self, row: usize) -> &TrackedPeerCell;
+    /// Returns entry `index` of the list of tracked peers.
+    fn tracked_peer(&self, index: usize) -> &TrackedPeerCell;
 
     /// Returns a node's entry in the list of tracked peers, with its index.
     fn find_tracked_peer(&self, node: NodeId) -> Option<(usize, TrackedPeer)> {
-        let rows = (0..NODES).map(|row| (row, TrackedPeer::of(self.tracked_peer(row).word.load())));
-        rows.take_while(|(row, _)| *row < NODES).find(|(_, row)| row.node == node.0 && node != NodeId::NONE)
+        let mut peers = (0..NODES).map(|index| (index, TrackedPeer::of(self.tracked_peer(index).word.load())));
+        peers.find(|(_, peer)| peer.node == node.0 && node != NodeId::NONE)
     }
 
     /// Returns whether a node was marked alive and the timer has not suspected it since. The alive bit follows in the
@@ -59,29 +59,29 @@ pub trait LivenessTables {
     /// Tracks exactly these nodes, given as (node, interface bits, preferred interface). Nodes that are tracked already
     /// keep their index and alive epoch. Returns the length of the list.
     fn track_peers(&self, nodes: &[(NodeId, u16, u8)]) -> u32 {
-        for row in 0..NODES {
-            let current = TrackedPeer::of(self.tracked_peer(row).word.load());
+        for index in 0..NODES {
+            let current = TrackedPeer::of(self.tracked_peer(index).word.load());
             if current.node != 0 && !nodes.iter().any(|(node, ..)| *node == NodeId(current.node)) {
-                self.tracked_peer(row).word.store(0);
+                self.tracked_peer(index).word.store(0);
             }
         }
         for &(node, interfaces, preferred_interface) in nodes {
-            let free = || (0..NODES).find(|row| self.tracked_peer(*row).word.load() == 0);
+            let free = || (0..NODES).find(|index| self.tracked_peer(*index).word.load() == 0);
             let current = self.find_tracked_peer(node);
-            let Some(row) = current.map(|(row, _)| row).or_else(free) else { continue };
+            let Some(index) = current.map(|(index, _)| index).or_else(free) else { continue };
             let alive_epoch = current.map_or(0, |(_, tracked_peer)| tracked_peer.alive_epoch);
-            self.tracked_peer(row)
+            self.tracked_peer(index)
                 .word
                 .store(TrackedPeer { node: node.0, ports: interfaces, preferred_interface, alive_epoch }.word());
         }
-        (0..NODES).rev().find(|row| self.tracked_peer(*row).word.load() != 0).map_or(0, |row| row as u32 + 1)
+        (0..NODES).rev().find(|index| self.tracked_peer(*index).word.load() != 0).map_or(0, |index| index as u32 + 1)
     }
 
     /// Marks a node alive with this incarnation, by writing a new alive epoch. Without an incarnation, clears its alive
     /// state.
     fn set_alive(&self, node: NodeId, incarnation: Option<u32>) {
-        let Some((row, tracked_peer)) = self.find_tracked_peer(node) else { return };
-        let cell = self.tracked_peer(row);
+        let Some((index, tracked_peer)) = self.find_tracked_peer(node) else { return };
+        let cell = self.tracked_peer(index);
         let alive_epoch = match incarnation {
             None => 0,
             Some(incarnation) => {

@@ -7,15 +7,14 @@ use redirector_policy::backend::catalog::ServiceId;
 use redirector_policy::backend::drain::DrainScan;
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 
-use crate::flows::Flow;
-use crate::flows::{FlowCounts, Reset};
+use crate::flows::{Flow, FlowCounts, Reset};
 
 /// What a scan has found.
 #[derive(Clone, Debug, Default)]
 pub struct ScanResult {
     /// Number of deleted flows.
     pub deleted: usize,
-    /// Numbers of the other flows.
+    /// Counts of the flows that remain.
     pub kept: FlowCounts,
     /// Whether flows may be missing, since the table was full or flooded.
     pub is_incomplete: bool,
@@ -29,14 +28,14 @@ pub struct ScanResult {
     pub drains: DrainScan,
     /// The connections with source NAT that the scan has ended.
     pub resets: Vec<Reset>,
-    /// Idle connections that a scheduler counts or a backend may have given up, whose clients are asked whether they still exist.
+    /// Idle connections whose clients get a tickle ACK, to find out whether they still exist.
     pub idle: Vec<Flow>,
 }
 
 /// A migrating pool, as it was at the start of the scan.
 #[derive(Clone, Debug)]
 pub struct MigratingPool {
-    /// The pool.
+    /// The pool's map entry, by which a later change is detected.
     pub pool: Pool,
     /// Its Maglev entries, with what the scan has found about each.
     pub entries: Vec<ScannedEntry>,

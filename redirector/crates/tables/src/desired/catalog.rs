@@ -1,11 +1,11 @@
-//! Describes the desired tables to the rules for backends.
+//! Builds the [`Catalog`]: the view of services, pools and backends on which the backend policy decides.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use redirector_config::Protocol;
 use redirector_ebpf::tables::Backend;
-use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::names::kind as name_kind;
 use redirector_ebpf::tables::path::kind;
 use redirector_policy::backend::catalog::{
     AdminState, BackendId, BackendName, BackendSpec, Catalog, Location, PoolId, PoolSpec, ServiceId, ServiceSpec,
@@ -23,7 +23,7 @@ impl DesiredTables {
             admin_states.extend(pool.members.iter().map(|one| (one.id, AdminState::Active { weight: one.weight })));
             admin_states.extend(pool.out.iter().map(|backend| (*backend, AdminState::Out)));
             let spec = PoolSpec {
-                name: self.registry.name(named::POOL, id.into()).unwrap_or_default().to_owned(),
+                name: self.registry.name(name_kind::POOL, id.into()).unwrap_or_default().to_owned(),
                 backends: Vec::new(),
                 services: Vec::new(),
                 backup: self.backups.get(&id).copied().map(PoolId),
@@ -33,7 +33,7 @@ impl DesiredTables {
         }
 
         let configured = self.pool_inputs.services();
-        for (id, name) in self.registry.of(named::SERVICE) {
+        for (id, name) in self.registry.of(name_kind::SERVICE) {
             let id = ServiceId(id as u16);
             let Some(pool) = self.service_pools.get(&id.0).copied().map(PoolId) else { continue };
             catalog.pools.entry(pool).and_modify(|pool| pool.services.push(id));
@@ -46,7 +46,7 @@ impl DesiredTables {
                 .insert(id, ServiceSpec { name: name.to_owned(), pool, canary, is_tcp, is_stateful, is_scheduled });
         }
 
-        for (id, name) in self.registry.of(named::BACKEND) {
+        for (id, name) in self.registry.of(name_kind::BACKEND) {
             let id = BackendId(id as u16);
             let admin = match admin_states.get(&id.0) {
                 Some(admin) => *admin,
@@ -65,7 +65,7 @@ impl DesiredTables {
     fn backend_spec(&self, id: BackendId, name: &str, admin: AdminState) -> Option<BackendSpec> {
         let (pool, backend) = name.split_once('/')?;
         // By name, since another pool may have got the id of a removed one.
-        let pool_id = self.registry.id(named::POOL, pool).map(|id| id as u16);
+        let pool_id = self.registry.id(name_kind::POOL, pool).map(|id| id as u16);
         Some(BackendSpec {
             name: BackendName { pool: pool.to_owned(), backend: backend.to_owned() },
             pool: pool_id.filter(|id| self.pools.contains_key(id)).map(PoolId),

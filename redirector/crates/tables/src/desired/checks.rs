@@ -8,8 +8,8 @@ use redirector_ebpf::tables::Path;
 /// Greatest number of services that are checked on one path.
 pub const SERVICES_MAX: usize = 16;
 
-/// The time to live of checks and probes of a VIP. It is enough for a container on the backend, but not for the way back
-/// to a node: a backend that forwards packets to a VIP that it does not have would else get another backend's response.
+/// TTL of checks and probes to a VIP. It reaches a container on the backend, but does not last for the way back to a
+/// node. Otherwise a backend that lacks the VIP could forward the check, and another backend would answer it.
 pub const CHECK_TTL: u8 = 2;
 
 /// The services that the end of a path must serve.
@@ -26,9 +26,9 @@ pub struct L4Checks {
 pub struct CheckedHost {
     /// The path. Its MTU does not matter.
     pub path: Path,
-    /// The host with this address gets the frames.
+    /// The neighbour to whose MAC address the checks are sent.
     pub next_hop: IpAddr,
-    /// The path's interface.
+    /// Name of the interface on which the checks are sent.
     pub interface: String,
     /// The kernel's index of the interface.
     pub ifindex: u32,
@@ -36,16 +36,16 @@ pub struct CheckedHost {
     pub mac: u64,
     /// The address from which the host gets this node's flows, in mode `snat`.
     pub snat_source: Option<IpAddr>,
-    /// When to check.
+    /// The pool's timing of L4 checks, or the default for backends on nodes.
     pub timing: L4CheckTiming,
 }
 
 /// A service, as a path's end must serve it. Ordered by VIP and port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckedService {
-    /// The VIP.
+    /// Destination of the check: the VIP, or the backend's address if the path translates it.
     pub vip: IpAddr,
-    /// The port.
+    /// Destination port, in host byte order.
     pub port: u16,
     /// The response that counts as success.
     pub expected: Expected,
@@ -60,7 +60,7 @@ impl CheckedService {
     }
 }
 
-/// What tells that a service is alive.
+/// The response that shows that a service is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Expected {
     /// The port accepts connections.
@@ -74,13 +74,13 @@ pub enum Expected {
 /// What to probe, where, and how often.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Target {
-    /// The configured probe.
+    /// The backend's own probe, or else that of its pool.
     pub probe: ProbeConfig,
     /// The address where the path ends.
     pub address: IpAddr,
     /// The next hop, which the ARP or ND probe asks for.
     pub next_hop: IpAddr,
-    /// The path's interface.
+    /// Name of the path's interface on this host.
     pub interface: String,
     /// Whether the kernel's routes choose the interface: the path uses a VLAN without an interface, or ends on this host.
     pub follows_routes: bool,
@@ -130,8 +130,8 @@ pub struct VipPath {
 /// A VIP of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ProbedVip {
-    /// The VIP.
+    /// The destination of the probe.
     pub address: IpAddr,
-    /// The address of this node that it responds to.
+    /// This node's source address, of the same family.
     pub source: IpAddr,
 }

@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_config::{Config, DenyAction, Forward, MemberLinkConfig};
-use redirector_ebpf::abi::{FORWARD_PORT, NODES};
-use redirector_ebpf::tables::path::kind as carried;
+use redirector_config::{Config, DenyAction, FlowTimeoutsConfig, Forward, MemberLinkConfig};
+use redirector_ebpf::abi::FORWARD_PORT;
+use redirector_ebpf::tables::flow::FlowState;
+use redirector_ebpf::tables::path::kind as path_kind;
 use redirector_ebpf::tables::{LocalNode, Path, Slot};
 use redirector_policy::slots;
 use redirector_types::node::NodeId;
@@ -16,34 +17,26 @@ use super::{CompileError, DesiredTables, Links, NextHop, source};
 use crate::address::address;
 
 impl DesiredTables {
-    pub(super) fn node(&mut self, config: &Config, key: [u8; 16]) {
+    pub(super) fn set_local_node(&mut self, config: &Config, key: [u8; 16]) {
         let limits = &config.limits;
-        let timeouts = &config.flow_timeouts;
-        let word = |label: u64| {
+
+        let derive_key = |label: u64| {
             let hash = SipHasher24::new_with_key(&key).hash(&label.to_le_bytes());
             [hash.h1, hash.h2]
         };
         // Labels 1 to 6 derive the flow hash key, label 7 the key that authenticates forwarded packets.
-        let hash_key = std::array::from_fn(|i| word(i as u64 / 2 + 1)[i % 2]);
-        let mut idle = [seconds(timeouts.udp); 8];
-        idle[1] = seconds(timeouts.tcp_syn);
-        idle[2] = seconds(timeouts.tcp_established);
-        idle[3] = seconds(timeouts.tcp_close);
-        idle[0] = idle[3];
-        idle[4] = seconds(timeouts.udp_stream);
-        idle[6] = seconds(timeouts.udp);
-        // Midstream flows may be idle connections, so they get the same timeout as established ones.
-        idle[7] = idle[2];
+        let hash_key = std::array::from_fn(|i| derive_key(i as u64 / 2 + 1)[i % 2]);
+
         self.node = LocalNode {
             hash_key,
-            forward_auth_key: word(7),
+            forward_auth_key: derive_key(7),
             cluster: config.cluster.id,
             slot_mask: config.cluster.slots - 1,
             new_flows: limits.new_flows_per_second,
             new_flows_per_source: limits.new_flows_per_source,
             flow_inserts_per_s: limits.flow_inserts_per_second,
             replies: limits.replies_per_second,
-            idle,
+            idle: idle_timeouts(&config.flow_timeouts),
             id: config.node.id.0,
             shed_level: limits.min_shed_level,
             min_shed_level: limits.min_shed_level,
@@ -56,7 +49,7 @@ impl DesiredTables {
         };
     }
 
-    pub(super) fn members(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
+    pub(super) fn add_members(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
         let mut weights = vec![(config.node.id, 1)];
         self.alive.set(config.node.id.0, true);
         if !config.members.is_empty() {
@@ -80,7 +73,7 @@ impl DesiredTables {
                 _ => source(links, name, member.address)?,
             };
             let path = Path {
-                kind: if peer.is_some() { carried::L2 } else { carried::HOP },
+                kind: if peer.is_some() { path_kind::L2 } else { path_kind::HOP },
                 outer_v6: u8::from(member.address.is_ipv6()),
                 remote_port: FORWARD_PORT.to_be(),
                 local: address(local),
@@ -100,7 +93,7 @@ impl DesiredTables {
                     });
                 }
                 // Routed packets go to the node's one address, whichever interface they use.
-                let kind = if is_marked { carried::L2 } else { carried::HOP };
+                let kind = if is_marked { path_kind::L2 } else { path_kind::HOP };
                 let routed = Path { kind, outer_v6: path.outer_v6, local: path.local, remote: path.remote, ..link };
                 self.peer_paths.insert((member.id, link.interface), Path { remote_port: path.remote_port, ..routed });
             }
@@ -111,7 +104,6 @@ impl DesiredTables {
             .into_iter()
             .map(|ranks| Slot { ranks: ranks.map(|id| id.0), version: 1, ..Slot::default() })
             .collect();
-        debug_assert!(usize::from(u8::MAX) < NODES);
         Ok(())
     }
 
@@ -148,6 +140,20 @@ impl DesiredTables {
             ..plain
         })
     }
+}
+
+/// Returns the idle timeouts in seconds, indexed by flow state.
+fn idle_timeouts(timeouts: &FlowTimeoutsConfig) -> [u32; 8] {
+    std::array::from_fn(|state| {
+        seconds(match FlowState::from_bits(state as u8) {
+            FlowState::SynSent => timeouts.tcp_syn,
+            // A midstream flow may be an idle connection.
+            FlowState::Established | FlowState::Midstream => timeouts.tcp_established,
+            FlowState::Closing | FlowState::Reset => timeouts.tcp_close,
+            FlowState::UdpStream => timeouts.udp_stream,
+            FlowState::UdpNew | FlowState::Other => timeouts.udp,
+        })
+    })
 }
 
 fn seconds(time: Duration) -> u32 {

@@ -17,7 +17,7 @@ use redirector_types::net::fwmark;
 use redirector_types::net::nftables::{Action, Family, Match, Rule};
 
 use super::checks::{CHECK_TTL, Expected};
-use super::pools::checked_services;
+use super::path_checks::checked_services;
 use super::{DesiredTables, Links, pairs, probe_target, protocol_number, source};
 
 const TCP_SYN: u8 = 0x02;
@@ -241,7 +241,7 @@ impl Inputs<'_> {
         }
     }
 
-    /// Accepts the probes of other nodes. They are taken to choose their source address as this node does.
+    /// Accepts the probes of other nodes, assuming that they choose their source address as this node does.
     fn accept_probes(&self, chain: &mut Chain, vip: &VipConfig, open_ports: &mut BTreeSet<SocketAddr>) {
         let address = vip.address.address();
         let members = &self.config.members;

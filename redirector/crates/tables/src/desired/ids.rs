@@ -123,9 +123,6 @@ impl Registry {
     }
 
     /// Returns the id of a name. Assigns a new one from 1 to `size - 1` if it has none.
-    ///
-    /// # Errors
-    /// [`IdsExhausted`].
     pub(crate) fn assign(&mut self, kind: u32, name: &str, size: u32) -> Result<u32, IdsExhausted> {
         match self.id(kind, name) {
             Some(id) => Ok(id),
@@ -134,9 +131,6 @@ impl Registry {
     }
 
     /// Returns the id of a path. Path entries are immutable: a changed path gets a new id under the same name.
-    ///
-    /// # Errors
-    /// [`IdsExhausted`].
     pub(crate) fn assign_path(&mut self, name: &str, path: &Path, size: u32) -> Result<u16, IdsExhausted> {
         if let Some(id) = self.id(kind::PATH, name)
             && self.paths.get(&(id as u16)) == Some(path)
@@ -186,7 +180,7 @@ impl Registry {
         self.prefer_used_paths();
     }
 
-    /// Releases an id.
+    /// Frees an id for reuse. No map entry or flow may refer to it any more.
     pub fn release(&mut self, kind: u32, id: u32) {
         self.changes += 1;
         if let Some(name) = Arc::make_mut(&mut self.names).remove(&(kind, id))

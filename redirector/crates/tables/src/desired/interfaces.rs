@@ -7,19 +7,19 @@ use std::net::IpAddr;
 
 use redirector_config::Config;
 use redirector_ebpf::abi::INTERFACES_MAX;
-use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::names::kind as name_kind;
 use redirector_ebpf::tables::{Path, SegmentId, XdpInterface};
 
 use super::local_clients::XDP_END;
 use super::{CompileError, DesiredTables, HostInterface, Links};
 use crate::address::mac_word;
 
-/// What makes an interface a VLAN.
+/// The parent interface and the tag of a VLAN interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vlan {
     /// The name of the interface below it.
     pub nic: String,
-    /// Its tag.
+    /// The 802.1Q VLAN id.
     pub id: u16,
 }
 
@@ -48,7 +48,7 @@ pub(super) fn in_vlan<'a>(links: &'a Links, interface: &'a str, id: u16) -> &'a 
 impl DesiredTables {
     /// Returns the id of an attached interface.
     pub fn interface_id(&self, interface: &str) -> Option<u8> {
-        let number = self.registry.id(named::INTERFACE, nic(&self.host_interfaces, interface))? - 1;
+        let number = self.registry.id(name_kind::INTERFACE, nic(&self.host_interfaces, interface))? - 1;
         self.interfaces.get(number as usize).filter(|xdp_interface| xdp_interface.ifindex != 0).map(|_| number as u8)
     }
 
@@ -99,7 +99,7 @@ impl DesiredTables {
 
     fn add_interface(&mut self, name: &str, link: &HostInterface) -> Result<(), CompileError> {
         // Interface ids start at 0, ids in the registry at 1.
-        let number = self.registry.assign(named::INTERFACE, name, INTERFACES_MAX as u32 + 1)? - 1;
+        let number = self.registry.assign(name_kind::INTERFACE, name, INTERFACES_MAX as u32 + 1)? - 1;
         self.interfaces[number as usize] = link.entry();
         Ok(())
     }
@@ -112,7 +112,7 @@ impl DesiredTables {
 
     /// Returns the id of a next hop. Registers it if it is new.
     pub(super) fn next_hop_id(&mut self, next_hop: IpAddr, interface: &str) -> Result<u32, CompileError> {
-        Ok(self.registry.assign(named::NEIGHBOUR, &format!("{next_hop}%{interface}"), 4096)?)
+        Ok(self.registry.assign(name_kind::NEIGHBOUR, &format!("{next_hop}%{interface}"), 4096)?)
     }
 
     /// Returns the path to a next hop, without a tunnel. Registers the next hop if it is new. `interface` comes from

@@ -3,6 +3,7 @@
 mod catalog;
 pub mod checks;
 mod cluster;
+mod error;
 pub mod host_filter;
 pub mod ids;
 pub mod interfaces;
@@ -10,6 +11,7 @@ pub mod local_clients;
 pub mod local_vips;
 mod nat;
 mod on_nodes;
+mod path_checks;
 mod pools;
 mod probe_target;
 pub mod routes;
@@ -21,14 +23,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use error::CompileError;
 use host_filter::HostFilter;
-use ids::{IdsExhausted, Registry};
+use ids::Registry;
 pub use interfaces::Vlan;
 use local_clients::LocalClients;
 pub use pools::PoolInputs;
 use redirector_config::{Config, HeartbeatTiming, PassiveCheckMode, Prefix, Protocol};
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::tables::names::{NameKey, kind as named};
+use redirector_ebpf::tables::names::{NameKey, kind as name_kind};
 use redirector_ebpf::tables::snat::PortShare;
 use redirector_ebpf::tables::{
     Backend, BackendState, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, SegmentId, Service,
@@ -49,11 +52,11 @@ use crate::flows::TableNeeds;
 pub struct HostInterface {
     /// The kernel's interface index.
     pub index: u32,
-    /// Its MAC address.
+    /// The source address of frames that XDP sends on it.
     pub mac: [u8; 6],
     /// Its MTU in bytes.
     pub mtu: u32,
-    /// Its addresses.
+    /// Its IP addresses. The first one of each family is the default source.
     pub addresses: Vec<IpAddr>,
     /// Whether the host must be reached at these addresses. Those of a loopback or dummy interface may only make the kernel
     /// accept a VIP's packets.
@@ -65,12 +68,12 @@ pub struct HostInterface {
 /// This host's interfaces by name.
 pub type Links = HashMap<String, HostInterface>;
 
-/// A next hop.
+/// A neighbour whose MAC address XDP needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NextHop {
     /// Index of the interface that leads to it.
     pub interface: u32,
-    /// Its address.
+    /// The address that ARP or ND resolves.
     pub address: IpAddr,
     /// The node with this address, if packets are forwarded to it by MAC address.
     pub peer: Option<NodeId>,
@@ -154,7 +157,7 @@ pub struct DesiredTables {
     /// The ids of the [scheduled services](Config::scheduled_services).
     pub scheduled: BTreeSet<u16>,
     pub services: HashMap<ServiceKey, Service>,
-    /// By key and prefix length, of 64 bits.
+    /// Services on port ranges, by key and prefix length. The port is the last 16 of the key's 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,
     /// By prefix length, and the list's number with the address. The value is 1 for IPv6.
     pub clients: HashMap<(u32, [u32; 5]), u8>,
@@ -168,7 +171,7 @@ pub struct DesiredTables {
     pub port_shares: BTreeMap<u16, PortShare>,
     pub nat_sources: HashMap<NatKey, NatSource>,
     pub pools: DesiredPools,
-    /// From what the entries of the pools were computed.
+    /// The inputs from which the pools were computed, so that the next change can skip unchanged pools.
     pub pool_inputs: PoolInputs,
     pub backends: Arc<BTreeMap<u16, Backend>>,
     /// The services, pools and backends, as the rules need them.
@@ -191,162 +194,12 @@ pub struct DesiredTables {
     /// Committed Maglev entries, by pool; other pools keep theirs. `None` if this node knows no committed state: then
     /// slots and Maglev entries follow from the configuration.
     pub committed_entries: Option<BTreeMap<u16, Vec<MaglevEntry>>>,
-    /// Whether the state of these entries does not list this node as up.
+    /// Whether the committed state does not list this node as up yet.
     pub is_syncing: bool,
     pub alive: NodeSet,
     pub registry: Registry,
     /// Maglev tables that were built for these pools, or for earlier ones.
     pub maglev_tables: Arc<TableCache>,
-}
-
-/// A valid configuration cannot run on this host.
-#[derive(Debug, thiserror::Error)]
-pub enum CompileError {
-    /// An interface does not exist.
-    #[error("interface `{0}` does not exist on this host; run `ip link` to list interfaces")]
-    NoInterface(String),
-    /// An interface is a port of another one.
-    #[error("{interface} is a port of the {kind} {controller}: name {controller} in the configuration instead")]
-    Port {
-        /// The interface.
-        interface: String,
-        /// `bridge`, `bond` or `team`.
-        kind: String,
-        /// The bridge or bond.
-        controller: String,
-    },
-    /// A VLAN interface is used with another tag.
-    #[error("interface `{interface}` is in VLAN {own}, not in {vlan}: remove `vlan`, or name another interface")]
-    OtherVlan {
-        /// The interface.
-        interface: String,
-        /// Its VLAN.
-        own: u16,
-        /// The configured one.
-        vlan: u16,
-    },
-    /// Two links to a node would fail together.
-    #[error("two links to node {node} use the NIC of `{interface}`: remove one, or move it to another NIC")]
-    SharedNic {
-        /// The node's name.
-        node: String,
-        /// The interface of the second link.
-        interface: String,
-    },
-    /// A tunnel has no source address.
-    #[error("interface `{interface}` has no {family} address for the tunnel to {remote}: set `source` on the path")]
-    NoSource {
-        /// The interface.
-        interface: String,
-        /// IPv4 or IPv6.
-        family: &'static str,
-        /// The tunnel's end.
-        remote: IpAddr,
-    },
-    /// This node's own member has an address of another host.
-    #[error(
-        "this host does not have {address}, the address of node {node}: if this is another node, correct `name` in \
-         [node], otherwise the address in its [[member]]"
-    )]
-    NotHere {
-        /// This node's name.
-        node: String,
-        /// The configured address.
-        address: IpAddr,
-    },
-    /// A VIP is an address of this host, or covers one.
-    #[error(
-        "VIP {vip} covers the host's own address {address} on {interface}, which would become unreachable: choose \
-         another VIP, or move the address to `lo`"
-    )]
-    OwnAddress {
-        /// The VIP.
-        vip: Prefix,
-        /// The host's address.
-        address: IpAddr,
-        /// Its interface.
-        interface: String,
-    },
-    /// Packets pass to the kernel, which does not accept them.
-    #[error(
-        "packets to VIP {0} pass to the kernel, which would send them back to the router: run `ip address add {0} dev \
-         lo` on every node, or do not set `pass`"
-    )]
-    NotAccepted(
-        /// The VIP.
-        Prefix,
-    ),
-    /// A backend has an address of this node by which its peers do not know it.
-    #[error("backend {backend} has an address of this node: use the address of its [[member]], {member}")]
-    NotMemberAddress {
-        /// The backend's address.
-        backend: IpAddr,
-        /// The member's address.
-        member: IpAddr,
-    },
-    /// The replies of a backend on this node would not pass XDP.
-    #[error(
-        "pool `{pool}` has mode `snat` and a backend on this node, {backend}: write `local_clients = true` in [node], and \
-         restart the agent"
-    )]
-    NoLocalClients {
-        /// The pool.
-        pool: String,
-        /// The backend's address.
-        backend: IpAddr,
-    },
-    /// The kernel gives XDP no routes for translated replies.
-    #[error(
-        "pool `{pool}` has mode `nat`, but IP forwarding is off: run `sysctl -w {setting}=1`, and make it persistent"
-    )]
-    NoForwarding {
-        /// The pool.
-        pool: String,
-        /// The sysctl.
-        setting: &'static str,
-    },
-    /// A probe runs a command that this node does not allow.
-    #[error(
-        "pool `{pool}` probes by `{program}`, which this node does not allow with these arguments: add the whole \
-         command to `check_commands` in [node], and restart the agent"
-    )]
-    CommandNotAllowed {
-        /// The pool.
-        pool: String,
-        /// The program.
-        program: String,
-    },
-    /// The local check of a floating VIP runs a command that this node does not allow.
-    #[error(
-        "VIP {vip} is checked by `{program}`, which this node does not allow with these arguments: add the whole \
-         command to `check_commands` in [node], and restart the agent"
-    )]
-    LocalCommandNotAllowed {
-        /// The VIP.
-        vip: Prefix,
-        /// The program.
-        program: String,
-    },
-    /// A VIP cannot respond to probes.
-    #[error(
-        "interface `{interface}` has no {} address, so VIP {vip} cannot answer the probes of pool `{pool}`: add an \
-         address, or remove `target` from [pool.probe]",
-        if vip.is_ipv6() { "IPv6" } else { "IPv4" }
-    )]
-    NoProbeSource {
-        /// The pool.
-        pool: String,
-        /// The interface of a path.
-        interface: String,
-        /// The VIP.
-        vip: IpAddr,
-    },
-    /// The kernel's route to a backend cannot carry its packets.
-    #[error(transparent)]
-    Route(#[from] routes::RouteError),
-    /// A map is too small.
-    #[error(transparent)]
-    Full(#[from] IdsExhausted),
 }
 
 /// Computes the desired tables of a configuration. `registry` holds the ids that the maps use now; `key` is the
@@ -380,12 +233,13 @@ pub fn compile_after(
     desired.registry.rename(&before.pool_inputs.renames_in(config));
     local_vips::check_local_commands(config)?;
     desired.add_interfaces(config, links)?;
-    desired.node(config, key);
-    desired.members(config, links)?;
+    desired.set_local_node(config, key);
+    desired.add_members(config, links)?;
     desired.set_starting_peers(before);
     desired.managed_vips = config.vips.iter().filter(|vip| vip.is_managed).map(|vip| vip.address).collect();
-    desired.pools(config, links, before)?;
-    desired.services(config, links)?;
+    desired.add_pools(config, links, before)?;
+    desired.add_vips(config, links)?;
+    desired.add_services(config)?;
     desired.passed_vips = local_vips::passed_to_holder(config);
     let local_services = desired.mark_local_vips(config, before);
     desired.set_arp_interfaces(config);
@@ -444,7 +298,7 @@ impl DesiredTables {
 
     /// Returns a backend's id.
     pub fn backend_id(&self, pool: &str, backend: &str) -> Option<u16> {
-        self.registry.id(named::BACKEND, &format!("{pool}/{backend}")).map(|id| id as u16)
+        self.registry.id(name_kind::BACKEND, &format!("{pool}/{backend}")).map(|id| id as u16)
     }
 
     /// Returns the VIPs, services, pools and interfaces that the configuration uses.
@@ -457,10 +311,10 @@ impl DesiredTables {
             .enumerate()
             .filter(|(_, interface)| interface.ifindex != 0)
             .map(|(at, _)| at as u32 + 1);
-        ids(named::VIP, self.vips.values().map(|vip| vip.id).filter(|id| *id != 0).collect())
-            .chain(ids(named::SERVICE, services.collect()))
-            .chain(ids(named::POOL, self.pools.keys().map(|id| u32::from(*id)).collect()))
-            .chain(ids(named::INTERFACE, interfaces.collect()))
+        ids(name_kind::VIP, self.vips.values().map(|vip| vip.id).filter(|id| *id != 0).collect())
+            .chain(ids(name_kind::SERVICE, services.collect()))
+            .chain(ids(name_kind::POOL, self.pools.keys().map(|id| u32::from(*id)).collect()))
+            .chain(ids(name_kind::INTERFACE, interfaces.collect()))
             .collect()
     }
 
@@ -468,7 +322,7 @@ impl DesiredTables {
     /// flows may use them.
     pub fn old_names(&self) -> Vec<NameKey> {
         let used = self.used();
-        let kinds = [named::VIP, named::SERVICE, named::POOL, named::INTERFACE];
+        let kinds = [name_kind::VIP, name_kind::SERVICE, name_kind::POOL, name_kind::INTERFACE];
         let ids = |kind| self.registry.of(kind).into_iter().map(move |(id, _)| NameKey { kind, id });
         kinds.into_iter().flat_map(ids).filter(|key| !used.contains(key)).collect()
     }

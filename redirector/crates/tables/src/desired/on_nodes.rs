@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use redirector_config::{Advertise, Config, Mode, PoolConfig, Prefix, ServiceConfig};
-use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::names::kind as name_kind;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::{Backend, Path};
 use redirector_policy::backend::BackendId;
@@ -59,7 +59,7 @@ impl DesiredTables {
             if path.kind != kind::NODE || self.peers.values().any(|peer| ends_at(&path, peer)) {
                 continue;
             }
-            let Some(name) = self.registry.name(named::PATH, backend.paths[0].into()).map(str::to_owned) else {
+            let Some(name) = self.registry.name(name_kind::PATH, backend.paths[0].into()).map(str::to_owned) else {
                 continue;
             };
             backend.paths[0] =
@@ -113,7 +113,7 @@ impl DesiredTables {
         let local = registry.backends.values().filter(|backend| paths.contains(&backend.paths[0]));
         let pools: HashSet<u16> = local.map(|backend| backend.pool).collect();
         for service in &config.services {
-            let Some(id) = registry.id(named::SERVICE, &service.name).map(|id| id as u16) else { continue };
+            let Some(id) = registry.id(name_kind::SERVICE, &service.name).map(|id| id as u16) else { continue };
             let own = self.service_pools.get(&id).copied();
             let backup = own.and_then(|own| self.backups.get(&own).copied());
             let canary = self.canaries.get(&id).map(|canary| canary.pool.0);
@@ -149,7 +149,7 @@ impl DesiredTables {
         let ends_here = move |path: &Path| path.kind == kind::LOCAL || Some(path.interface) == veth;
         let is_local = move |backend: &&Backend| self.registry.paths.get(&backend.paths[0]).is_some_and(ends_here);
         let local = self.registry.backends.values().filter(is_local);
-        local.map(|backend| self.registry.name(named::POOL, backend.pool.into()).unwrap_or_default())
+        local.map(|backend| self.registry.name(name_kind::POOL, backend.pool.into()).unwrap_or_default())
     }
 
     /// Returns the interfaces at which packets arrive from this node's own IPv4 addresses, with their indices: the checks

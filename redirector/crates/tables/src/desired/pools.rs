@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_config::{
-    BackendConfig, BackendState, ClusterConfig, Config, HeartbeatTiming, L4CheckTiming, MapSizesConfig, MemberConfig,
-    Mode, NamedObjects, NodeConfig, PathConfig, PoolConfig, ProbeConfig, ProbeKind, Protocol, Renames, ServiceConfig,
+    BackendConfig, BackendState, ClusterConfig, Config, HeartbeatTiming, MapSizesConfig, MemberConfig, Mode,
+    NamedObjects, NodeConfig, PathConfig, PoolConfig, ProbeKind, Protocol, Renames, ServiceConfig,
 };
 use redirector_ebpf::abi::{GUE_PORT, PATHS};
-use redirector_ebpf::tables::names::kind as named;
-use redirector_ebpf::tables::path::kind as carried;
-use redirector_ebpf::tables::{Backend, Path, SegmentId, XdpInterface};
+use redirector_ebpf::tables::names::kind as name_kind;
+use redirector_ebpf::tables::path::kind as path_kind;
+use redirector_ebpf::tables::{Backend, Path, XdpInterface};
 use redirector_policy::backend::catalog::PoolRules;
 use redirector_policy::maglev;
 use redirector_policy::maglev::Member;
@@ -20,12 +20,11 @@ use redirector_types::node::NodeId;
 
 use super::interfaces::in_vlan;
 use super::local_clients::{NEXT_HOP, XDP_END};
-use super::probe_target::{check_vip_sources, far_end, services_by_pool, vips};
+use super::path_checks::PoolChecks;
+use super::probe_target::{check_vip_sources, services_by_pool};
 use super::snat::routed_sources;
-use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, PathMonitor, paths_size, source};
-use crate::address::{address, ip, mac_word};
-use crate::desired::checks::{CheckedHost, CheckedService, Expected, L4Checks, SERVICES_MAX};
-use crate::desired::ids::Registry;
+use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, paths_size, source};
+use crate::address::address;
 
 /// All flows that are not idle show up within this time after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
@@ -43,53 +42,7 @@ fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError>
     Ok(())
 }
 
-/// What the checks of a pool's backends ask for.
-#[derive(Clone, Debug, PartialEq)]
-struct PoolChecks {
-    /// The ports of the services, each with its service's id. Their responses go to any address so far.
-    services: Vec<(u16, CheckedService)>,
-    /// The VIPs that the probe goes to. `None` if it goes to the backends' own addresses.
-    vips: Option<Vec<IpAddr>>,
-}
-
-impl PoolChecks {
-    fn of(pool: &PoolConfig, services: &[&ServiceConfig], registry: &Registry) -> Self {
-        Self { services: checked_services(services, registry), vips: vips(pool, services) }
-    }
-}
-
-/// Returns what to check of these services.
-pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u16, CheckedService)> {
-    /// The discard service. At a port where nobody listens, a host resets the connection.
-    const DISCARD: u16 = 9;
-    let mut checked = Vec::new();
-    for service in services {
-        let id = registry.id(named::SERVICE, &service.name).unwrap_or(0) as u16;
-        let vip = service.vip.address();
-        for range in &service.ports {
-            let (port, expected) = match service.protocol {
-                Protocol::Icmp => (DISCARD, Expected::Response),
-                _ if range.first != range.last => (range.first.max(DISCARD), Expected::Response),
-                Protocol::Tcp => (range.first, Expected::Connection),
-                Protocol::Udp => (range.first, Expected::OpenUdpPort),
-            };
-            checked.push((id, CheckedService { source: vip, vip, port, expected }));
-        }
-    }
-    checked.truncate(SERVICES_MAX);
-    checked
-}
-
-/// Returns a service as the end of a path gets its packets.
-fn as_translated(service: &CheckedService, path: &Path) -> CheckedService {
-    if !path.is_translated() {
-        return *service;
-    }
-    let port = if path.remote_port == 0 { service.port } else { u16::from_be(path.remote_port) };
-    CheckedService { vip: ip(&path.remote, path.outer_v6 != 0), port, ..*service }
-}
-
-/// From what the entries of all pools were computed.
+/// The inputs from which the pools were computed. A pool whose inputs are unchanged is not computed again.
 #[derive(Clone, Debug, Default)]
 pub struct PoolInputs {
     shared: Option<SharedInput>,
@@ -100,11 +53,11 @@ pub struct PoolInputs {
 }
 
 impl PoolInputs {
-    fn is_routed(&self, source: IpAddr) -> bool {
+    pub(super) fn is_routed(&self, source: IpAddr) -> bool {
         self.shared.as_ref().is_some_and(|shared| shared.routed_sources.contains(&source))
     }
 
-    /// Returns whether the tables are those of a configuration without this member. Tables from the maps do not tell.
+    /// Returns whether these tables were computed without this member. False for tables that were read from the maps.
     pub(super) fn lacks_member(&self, id: NodeId) -> bool {
         self.shared.as_ref().is_some_and(|shared| shared.members.iter().all(|member| member.id != id))
     }
@@ -133,11 +86,11 @@ struct SharedInput {
     links: Links,
 }
 
-/// The part of one pool.
+/// The inputs of one pool.
 #[derive(Clone, Debug, PartialEq)]
-struct PoolInput {
-    config: Arc<PoolConfig>,
-    checks: PoolChecks,
+pub(super) struct PoolInput {
+    pub(super) config: Arc<PoolConfig>,
+    pub(super) checks: PoolChecks,
     rules: PoolRules,
     unmarked_peers: BTreeSet<NodeId>,
 }
@@ -173,7 +126,7 @@ fn put<V: Clone + PartialEq>(table: &mut Arc<BTreeMap<u16, V>>, id: u16, entry: 
 }
 
 impl DesiredTables {
-    pub(super) fn pools(&mut self, config: &Config, links: &Links, before: &Self) -> Result<(), CompileError> {
+    pub(super) fn add_pools(&mut self, config: &Config, links: &Links, before: &Self) -> Result<(), CompileError> {
         let shared = Some(SharedInput {
             node: config.node.clone(),
             cluster: config.cluster.clone(),
@@ -196,9 +149,9 @@ impl DesiredTables {
         let renamed = self.registry.clone();
         let mut services = services_by_pool(config);
         for service in &config.services {
-            let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            let id = self.registry.assign(name_kind::SERVICE, &service.name, config.map_sizes.services)? as u16;
             // A pool that the service has left still has its flows, and needs some service for its checks.
-            for pool in before.pools_with_flows(id).filter_map(|pool| renamed.name(named::POOL, pool.into())) {
+            for pool in before.pools_with_flows(id).filter_map(|pool| renamed.name(name_kind::POOL, pool.into())) {
                 services.entry(pool).or_insert_with(|| vec![service]);
             }
         }
@@ -212,7 +165,7 @@ impl DesiredTables {
                 rules: pool_rules(config, pool, services),
                 unmarked_peers: self.unmarked_peers(services),
             };
-            let id = self.registry.assign(named::POOL, &pool.name, config.map_sizes.pools)? as u16;
+            let id = self.registry.assign(name_kind::POOL, &pool.name, config.map_sizes.pools)? as u16;
             let target = known.and_then(|known| known.pools.get(&id));
             let target = match target.filter(|_| before.pool_inputs.own.get(&id) == Some(&input)) {
                 Some(target) => target.clone(),
@@ -225,10 +178,10 @@ impl DesiredTables {
             pools.insert(id, target);
             self.pool_inputs.own.insert(id, input);
         }
-        // Others then see at once that all pools are the same.
+        // Keep the old `Arc` if nothing has changed, so that users can compare pointers.
         self.pools = if pools == *before.pools { before.pools.clone() } else { Arc::new(pools) };
         for pool in config.pools.iter().filter(|pool| pool.backup.is_some()) {
-            let id = |name: &str| self.registry.id(named::POOL, name).map(|id| id as u16);
+            let id = |name: &str| self.registry.id(name_kind::POOL, name).map(|id| id as u16);
             if let (Some(own), Some(backup)) = (id(&pool.name), pool.backup.as_deref().and_then(id)) {
                 self.backups.insert(own, backup);
             }
@@ -255,7 +208,7 @@ impl DesiredTables {
         let full_name = |backend: &BackendConfig| format!("{}/{}", pool.name, backend.name);
         let mut ids = Vec::new();
         for backend in &pool.backends {
-            ids.push(self.registry.assign(named::BACKEND, &full_name(backend), config.map_sizes.backends)? as u16);
+            ids.push(self.registry.assign(name_kind::BACKEND, &full_name(backend), config.map_sizes.backends)? as u16);
         }
         for (index, backend) in pool.backends.iter().enumerate() {
             let name = full_name(backend);
@@ -339,15 +292,13 @@ impl DesiredTables {
     fn checks_of_removed_backends(&self, config: &Config, links: &Links) -> BTreeMap<u16, PathChecks> {
         let mut checks = BTreeMap::new();
         for (id, backend) in self.removed_backends() {
-            let name = self.registry.name(named::BACKEND, id.into()).and_then(|name| name.split_once('/'));
-            let pool = name.and_then(|(pool, _)| self.registry.id(named::POOL, pool));
+            let name = self.registry.name(name_kind::BACKEND, id.into()).and_then(|name| name.split_once('/'));
+            let pool = name.and_then(|(pool, _)| self.registry.id(name_kind::POOL, pool));
             // A removed pool has no checks.
             let Some(input) = pool.and_then(|pool| self.pool_inputs.own.get(&(pool as u16))) else { continue };
             for path in backend.paths.into_iter().filter(|path| *path != 0) {
                 let Some(entry) = self.registry.paths.get(&path) else { continue };
-                let hop = self.registry.name(named::NEIGHBOUR, entry.neighbour).and_then(|hop| hop.split_once('%'));
-                let Some((next_hop, interface)) = hop else { continue };
-                let Ok(next_hop) = next_hop.parse() else { continue };
+                let Some((next_hop, interface)) = self.registry.next_hop(entry.neighbour) else { continue };
                 if self.interface(interface).is_ok_and(|(number, _)| number == entry.interface)
                     || interface == XDP_END && config.node.local_clients
                 {
@@ -358,76 +309,6 @@ impl DesiredTables {
             }
         }
         checks
-    }
-
-    /// Returns the checks of a path with this interface and next hop.
-    fn path_checks(
-        &self,
-        config: &Config,
-        PoolInput { config: pool, checks, .. }: &PoolInput,
-        probe: Option<&ProbeConfig>,
-        path_entry: &Path,
-        (interface, next_hop): (&str, IpAddr),
-        links: &Links,
-    ) -> PathChecks {
-        let target = far_end(path_entry, next_hop);
-        let monitor = |source| PathMonitor { path: Path { mtu: 0, ..*path_entry }, source, target };
-        let sends_heartbeats =
-            config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node() && interface != XDP_END;
-        PathChecks {
-            monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
-            heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
-            probe: self.probe_target(config, probe, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
-            services: self.l4_checks(config, pool, path_entry, (interface, next_hop), &checks.services, links),
-            passive: pool.health.passive_check,
-        }
-    }
-
-    /// Returns the checks of these services through a path.
-    fn l4_checks(
-        &self,
-        config: &Config,
-        pool: &PoolConfig,
-        path_entry: &Path,
-        (interface, next_hop): (&str, IpAddr),
-        services: &[(u16, CheckedService)],
-        links: &Links,
-    ) -> Option<L4Checks> {
-        let timing = match pool.health.l4_check? {
-            L4CheckTiming::DEFAULT if path_entry.ends_on_node() => L4CheckTiming::ON_NODES,
-            timing => timing,
-        };
-        let snat_source = config.own_source(far_end(path_entry, next_hop)).filter(|_| path_entry.kind == carried::SNAT);
-        // The responses of a backend on this node reach XDP without a holder too.
-        let routed_source = snat_source.filter(|source| interface == XDP_END || self.pool_inputs.is_routed(*source));
-        let with_source = |(id, service): &(u16, CheckedService)| {
-            let service = &as_translated(service, path_entry);
-            // Without an address of the VIP's family, there is nowhere to respond to.
-            let source = routed_source.or(source(links, interface, service.vip).ok()).or(snat_source)?;
-            Some((*id, CheckedService { source, ..*service }))
-        };
-        let services: Vec<_> = services.iter().filter_map(with_source).collect();
-        let in_kernel = self.vlans.get(&SegmentId::new(path_entry.interface, path_entry.vlan));
-        let (XdpInterface { ifindex, mac, .. }, vlan) = match (path_entry.kind, in_kernel) {
-            // The path has no VLAN, but clients' packets may arrive at a VLAN interface.
-            (carried::LOCAL, _) => {
-                let link = links.get(interface)?;
-                (XdpInterface { ifindex: link.index, mac: mac_word(link.mac), mtu: 0 }, 0)
-            }
-            // It adds the tag, and receives the responses to ARP and ND.
-            (_, Some(vlan_interface)) => (*vlan_interface, 0),
-            (_, None) => (self.interfaces[usize::from(path_entry.interface)], path_entry.vlan),
-        };
-        let host = CheckedHost {
-            path: Path { mtu: 0, vlan, ..*path_entry },
-            next_hop,
-            interface: interface.to_owned(),
-            ifindex,
-            mac,
-            snat_source,
-            timing,
-        };
-        (!services.is_empty()).then_some(L4Checks { host, services })
     }
 
     fn path(
@@ -441,20 +322,20 @@ impl DesiredTables {
         let plain = self.plain_path(name, path.vlan, path.next_hop())?;
         let plain = Path { mtu: path.mtu.unwrap_or(plain.mtu), ..plain };
         let kind = match pool.mode {
-            Mode::L2 => return Ok(Path { kind: carried::L2, ..plain }),
+            Mode::L2 => return Ok(Path { kind: path_kind::L2, ..plain }),
             Mode::Nat | Mode::Snat => {
                 let remote = address(path.remote);
                 let outer_v6 = path.remote.is_ipv6().into();
                 return Ok(Path {
-                    kind: if pool.mode == Mode::Nat { carried::NAT } else { carried::SNAT },
+                    kind: if pool.mode == Mode::Nat { path_kind::NAT } else { path_kind::SNAT },
                     remote,
                     outer_v6,
                     remote_port: port.unwrap_or(0).to_be(),
                     ..plain
                 });
             }
-            Mode::Ipip => carried::IPIP,
-            Mode::Gue => carried::GUE,
+            Mode::Ipip => path_kind::IPIP,
+            Mode::Gue => path_kind::GUE,
         };
         let v6 = path.remote.is_ipv6();
         let (local, bits) = match path.source {
@@ -481,6 +362,8 @@ mod tests {
     use redirector_ebpf::flow_hash::hash_by;
 
     use super::*;
+    use crate::desired::checks::Expected;
+    use crate::desired::ids::Registry;
     use crate::desired::{HostInterface, compile};
 
     /// Compiles a service with these keys. Its pool has a probe, whose `fall` the second backend overrides.

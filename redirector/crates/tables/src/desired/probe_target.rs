@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use redirector_config::{Config, PoolConfig, ProbeConfig, ProbeKind, ProbeTarget, Protocol, ServiceConfig};
-use redirector_ebpf::tables::path::kind as carried;
+use redirector_ebpf::tables::path::kind as path_kind;
 use redirector_ebpf::tables::{Path, XdpInterface};
 
 use super::interfaces::in_vlan;
@@ -78,13 +78,13 @@ pub(super) fn check_vip_sources(
 /// Returns the address where a path ends.
 pub(super) fn far_end(path_entry: &Path, next_hop: IpAddr) -> IpAddr {
     match path_entry.kind {
-        carried::L2 | carried::NODE | carried::LOCAL => next_hop,
+        path_kind::L2 | path_kind::NODE | path_kind::LOCAL => next_hop,
         _ => ip(&path_entry.remote, path_entry.outer_v6 != 0),
     }
 }
 
 impl DesiredTables {
-    /// Returns what a probe asks at the end of a path, which has this address.
+    /// Returns the target of a probe at the end of a path. `None` if there is no probe, or no VIP that can answer it.
     pub(super) fn probe_target(
         &self,
         config: &Config,
@@ -95,7 +95,7 @@ impl DesiredTables {
         links: &Links,
     ) -> Option<Target> {
         let probe = probe?;
-        let is_local = path_entry.kind == carried::LOCAL;
+        let is_local = path_entry.kind == path_kind::LOCAL;
         let mut address = far_end(path_entry, next_hop);
         let mut local_source = None;
         let vips = match vips.filter(|_| probe.target == ProbeTarget::Vip) {

@@ -43,18 +43,23 @@ impl DesiredTables {
         // Sorted by id, so that the same services always get the same cells.
         let mut services: Vec<_> = self.services.iter().filter(|(key, _)| key.protocol != protocol::ICMP).collect();
         services.sort_unstable_by_key(|(key, service)| (service.id, key.vip, key.protocol, key.port));
-        let destination = |of: &ServiceKey| {
-            let vip = vips.get(&of.vip)?;
-            let tuple = Tuple { dst: address(*vip), dport: of.port, protocol: of.protocol, ..Tuple::default() };
+        let destination = |service_key: &ServiceKey| {
+            let vip = vips.get(&service_key.vip)?;
+            let tuple = Tuple {
+                dst: address(*vip),
+                dport: service_key.port,
+                protocol: service_key.protocol,
+                ..Tuple::default()
+            };
             Some((tuple, vip.is_ipv6()))
         };
-        let put = |cells: &mut [ServiceCacheSet], of: &ServiceKey, service: &Service| {
-            if let Some((tuple, v6)) = destination(of) {
+        let put = |cells: &mut [ServiceCacheSet], service_key: &ServiceKey, service: &Service| {
+            if let Some((tuple, v6)) = destination(service_key) {
                 cells[set_of(DestinationHash::of(key, &tuple, v6)) as usize].put(&tuple, v6, *service);
             }
         };
-        for (of, service) in services {
-            put(&mut cells, of, service);
+        for (service_key, service) in services {
+            put(&mut cells, service_key, service);
         }
         let mut runs = self.runs();
         // Caches each run as a range, and keeps the runs that found no room.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use redirector_config::Mode;
-use redirector_config::{Config, DefaultAction, Echo, HashBy, PortRange, Prefix, Protocol, Scheduler, ServiceConfig};
+use redirector_config::{
+    Config, DefaultAction, Echo, HashBy, Mode, PortRange, Prefix, Protocol, Scheduler, ServiceConfig,
+};
 use redirector_ebpf::flow_hash::hash_by;
-use redirector_ebpf::tables::names::kind as named;
+use redirector_ebpf::tables::names::kind as name_kind;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, echo, option, tracking, unmatched};
 use redirector_ebpf::tables::{Service, ServiceKey, Vip};
@@ -69,12 +70,12 @@ impl DesiredTables {
         services.filter(|service| service.has(option::SHARED_SLOT)).map(|service| (service.id, *service)).collect()
     }
 
-    pub(super) fn services(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
+    pub(super) fn add_vips(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
         let is_range = |range: &PortRange| range.first != range.last;
         let with_ranges = config.services.iter().filter(|service| service.ports.iter().any(is_range));
         let with_ranges: HashSet<Prefix> = with_ranges.map(|service| service.vip).collect();
         for vip in &config.vips {
-            let id = self.registry.assign(named::VIP, &vip.address.to_string(), config.map_sizes.vips)?;
+            let id = self.registry.assign(name_kind::VIP, &vip.address.to_string(), config.map_sizes.vips)?;
             let vip_entry = Vip {
                 id,
                 ranges: u8::from(with_ranges.contains(&vip.address)),
@@ -93,6 +94,11 @@ impl DesiredTables {
             self.vips.insert(vip.address, vip_entry);
         }
         self.vips.extend(own_addresses(config, links).into_iter().map(|address| (address, Vip::default())));
+        Ok(())
+    }
+
+    /// Adds the services. Their VIPs and pools must have been added before.
+    pub(super) fn add_services(&mut self, config: &Config) -> Result<(), CompileError> {
         let with_snat: HashSet<&String> = config.snat_services().map(|service| &service.name).collect();
         let snat_pools = config.pools.iter().filter(|pool| pool.mode == Mode::Snat);
         let snat_pools: HashSet<&String> = snat_pools.map(|pool| &pool.name).collect();
@@ -100,14 +106,15 @@ impl DesiredTables {
         for service in &config.services {
             // The validation of the configuration ensures that VIP and pool exist.
             let (Some(vip), Some(pool)) =
-                (self.vips.get(&service.vip).copied(), self.registry.id(named::POOL, &service.pool))
+                (self.vips.get(&service.vip).copied(), self.registry.id(name_kind::POOL, &service.pool))
             else {
                 continue;
             };
+            // The VIP is one of this host's own addresses, whose packets must reach the kernel.
             if vip.id == 0 {
                 continue;
             }
-            let id = self.registry.assign(named::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            let id = self.registry.assign(name_kind::SERVICE, &service.name, config.map_sizes.services)? as u16;
             // The connections of a backend can be reset at a switch only if they are known.
             let has_one_active = self.pools.get(&(pool as u16)).is_some_and(|pool| pool.rules.has_one_active);
             let is_scheduled = scheduled.contains(&service.name);
@@ -129,36 +136,37 @@ impl DesiredTables {
                     HashBy::ServicePort => hash_by::SERVICE_PORT,
                 },
             };
-            let key = |port: u16| ServiceKey {
-                vip: vip.id,
-                protocol: protocol_number(service.protocol),
-                pad: 0,
-                port: port.to_be(),
-            };
             self.list_clients(id.into(), &service.clients);
             if let Some(canary) = &service.canary
-                && let Some(pool) = self.registry.id(named::POOL, &canary.pool)
+                && let Some(pool) = self.registry.id(name_kind::POOL, &canary.pool)
             {
                 self.canaries.insert(id, Canary { pool: PoolId(pool as u16), share: canary.share.0 });
                 self.list_clients(u32::from(id) | CANARY_CLIENTS, &canary.clients);
             }
             self.service_pools.insert(id, service_entry.pool);
-            if matches!(service.protocol, Protocol::Icmp) {
-                self.services.insert(key(0), service_entry);
-                continue;
-            }
-            for &range in &service.ports {
-                if range.first == range.last {
-                    self.services.insert(key(range.first), service_entry);
-                    continue;
-                }
-                for (port, bits) in port_prefixes(range) {
-                    self.ranges.insert((key(port), 48 + bits), service_entry);
-                }
-            }
+            self.add_ports(vip.id, service, service_entry);
         }
         self.add_port_shares(config);
         Ok(())
+    }
+
+    /// Adds a service's entry under each of its ports and port ranges.
+    fn add_ports(&mut self, vip: u32, service: &ServiceConfig, service_entry: Service) {
+        let key =
+            |port: u16| ServiceKey { vip, protocol: protocol_number(service.protocol), pad: 0, port: port.to_be() };
+        if matches!(service.protocol, Protocol::Icmp) {
+            self.services.insert(key(0), service_entry);
+            return;
+        }
+        for &range in &service.ports {
+            if range.first == range.last {
+                self.services.insert(key(range.first), service_entry);
+                continue;
+            }
+            for (port, bits) in port_prefixes(range) {
+                self.ranges.insert((key(port), 48 + bits), service_entry);
+            }
+        }
     }
 
     /// Sets which flow and port tables must exist. Any service tracks flows while its pool changes.

@@ -18,8 +18,8 @@ pub(super) fn routed_sources(config: &Config) -> Vec<IpAddr> {
 }
 
 impl DesiredTables {
-    /// Lists the source addresses and the backends, and marks the addresses' VIPs. It does so without such a pool too: a
-    /// removed one may have flows.
+    /// Lists the source addresses and the backends of source NAT, and marks the VIPs of these addresses. This runs even
+    /// without a pool in mode `snat`, since a removed pool may still have flows.
     pub(super) fn add_snat_sources(&mut self, config: &Config) {
         for member in &config.members {
             for &source in &member.sources {

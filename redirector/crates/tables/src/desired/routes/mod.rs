@@ -20,8 +20,8 @@ use std::sync::Arc;
 
 use redirector_config::{BackendConfig, Config, Mode, PathConfig, PoolConfig, Prefix};
 use redirector_ebpf::tables::Path;
-use redirector_ebpf::tables::names::kind as named;
-use redirector_ebpf::tables::path::kind as carried;
+use redirector_ebpf::tables::names::kind as name_kind;
+use redirector_ebpf::tables::path::kind as path_kind;
 use redirector_types::net::interface::Interface;
 use redirector_types::net::route::{Destination, KernelRoute};
 pub use sources::{TunnelSources, order_addresses, tunnel_sources};
@@ -243,7 +243,7 @@ impl<'a> HostNetwork<'a> {
         let (next_hop, interface) = registry.next_hop(entry.neighbour)?;
         let end = if mode == Mode::L2 { next_hop } else { far_end(entry, next_hop) };
         let is_same = end == path.remote && path.interface.as_deref().is_none_or(|name| name == interface);
-        let is_tunnel = [carried::IPIP, carried::GUE].contains(&entry.kind);
+        let is_tunnel = [path_kind::IPIP, path_kind::GUE].contains(&entry.kind);
         let source = is_tunnel.then(|| ip(&entry.local, entry.outer_v6 != 0));
         let vlan = self.interface(interface)?.vlan.unwrap_or(0);
         (is_same && (entry.vlan == 0 || entry.vlan == vlan)).then_some(Route {
@@ -292,7 +292,7 @@ impl Route<'_> {
 
 /// Returns a backend's path of this rank, as the maps have it.
 fn entry_in<'r>(registry: &'r Registry, pool: &PoolConfig, backend: &BackendConfig, rank: usize) -> Option<&'r Path> {
-    let id = registry.id(named::PATH, &format!("{}/{}/{}", pool.name, backend.name, rank + 1))?;
+    let id = registry.id(name_kind::PATH, &format!("{}/{}/{}", pool.name, backend.name, rank + 1))?;
     registry.paths.get(&(id as u16))
 }
 

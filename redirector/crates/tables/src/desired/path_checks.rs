@@ -1,0 +1,135 @@
+//! Computes the health checks of each path: heartbeats, L4 checks and the probe.
+
+use std::net::IpAddr;
+
+use redirector_config::{Config, L4CheckTiming, PoolConfig, ProbeConfig, Protocol, ServiceConfig};
+use redirector_ebpf::tables::names::kind as name_kind;
+use redirector_ebpf::tables::path::kind as path_kind;
+use redirector_ebpf::tables::{Path, SegmentId, XdpInterface};
+
+use super::local_clients::XDP_END;
+use super::pools::PoolInput;
+use super::probe_target::{far_end, vips};
+use super::{DesiredTables, Links, PathChecks, PathMonitor, source};
+use crate::address::{ip, mac_word};
+use crate::desired::checks::{CheckedHost, CheckedService, Expected, L4Checks, SERVICES_MAX};
+use crate::desired::ids::Registry;
+
+/// What the checks of a pool's backends ask for.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct PoolChecks {
+    /// The ports of the services, each with its service's id. Their source addresses are filled in for each path.
+    services: Vec<(u16, CheckedService)>,
+    /// The VIPs that the probe goes to. `None` if it goes to the backends' own addresses.
+    pub(super) vips: Option<Vec<IpAddr>>,
+}
+
+impl PoolChecks {
+    pub(super) fn of(pool: &PoolConfig, services: &[&ServiceConfig], registry: &Registry) -> Self {
+        Self { services: checked_services(services, registry), vips: vips(pool, services) }
+    }
+}
+
+/// Returns what to check of these services.
+pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u16, CheckedService)> {
+    /// The discard service. At a port where nobody listens, a host resets the connection.
+    const DISCARD: u16 = 9;
+    let mut checked = Vec::new();
+    for service in services {
+        let id = registry.id(name_kind::SERVICE, &service.name).unwrap_or(0) as u16;
+        let vip = service.vip.address();
+        for range in &service.ports {
+            let (port, expected) = match service.protocol {
+                Protocol::Icmp => (DISCARD, Expected::Response),
+                _ if range.first != range.last => (range.first.max(DISCARD), Expected::Response),
+                Protocol::Tcp => (range.first, Expected::Connection),
+                Protocol::Udp => (range.first, Expected::OpenUdpPort),
+            };
+            checked.push((id, CheckedService { source: vip, vip, port, expected }));
+        }
+    }
+    checked.truncate(SERVICES_MAX);
+    checked
+}
+
+/// Returns a service as the end of a path gets its packets.
+fn as_translated(service: &CheckedService, path: &Path) -> CheckedService {
+    if !path.is_translated() {
+        return *service;
+    }
+    let port = if path.remote_port == 0 { service.port } else { u16::from_be(path.remote_port) };
+    CheckedService { vip: ip(&path.remote, path.outer_v6 != 0), port, ..*service }
+}
+
+impl DesiredTables {
+    /// Returns the checks of a path with this interface and next hop.
+    pub(super) fn path_checks(
+        &self,
+        config: &Config,
+        PoolInput { config: pool, checks, .. }: &PoolInput,
+        probe: Option<&ProbeConfig>,
+        path_entry: &Path,
+        (interface, next_hop): (&str, IpAddr),
+        links: &Links,
+    ) -> PathChecks {
+        let target = far_end(path_entry, next_hop);
+        let monitor = |source| PathMonitor { path: Path { mtu: 0, ..*path_entry }, source, target };
+        let sends_heartbeats =
+            config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node() && interface != XDP_END;
+        PathChecks {
+            monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
+            heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
+            probe: self.probe_target(config, probe, path_entry, (interface, next_hop), checks.vips.as_deref(), links),
+            services: self.l4_checks(config, pool, path_entry, (interface, next_hop), &checks.services, links),
+            passive: pool.health.passive_check,
+        }
+    }
+
+    /// Returns the checks of these services through a path.
+    fn l4_checks(
+        &self,
+        config: &Config,
+        pool: &PoolConfig,
+        path_entry: &Path,
+        (interface, next_hop): (&str, IpAddr),
+        services: &[(u16, CheckedService)],
+        links: &Links,
+    ) -> Option<L4Checks> {
+        let timing = match pool.health.l4_check? {
+            L4CheckTiming::DEFAULT if path_entry.ends_on_node() => L4CheckTiming::ON_NODES,
+            timing => timing,
+        };
+        let snat_source =
+            config.own_source(far_end(path_entry, next_hop)).filter(|_| path_entry.kind == path_kind::SNAT);
+        // The responses of a backend on this node reach XDP without a holder too.
+        let routed_source = snat_source.filter(|source| interface == XDP_END || self.pool_inputs.is_routed(*source));
+        let with_source = |(id, service): &(u16, CheckedService)| {
+            let service = &as_translated(service, path_entry);
+            // Without an address of the VIP's family, there is nowhere to respond to.
+            let source = routed_source.or(source(links, interface, service.vip).ok()).or(snat_source)?;
+            Some((*id, CheckedService { source, ..*service }))
+        };
+        let services: Vec<_> = services.iter().filter_map(with_source).collect();
+        let in_kernel = self.vlans.get(&SegmentId::new(path_entry.interface, path_entry.vlan));
+        let (XdpInterface { ifindex, mac, .. }, vlan) = match (path_entry.kind, in_kernel) {
+            // The path has no VLAN, but clients' packets may arrive at a VLAN interface.
+            (path_kind::LOCAL, _) => {
+                let link = links.get(interface)?;
+                (XdpInterface { ifindex: link.index, mac: mac_word(link.mac), mtu: 0 }, 0)
+            }
+            // The VLAN interface adds the tag, and receives the responses to ARP and ND.
+            (_, Some(vlan_interface)) => (*vlan_interface, 0),
+            (_, None) => (self.interfaces[usize::from(path_entry.interface)], path_entry.vlan),
+        };
+        let host = CheckedHost {
+            path: Path { mtu: 0, vlan, ..*path_entry },
+            next_hop,
+            interface: interface.to_owned(),
+            ifindex,
+            mac,
+            snat_source,
+            timing,
+        };
+        (!services.is_empty()).then_some(L4Checks { host, services })
+    }
+}
