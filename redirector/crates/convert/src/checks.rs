@@ -6,9 +6,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::render::{list, string};
 use super::scripts;
-use super::site::{Pool, Probe, ProbeRequest, Timing, list, string};
-use super::statement::{Fate, Statement};
+use super::site::{Pool, Probe, ProbeRequest, Timing};
+use super::statement::{Outcome, Statement};
 
 const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK|PING_CHECK|UDP_CHECK";
 /// Settings that checks inherit from their real server and virtual server.
@@ -39,8 +40,8 @@ impl<'a> RealServer<'a> {
 pub(super) fn add_probes(pool: &mut Pool, servers: &[RealServer<'_>], check_user: &mut Option<String>) {
     let probes: Vec<Option<Probe>> = servers.iter().map(|server| first_check(server, check_user)).collect();
     for block in servers.iter().flat_map(|server| [server.block, server.virtual_server]) {
-        for unused in block.all(INHERITED).into_iter().filter(|line| line.verdict().is_none()) {
-            unused.mark(Fate::Unneeded, "no probe uses it");
+        for unused in block.all(INHERITED).into_iter().filter(|line| line.outcome().is_none()) {
+            unused.mark(Outcome::Unneeded, "no probe uses it");
         }
     }
     if probes.iter().all(|probe| *probe == probes[0]) {
@@ -58,7 +59,7 @@ fn first_check(server: &RealServer<'_>, check_user: &mut Option<String>) -> Opti
     for check in checks {
         match first {
             None => first = convert(server, check, check_user),
-            Some(_) => check.mark(Fate::Lost, "a backend has one probe, beside its L4 check"),
+            Some(_) => check.mark(Outcome::Lost, "a backend has one probe, beside its L4 check"),
         }
     }
     first
@@ -102,7 +103,7 @@ const SMTP_STEPS: &str =
 fn http(server: &RealServer<'_>, check: &Statement) -> Option<Keys> {
     let urls = check.all("url");
     let Some((url, further)) = urls.split_first() else { return check.lose("it has no `url`") };
-    further.iter().for_each(|url| url.mark(Fate::Lost, "a probe asks for one path"));
+    further.iter().for_each(|url| url.mark(Outcome::Lost, "a probe asks for one path"));
     url.mark_used();
     let path = url.value("path").unwrap_or_else(|| "/".to_owned());
     if !path.starts_with('/') || !path.chars().all(|c| c.is_ascii_graphic()) || path.len() > 1024 {
@@ -139,10 +140,10 @@ fn statuses(line: &Statement) -> Option<String> {
 
 fn domain(line: &Statement) -> Option<String> {
     let name: String = line.argument()?;
-    let fits = |label: &str| {
+    let is_label = |label: &str| {
         (1..=63).contains(&label.len()) && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
     };
-    if name.len() <= 253 && name.strip_suffix('.').unwrap_or(&name).split('.').all(fits) {
+    if name.len() <= 253 && name.strip_suffix('.').unwrap_or(&name).split('.').all(is_label) {
         Some(name)
     } else {
         line.lose("this is not a host name")
@@ -157,7 +158,7 @@ fn dns(check: &Statement) -> Option<Keys> {
     if !["A", "NS", "CNAME", "SOA", "MX", "TXT", "AAAA"].contains(&query_type.as_str()) {
         return check.lose("its `type` is not valid");
     }
-    check.mark(Fate::Changed, "the DNS answer must have a record");
+    check.mark(Outcome::Changed, "the DNS answer must have a record");
     Some(vec![("name", string(&name)), ("query_type", string(&query_type))])
 }
 

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 
 use super::instances::Group;
 use super::site::Site;
-use super::statement::{Fate, Statement};
+use super::statement::{Outcome, Statement};
 
 /// How keepalived chooses the master of one virtual router.
 pub(super) struct Election<'a> {
-    /// The preferred one first.
+    /// Node ids, the preferred node first.
     pub(super) nodes: Vec<usize>,
     /// Whether the preferred node takes the addresses back.
     pub(super) preempt: bool,
@@ -54,7 +54,7 @@ impl<'a> Election<'a> {
         preemption_line(self.ranked[0])
     }
 
-    /// Returns the effect of one weight. `total` is the sum of the amounts of all weights.
+    /// Returns the effect of one weight. `total` is the sum of the absolute values of all weights.
     pub(super) fn effect_of(&self, weight: i32, total: i32) -> WeightEffect {
         if !self.has_all_files {
             return WeightEffect::Sometimes;
@@ -80,17 +80,17 @@ impl<'a> Election<'a> {
     fn mark_differences(&self) {
         if self.preempt && self.gaps().any(|gap| gap == 0) {
             self.line()
-                .mark(Fate::Changed, "of two nodes with equal priorities, the first in `nodes` preempts the other");
+                .mark(Outcome::Changed, "of two nodes with equal priorities, the first in `nodes` preempts the other");
         }
         for group in &self.ranked {
             if group.preempts() != self.ranked[0].preempts() {
-                preemption_line(group).mark(Fate::Changed, format!("`preempt` is {} for all nodes", self.preempt));
+                preemption_line(group).mark(Outcome::Changed, format!("`preempt` is {} for all nodes", self.preempt));
             }
             for delay in group.instances[0].all("preempt_delay") {
                 if group.preempts() {
-                    delay.mark(Fate::Changed, "the VIP moves without this delay")
+                    delay.mark(Outcome::Changed, "the VIP moves without this delay")
                 } else {
-                    delay.mark(Fate::Unneeded, "the VIP does not return")
+                    delay.mark(Outcome::Unneeded, "the VIP does not return")
                 }
             }
         }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::statement::{Fate, Statement};
+use super::statement::{Outcome, Statement};
 
 /// The keywords that choose the master.
 const ELECTION: &str = "state|priority|nopreempt|preempt|preempt_delay";
@@ -15,7 +15,7 @@ pub(super) struct Group<'a> {
     sync_group: Option<&'a Statement>,
     /// There is at least one.
     pub(super) instances: Vec<&'a Statement>,
-    /// That of the first instance.
+    /// The interface of the first instance.
     pub(super) interface: Option<String>,
     pub(super) addresses: Vec<Address<'a>>,
 }
@@ -41,7 +41,7 @@ impl<'a> Group<'a> {
     pub(super) fn is_master(&self) -> bool {
         let Some(state) = self.instances[0].take("state") else { return false };
         if !["MASTER", "BACKUP"].contains(&state.word(1)) || state.words.len() > 2 {
-            state.mark(Fate::Lost, "the value is not valid");
+            state.mark(Outcome::Lost, "the value is not valid");
         }
         state.word(1) == "MASTER"
     }
@@ -49,7 +49,7 @@ impl<'a> Group<'a> {
     pub(super) fn preempts(&self) -> bool {
         match self.instances[0].take("nopreempt|preempt") {
             Some(line) if line.word(0) == "nopreempt" && self.is_master() => {
-                line.mark(Fate::Unneeded, "keepalived ignores it with `state MASTER`, so `preempt` is true");
+                line.mark(Outcome::Unneeded, "keepalived ignores it with `state MASTER`, so `preempt` is true");
                 true
             }
             Some(line) => line.word(0) == "preempt",
@@ -63,8 +63,8 @@ impl<'a> Group<'a> {
         block.word(0) == "vrrp_instance" && self.sync_group.is_some_and(forbids)
     }
 
-    /// Returns the line by which the master drops packets to the addresses.
-    pub(super) fn refusal(&self) -> Option<&'a Statement> {
+    /// Returns the line (`no_accept` or strict mode) that makes the master drop packets to the addresses.
+    pub(super) fn no_accept_line(&self) -> Option<&'a Statement> {
         let instance = self.instances[0];
         if self.priority() == 255 {
             return None;
@@ -107,7 +107,7 @@ pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
                 instance
                     .all(ELECTION)
                     .iter()
-                    .for_each(|line| line.mark(Fate::Unneeded, "its group's first instance decides"));
+                    .for_each(|line| line.mark(Outcome::Unneeded, "its group's first instance decides"));
                 group.instances.push(instance);
                 group.addresses.extend(addresses);
             }
@@ -115,8 +115,8 @@ pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
         }
     }
     let blocks = sync_groups.iter().copied().chain(entries.iter().map(|(_, entry)| *entry));
-    for unused in blocks.filter(|block| block.verdict().is_none()) {
-        unused.mark(Fate::Lost, "it names no vrrp_instance that is carried over");
+    for unused in blocks.filter(|block| block.outcome().is_none()) {
+        unused.mark(Outcome::Lost, "it names no vrrp_instance that is carried over");
     }
     groups
 }
@@ -127,14 +127,14 @@ fn addresses<'a>(instance: &'a Statement, interface: Option<&String>, earlier: &
     let entries = instance.entries("virtual_ipaddress|virtual_ipaddress_excluded");
     for new in entries.iter().filter_map(|entry| address(entry, interface)) {
         if addresses.iter().any(|old| old.address == new.address) || earlier.iter().any(|old| old.has(new.address)) {
-            new.entry.mark(Fate::Lost, "an earlier line has this address");
+            new.entry.mark(Outcome::Lost, "an earlier line has this address");
         } else {
             addresses.push(new);
         }
     }
     if addresses.is_empty() {
-        let cause = entries.first().and_then(|entry| entry.verdict()).map(|(_, reason)| format!(": {reason}"));
-        instance.mark(Fate::Lost, format!("it has no address{}", cause.unwrap_or_default()));
+        let cause = entries.first().and_then(|entry| entry.outcome()).map(|(_, reason)| format!(": {reason}"));
+        instance.mark(Outcome::Lost, format!("it has no address{}", cause.unwrap_or_default()));
     }
     addresses
 }
@@ -146,9 +146,9 @@ fn address<'a>(entry: &'a Statement, default_interface: Option<&String>) -> Opti
     let device = entry.option("dev").and_then(|name| interface_name(entry, name));
     let mut options = entry.words[1..].chunks(2).map(|pair| pair[0].as_str());
     if options.any(|option| !["dev", "label", "brd", "broadcast", "scope"].contains(&option)) {
-        entry.mark(Fate::Changed, "only the address and its `dev` are carried over");
+        entry.mark(Outcome::Changed, "only the address and its `dev` are carried over");
     } else if entry.words.len() > 1 + 2 * usize::from(device.is_some()) {
-        entry.mark(Fate::Changed, "the VIP has no label, scope or broadcast address");
+        entry.mark(Outcome::Changed, "the VIP has no label, scope or broadcast address");
     }
     entry.mark_used();
     Some(Address { entry, address, prefix_length, interface: device.or_else(|| default_interface.cloned()) })
@@ -164,7 +164,7 @@ pub(super) fn interface_name(statement: &Statement, name: &str) -> Option<String
     }
 }
 
-/// Returns the bits of an address, and their number.
+/// Returns an address as a number, and its width in bits.
 pub(super) fn bits(address: IpAddr) -> (u128, u32) {
     match address {
         IpAddr::V4(address) => (address.to_bits().into(), 32),

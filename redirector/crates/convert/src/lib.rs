@@ -14,6 +14,7 @@ mod lvs;
 mod mail;
 mod members;
 mod notes;
+mod render;
 mod scripts;
 mod site;
 mod statement;
@@ -29,7 +30,7 @@ use hooks::Hooks;
 use redirector_config::{CLUSTER_FILE, Config, Diagnostics};
 pub use site::node_name;
 use site::{DEFAULT_INTERFACE, Hook, Role, Site, UNKNOWN_ADDRESS, Vip};
-use statement::Fate;
+use statement::Outcome;
 use syntax::Parsed;
 pub use syntax::{Include, Source};
 
@@ -39,7 +40,7 @@ pub struct Converted {
     pub nodes: Vec<String>,
     /// The text of the cluster file. It ends with the report.
     pub cluster: String,
-    /// The same with an unused address for each unknown one, so that the rest can be checked.
+    /// The cluster file with a placeholder for each unknown address, so that the rest can be validated.
     filled_cluster: String,
     /// The lines that are not carried over as they are.
     pub report: String,
@@ -102,8 +103,8 @@ pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], k
         nodes: (0..site.members.len().max(1)).map(node_file).collect(),
         cluster,
         report: lines("", &report),
-        losses: notes.iter().filter(|note| note.fate == Fate::Lost).count(),
-        differences: notes.iter().filter(|note| note.fate == Fate::Changed).count(),
+        losses: notes.iter().filter(|note| note.outcome == Outcome::Lost).count(),
+        differences: notes.iter().filter(|note| note.outcome == Outcome::Changed).count(),
         has_all_files: site.files >= site.members.len(),
         tasks,
         has_vips: !site.vips.is_empty(),
@@ -146,8 +147,8 @@ fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
         tracking::mark_untracked(node);
         for globals in node.all("global_defs") {
             globals.mark_used();
-            for unused in globals.all("script_user").into_iter().filter(|line| line.verdict().is_none()) {
-                unused.mark(Fate::Unneeded, "no script runs as this user");
+            for unused in globals.all("script_user").into_iter().filter(|line| line.outcome().is_none()) {
+                unused.mark(Outcome::Unneeded, "no script runs as this user");
             }
         }
     }

@@ -6,11 +6,13 @@ use super::checks::{self, RealServer};
 use super::hooks::Hooks;
 use super::instances::{Group, bits};
 use super::site::{Backend, Pool, Service, Site};
-use super::statement::{Fate, Statement, is_of_host};
+use super::statement::{Outcome, Statement, is_unicast};
 
 const METHOD: &str = "lb_kind|lvs_method";
-const MARK: &str = "XDP runs before the firewall: write a [[service]] for the addresses and ports that get the mark";
-const SHARED_PORT: &str = "in mode \"nat\", a port of a backend serves one port of one VIP, and an earlier line has it";
+const FWMARK_REASON: &str =
+    "XDP runs before the firewall: write a [[service]] for the addresses and ports that get the mark";
+const SHARED_PORT_REASON: &str =
+    "in mode \"nat\", a port of a backend serves one port of one VIP, and an earlier line has it";
 /// Most addresses of a range. Each becomes a VIP.
 const RANGE_MAX: u128 = 256;
 
@@ -24,7 +26,7 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
         let Some((pools, real_servers)) = server.pools(site) else { continue };
         server.services = translatable(site, &server.services, &lines, &pools);
         if server.services.first().is_none_or(|first| first.name() != first.pool) {
-            block.mark(Fate::Lost, SHARED_PORT);
+            block.mark(Outcome::Lost, SHARED_PORT_REASON);
             continue;
         }
         let overlaps = |old: &&Service| server.services.iter().any(|new| overlap(old, new));
@@ -33,7 +35,10 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
         match site.services.iter().find(overlaps) {
             Some(_) if is_known => {}
             Some(old) => {
-                block.mark(Fate::Lost, format!("an earlier virtual_server differs from it, and became {}", old.name()));
+                block.mark(
+                    Outcome::Lost,
+                    format!("an earlier virtual_server differs from it, and became {}", old.name()),
+                );
                 continue;
             }
             None => {
@@ -42,8 +47,10 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
             }
         }
         if server.services.iter().any(|service| !groups.iter().any(|group| group.has(service.vip))) {
-            block
-                .mark(Fate::Changed, "no vrrp_instance has its address, so ports without a virtual_server are dropped");
+            block.mark(
+                Outcome::Changed,
+                "no vrrp_instance has its address, so ports without a virtual_server are dropped",
+            );
         }
         block.mark_used();
         hooks.add_virtual_server(block, &server.services[0].name());
@@ -51,7 +58,7 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
             hooks.add_real_server(real_server.block, &format!("{}/{}", pools[0].name, backend.name()));
         }
     }
-    for group in node.all("virtual_server_group").into_iter().filter(|group| group.verdict().is_none()) {
+    for group in node.all("virtual_server_group").into_iter().filter(|group| group.outcome().is_none()) {
         group.mark_all_unneeded("no virtual_server uses it");
     }
 }
@@ -60,7 +67,8 @@ fn overlap(a: &Service, b: &Service) -> bool {
     (a.vip, a.protocol) == (b.vip, b.protocol) && (a.port == b.port || a.port == 0 || b.port == 0)
 }
 
-/// Returns the services whose replies can be told from those of all earlier ones. Marks the lines of the others.
+/// Returns the services whose NAT replies can be distinguished from those of all earlier services. Marks the lines of
+/// the others as lost.
 fn translatable(site: &Site, services: &[Service], lines: &[&Statement], pools: &[Pool]) -> Vec<Service> {
     let others = site.services.iter().filter(|old| !services.iter().any(|new| overlap(old, new)));
     let mut taken: Vec<Service> = others.flat_map(|old| reply_sources(old, &site.pools)).collect();
@@ -69,7 +77,7 @@ fn translatable(site: &Site, services: &[Service], lines: &[&Statement], pools: 
     for (service, line) in services.iter().zip(lines) {
         let sources = reply_sources(service, pools);
         if service.port == 0 && has_own_port || sources.iter().any(|new| taken.iter().any(|old| overlap(old, new))) {
-            line.mark(Fate::Lost, SHARED_PORT);
+            line.mark(Outcome::Lost, SHARED_PORT_REASON);
         } else {
             taken.extend(sources);
             kept.push(service.clone());
@@ -97,7 +105,7 @@ fn backup_name(pool: &str) -> String {
 /// Returns the services of a virtual server, and the line of each. There is at least one.
 fn services<'a>(site: &Site, node: &'a Statement, block: &'a Statement) -> Option<(Vec<Service>, Vec<&'a Statement>)> {
     let targets = match block.word(1) {
-        "fwmark" => return block.lose(MARK),
+        "fwmark" => return block.lose(FWMARK_REASON),
         "group" => group_targets(node, block)?,
         address => vec![(block.address(address)?, port(block, 2)?, block)],
     };
@@ -151,7 +159,7 @@ fn group_targets<'a>(node: &'a Statement, block: &Statement) -> Option<Vec<(IpAd
 fn range(entry: &Statement) -> Option<Vec<IpAddr>> {
     let text = entry.word(0);
     if text == "fwmark" {
-        return entry.lose(MARK);
+        return entry.lose(FWMARK_REASON);
     }
     let (start, end) = text.split_at(text.find(['-', '/']).unwrap_or(text.len()));
     let (first, width) = bits(entry.address(start)?);
@@ -171,7 +179,7 @@ fn range(entry: &Statement) -> Option<Vec<IpAddr>> {
         _ => Ipv6Addr::from_bits(bits).into(),
     };
     match last.filter(|last| last.checked_sub(first).is_some_and(|more| more < RANGE_MAX)) {
-        Some(last) => Some((first..=last).map(address).filter(|address| is_of_host(*address)).collect()),
+        Some(last) => Some((first..=last).map(address).filter(|address| is_unicast(*address)).collect()),
         None => entry.lose(format!("this is no range of up to {RANGE_MAX} addresses: write a [[vip]] with a prefix")),
     }
 }
@@ -181,16 +189,16 @@ fn balancing(block: &Statement, protocol: &str) -> Option<(&'static str, &'stati
     let algorithm = block.take("lb_algo|lvs_sched");
     let mut balancing = algorithm.and_then(|line| scheduler(block, line));
     if let Some(line) = block.take("persistence_timeout").filter(|line| line.word(1) != "0") {
-        line.mark(Fate::Changed, "a client keeps its backend without a time limit, until the pool changes");
+        line.mark(Outcome::Changed, "a client keeps its backend without a time limit, until the pool changes");
         if let (Some(algorithm), Some(("scheduler", _))) = (algorithm, balancing) {
-            algorithm.mark(Fate::Changed, "with persistence, a hash of the client's address chooses the backend");
+            algorithm.mark(Outcome::Changed, "with persistence, a hash of the client's address chooses the backend");
         }
         balancing = Some(("hash", "client"));
     }
     match block.take("ops") {
-        Some(line) if protocol != "udp" => line.mark(Fate::Unneeded, "it has an effect on UDP only"),
+        Some(line) if protocol != "udp" => line.mark(Outcome::Unneeded, "it has an effect on UDP only"),
         Some(line) if matches!(balancing, Some(("hash", _))) => {
-            line.mark(Fate::Unneeded, "the hash chooses for each datagram")
+            line.mark(Outcome::Unneeded, "the hash chooses for each datagram")
         }
         Some(_) => return Some(("scheduler", "per-datagram")),
         None => {}
@@ -205,12 +213,12 @@ fn scheduler(block: &Statement, line: &Statement) -> Option<(&'static str, &'sta
         "rr" | "wrr" => Some(("scheduler", "round-robin")),
         "lc" | "wlc" => Some(("scheduler", "least-connections")),
         "sed" | "nq" | "twos" => {
-            line.mark(Fate::Changed, "the backend with the fewest connections for its weight is chosen");
+            line.mark(Outcome::Changed, "the backend with the fewest connections for its weight is chosen");
             Some(("scheduler", "least-connections"))
         }
         "fo" | "ovf" => line.lose("all backends share the load; `one_active` uses only the first"),
         _ => {
-            line.mark(Fate::Changed, "a hash of the connection chooses the backend, and not its load");
+            line.mark(Outcome::Changed, "a hash of the connection chooses the backend, and not its load");
             None
         }
     }
@@ -223,7 +231,7 @@ fn mode(line: &Statement) -> Option<&'static str> {
         ("NAT", _) => Some("nat"),
         ("TUN", None | Some("ipip")) => Some("ipip"),
         ("TUN", Some("gue")) => {
-            line.mark(Fate::Changed, "the tunnel goes to UDP port 6080, where `redirector run --decap` must run");
+            line.mark(Outcome::Changed, "the tunnel goes to UDP port 6080, where `redirector run --decap` must run");
             Some("gue")
         }
         _ => line.lose("the modes are DR, NAT, and TUN with ipip or gue"),
@@ -253,14 +261,14 @@ impl<'a> VirtualServer<'a> {
             servers.extend(self.add_backend(site, &mut pool, block, own_mode));
         }
         if pool.backends.iter().all(|backend| backend.weight == 0) {
-            let cause = self.block.all("real_server").first().and_then(|first| first.verdict());
-            let cause = cause.filter(|(fate, _)| *fate == Fate::Lost).map(|(_, reason)| format!(": {reason}"));
+            let cause = self.block.all("real_server").first().and_then(|first| first.outcome());
+            let cause = cause.filter(|(outcome, _)| *outcome == Outcome::Lost).map(|(_, reason)| format!(": {reason}"));
             return self.block.lose(format!("it has no real_server that gets flows{}", cause.unwrap_or_default()));
         }
         checks::add_probes(&mut pool, &servers, &mut site.check_user);
         for (keyword, default) in [("quorum", "1"), ("hysteresis", "0")] {
             if let Some(line) = self.block.take(keyword).filter(|line| line.word(1) != default) {
-                line.mark(Fate::Lost, "a pool serves as long as one backend is healthy");
+                line.mark(Outcome::Lost, "a pool serves as long as one backend is healthy");
             }
         }
         let backup = self.sorry_pool(site, &pool, default_mode);
@@ -324,7 +332,7 @@ impl<'a> VirtualServer<'a> {
         let weight = line.argument().unwrap_or(1);
         match self.block.take("lb_algo|lvs_sched").map(|scheduler| scheduler.word(1)) {
             Some(scheduler @ ("rr" | "lc")) if weight > 1 => {
-                line.mark(Fate::Unneeded, format!("the scheduler {scheduler} ignores weights"));
+                line.mark(Outcome::Unneeded, format!("the scheduler {scheduler} ignores weights"));
                 1
             }
             _ => weight,

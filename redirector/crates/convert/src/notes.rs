@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use super::statement::{Fate, Place, Statement};
+use super::statement::Outcome::{Changed, Lost, Unneeded, Used};
+use super::statement::{Location, Outcome, Statement};
 use super::syntax::Parsed;
 
-/// Keywords that no code reads, with their fate and its reason. A keyword that ends with `*` is a prefix.
-const KEYWORDS: &[(Fate, &str, &str)] = &[
-    (Fate::Unneeded, "authentication auth_type auth_pass", "the nodes have a key and certificates"),
+/// Keywords that the converter does not read, with their outcome and its reason. A trailing `*` makes a keyword a
+/// prefix.
+const KEYWORDS: &[(Outcome, &str, &str)] = &[
+    (Unneeded, "authentication auth_type auth_pass", "the nodes have a key and certificates"),
     (
-        Fate::Unneeded,
+        Unneeded,
         "virtual_router_id advert_int version vrrp_version native_ipv6 vrrp_mcast_group* mcast_dst_ip unicast_ttl \
          unicast_fault_no_peer check_unicast_src vrrp_check_unicast_src old_unicast_checksum track_src_ip \
          skip_check_adv_addr vrrp_skip_check_adv_addr strict_mode vrrp_strict lower_prio_no_advert \
@@ -18,47 +20,43 @@ const KEYWORDS: &[(Fate, &str, &str)] = &[
          sync_group_tracking_weight vrrp_startup_delay linkbeat_use_polling promote_secondaries",
         "heartbeats replace VRRP",
     ),
+    (Unneeded, "garp_* vrrp_garp_* vrrp_gna_* vrrp_min_garp gna_interval", "the holder repeats its announcements"),
+    (Unneeded, "lvs_sync_daemon*", "the nodes replicate their flows"),
     (
-        Fate::Unneeded,
-        "garp_* vrrp_garp_* vrrp_gna_* vrrp_min_garp gna_interval",
-        "the holder repeats its announcements",
-    ),
-    (Fate::Unneeded, "lvs_sync_daemon*", "the nodes replicate their flows"),
-    (
-        Fate::Unneeded,
+        Unneeded,
         "router_id lvs_id instance use_pid_dir process_name* vrrp_process_name checker_process_name child_wait_time \
          enable_script_security max_auto_priority min_auto_priority_delay vrrp_priority checker_priority vrrp_no_swap \
          checker_no_swap vrrp_rt_priority checker_rt_priority vrrp_iptables vrrp_ipsets nftables* lvs_flush* \
          dynamic_interfaces debug umask snmp_name log_all_failures checker_log_all_failures",
         "it concerns only keepalived's own process",
     ),
-    (Fate::Unneeded, "nat_mask", "keepalived ignores it too"),
-    (Fate::Unneeded, "sh-fallback mh-fallback", "a backend that is down gets no new flows"),
-    (Fate::Unneeded, "inhibit_on_failure sorry_server_inhibit", "a backend that fails its probe keeps its connections"),
-    (Fate::Unneeded, "ha_suspend warmup fast_recovery alpha omega init_fail", "every node checks from its start on"),
-    (Fate::Changed, "helo_name", "the probe says `HELO localhost`: edit its `steps` to change that"),
-    (Fate::Unneeded, "http_protocol enable_sni ip_family", "the probe or the address decides this"),
-    (Fate::Changed, "use_vmac* use_ipvlan", "there is no virtual MAC address: the holder announces its own"),
-    (Fate::Changed, "dont_track_primary", "a node that its peers cannot reach loses its VIPs"),
-    (Fate::Changed, "delay_before_retry", "a failed probe is repeated after its interval"),
-    (Fate::Changed, "delay fork_delay terminate_delay", "the probe looks for the process once a second"),
-    (Fate::Lost, "virtual_routes virtual_rules", "add and remove them in a [[hook]] on vip-acquired and vip-released"),
-    (Fate::Lost, "static_ipaddress static_routes static_rules", "move them to the host's network configuration"),
-    (Fate::Lost, "notify_* vrrp_notify_* lvs_notify_*", "no [[hook]] has such an event"),
-    (Fate::Lost, "startup_script* shutdown_script* net_namespace*", "move it to the agent's systemd unit"),
-    (Fate::Lost, "enable_snmp* enable_traps snmp_socket enable_dbus", "the agent has Prometheus metrics and an API"),
-    (Fate::Lost, "track_file vrrp_track_file FILE_CHECK", "write a `command` probe that reads the file"),
-    (Fate::Lost, "bfd_instance track_bfd BFD_CHECK", "run BFD in BIRD or FRR; no VIP follows it"),
-    (Fate::Changed, "lthreshold", "a full backend gets a new connection as soon as one ends"),
-    (Fate::Lost, "lvs_timeouts", "set them in [flow_timeouts]"),
-    (Fate::Lost, "persistence_granularity persistence_engine", "`hash` uses the client's address, and no content"),
-    (Fate::Lost, "no_accept", "the holder of the VIP accepts its packets"),
-    (Fate::Lost, "digest", "the probe checks only the status; set `body` to a text of the page"),
-    (Fate::Lost, "regex*", "the probe can only search for plain text, in `body`"),
-    (Fate::Lost, "bindto bind_if bind_port fwmark", "the kernel chooses the source of a probe, and sets no mark"),
-    (Fate::Lost, "misc_dynamic", "a probe changes no weight, and each exit status but 0 is a failure"),
-    (Fate::Lost, "SSL", "probes have no client certificate; `ca` names the authority of the servers"),
-    (Fate::Lost, "~SEQ* ~LST*", "loops are not expanded: write their lines out"),
+    (Unneeded, "nat_mask", "keepalived ignores it too"),
+    (Unneeded, "sh-fallback mh-fallback", "a backend that is down gets no new flows"),
+    (Unneeded, "inhibit_on_failure sorry_server_inhibit", "a backend that fails its probe keeps its connections"),
+    (Unneeded, "ha_suspend warmup fast_recovery alpha omega init_fail", "every node checks from its start on"),
+    (Changed, "helo_name", "the probe says `HELO localhost`: edit its `steps` to change that"),
+    (Unneeded, "http_protocol enable_sni ip_family", "the probe or the address decides this"),
+    (Changed, "use_vmac* use_ipvlan", "there is no virtual MAC address: the holder announces its own"),
+    (Changed, "dont_track_primary", "a node that its peers cannot reach loses its VIPs"),
+    (Changed, "delay_before_retry", "a failed probe is repeated after its interval"),
+    (Changed, "delay fork_delay terminate_delay", "the probe looks for the process once a second"),
+    (Lost, "virtual_routes virtual_rules", "add and remove them in a [[hook]] on vip-acquired and vip-released"),
+    (Lost, "static_ipaddress static_routes static_rules", "move them to the host's network configuration"),
+    (Lost, "notify_* vrrp_notify_* lvs_notify_*", "no [[hook]] has such an event"),
+    (Lost, "startup_script* shutdown_script* net_namespace*", "move it to the agent's systemd unit"),
+    (Lost, "enable_snmp* enable_traps snmp_socket enable_dbus", "the agent has Prometheus metrics and an API"),
+    (Lost, "track_file vrrp_track_file FILE_CHECK", "write a `command` probe that reads the file"),
+    (Lost, "bfd_instance track_bfd BFD_CHECK", "run BFD in BIRD or FRR; no VIP follows it"),
+    (Changed, "lthreshold", "a full backend gets a new connection as soon as one ends"),
+    (Lost, "lvs_timeouts", "set them in [flow_timeouts]"),
+    (Lost, "persistence_granularity persistence_engine", "`hash` uses the client's address, and no content"),
+    (Lost, "no_accept", "the holder of the VIP accepts its packets"),
+    (Lost, "digest", "the probe checks only the status; set `body` to a text of the page"),
+    (Lost, "regex*", "the probe can only search for plain text, in `body`"),
+    (Lost, "bindto bind_if bind_port fwmark", "the kernel chooses the source of a probe, and sets no mark"),
+    (Lost, "misc_dynamic", "a probe changes no weight, and each exit status but 0 is a failure"),
+    (Lost, "SSL", "probes have no client certificate; `ca` names the authority of the servers"),
+    (Lost, "~SEQ* ~LST*", "loops are not expanded: write their lines out"),
 ];
 
 /// The reason for all other keywords.
@@ -68,18 +66,15 @@ const UNKNOWN: &str = "the converter does not know this keyword in this block";
 const HIDDEN: &str = "...";
 
 /// The headings of the report.
-const HEADINGS: [(Fate, &str); 3] = [
-    (Fate::Unneeded, "Not needed"),
-    (Fate::Changed, "Carried over with a difference"),
-    (Fate::Lost, "NOT carried over"),
-];
+const HEADINGS: [(Outcome, &str); 3] =
+    [(Unneeded, "Not needed"), (Changed, "Carried over with a difference"), (Lost, "NOT carried over")];
 
 /// Lines that are not carried over as they are, and why.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Note {
-    pub(super) place: Place,
+    pub(super) location: Location,
     pub(super) last_line: usize,
-    pub(super) fate: Fate,
+    pub(super) outcome: Outcome,
     text: String,
     reason: String,
 }
@@ -93,38 +88,39 @@ pub(super) fn collect(parsed: &Parsed) -> Vec<Note> {
     notes.into_iter().collect()
 }
 
-/// Adds the notes of a statement and its block. `around` is the note that covers the block around it.
-fn visit(statement: &Statement, around: Option<&Note>, notes: &mut BTreeSet<Note>) {
-    let (fate, reason) = match around {
-        Some(around) if around.fate == Fate::Lost => (Fate::Lost, around.reason.clone()),
-        _ => statement.verdict().unwrap_or_else(|| explain(statement.word(0))),
+/// Adds the notes of a statement and its block. `parent` is the note that covers the block around it.
+fn visit(statement: &Statement, parent: Option<&Note>, notes: &mut BTreeSet<Note>) {
+    let (outcome, reason) = match parent {
+        Some(parent) if parent.outcome == Lost => (Lost, parent.reason.clone()),
+        _ => statement.outcome().unwrap_or_else(|| explain(statement.word(0))),
     };
-    let covers_block = matches!(fate, Fate::Lost | Fate::Unneeded);
-    let last_line = if covers_block { statement.last_line } else { statement.place.line };
+    let covers_block = matches!(outcome, Lost | Unneeded);
+    let last_line = if covers_block { statement.last_line } else { statement.location.line };
     // Any word in this block may be the password.
-    let is_secret = around.is_some_and(|around| around.text.starts_with("auth") || around.text == HIDDEN);
+    let is_secret = parent.is_some_and(|parent| parent.text.starts_with("auth") || parent.text == HIDDEN);
     let text = if is_secret { HIDDEN.to_owned() } else { quote(statement) };
-    let note = Note { place: statement.place.clone(), last_line, fate, text, reason };
+    let note = Note { location: statement.location.clone(), last_line, outcome, text, reason };
     statement.block.iter().for_each(|inner| visit(inner, covers_block.then_some(&note), notes));
     // An included file is outside of the lines that the other note names.
-    let is_covered = around.is_some_and(|around| around.fate == fate && around.place.file == note.place.file);
-    if fate != Fate::Used && !is_covered {
+    let is_covered =
+        parent.is_some_and(|parent| parent.outcome == outcome && parent.location.file == note.location.file);
+    if outcome != Used && !is_covered {
         notes.insert(note);
     }
 }
 
-fn explain(keyword: &str) -> (Fate, String) {
+fn explain(keyword: &str) -> (Outcome, String) {
     let matches = |known: &str| known.strip_suffix('*').map_or(known == keyword, |prefix| keyword.starts_with(prefix));
     match KEYWORDS.iter().find(|(_, keywords, _)| keywords.split(' ').any(matches)) {
-        Some(&(fate, _, reason)) => (fate, reason.to_owned()),
-        None => (Fate::Lost, UNKNOWN.to_owned()),
+        Some(&(outcome, _, reason)) => (outcome, reason.to_owned()),
+        None => (Lost, UNKNOWN.to_owned()),
     }
 }
 
 /// Returns the words of a statement. Passwords must not reach the cluster's history.
 fn quote(statement: &Statement) -> String {
     // An unknown keyword may be a misspelt `auth_pass`.
-    let is_unknown = statement.verdict().is_none() && explain(statement.word(0)).1 == UNKNOWN;
+    let is_unknown = statement.outcome().is_none() && explain(statement.word(0)).1 == UNKNOWN;
     let mut words = Vec::new();
     for word in &statement.words {
         let lower_case = word.to_lowercase();
@@ -140,13 +136,13 @@ fn quote(statement: &Statement) -> String {
 /// Returns the report, one note in a line. The losses are last, where a terminal still shows them.
 pub(super) fn report(notes: &[Note]) -> Vec<String> {
     let mut lines = Vec::new();
-    for (fate, heading) in HEADINGS {
-        if notes.iter().any(|note| note.fate == fate) {
+    for (outcome, heading) in HEADINGS {
+        if notes.iter().any(|note| note.outcome == outcome) {
             lines.push(format!("{heading}:"));
         }
-        for Note { place, last_line, text, reason, .. } in notes.iter().filter(|note| note.fate == fate) {
-            let range = if *last_line > place.line { format!("-{last_line}") } else { String::new() };
-            lines.push(format!("  {place}{range}: `{text}`: {reason}"));
+        for Note { location, last_line, text, reason, .. } in notes.iter().filter(|note| note.outcome == outcome) {
+            let range = if *last_line > location.line { format!("-{last_line}") } else { String::new() };
+            lines.push(format!("  {location}{range}: `{text}`: {reason}"));
         }
     }
     lines

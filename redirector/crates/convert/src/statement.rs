@@ -12,13 +12,13 @@ use std::time::Duration;
 
 /// A line of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct Location {
     pub(super) file: Rc<str>,
     /// Counts from 1.
     pub(super) line: usize,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.file, self.line)
     }
@@ -26,7 +26,7 @@ impl fmt::Display for Place {
 
 /// What became of a statement, the worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fate {
+pub(super) enum Outcome {
     /// It has an effect in keepalived that the new files lack.
     Lost,
     /// It is carried over, but Redirector behaves differently.
@@ -40,17 +40,17 @@ pub(super) enum Fate {
 /// A keyword with its arguments and its block.
 #[derive(Debug, Default)]
 pub(super) struct Statement {
-    pub(super) place: Place,
+    pub(super) location: Location,
     /// The line at which its block ends.
     pub(super) last_line: usize,
     pub(super) words: Vec<String>,
     pub(super) block: Vec<Self>,
-    verdict: RefCell<Option<(Fate, String)>>,
+    outcome: RefCell<Option<(Outcome, String)>>,
 }
 
 impl Statement {
-    pub(super) fn new(place: Place, words: Vec<String>) -> Self {
-        Self { last_line: place.line, place, words, ..Self::default() }
+    pub(super) fn new(location: Location, words: Vec<String>) -> Self {
+        Self { last_line: location.line, location, words, ..Self::default() }
     }
 
     /// Returns a word, or an empty text. The keyword is word 0.
@@ -63,41 +63,41 @@ impl Statement {
         self.words.iter().skip(1).position(|word| word == name).map(|index| self.word(index + 2))
     }
 
-    /// Returns whether a switch is on. It is without an argument.
+    /// Returns whether a switch is on. A switch without an argument is on.
     pub(super) fn is_on(&self) -> bool {
         !["off", "false", "no"].contains(&self.word(1))
     }
 
-    /// Returns the fate and its reason.
-    pub(super) fn verdict(&self) -> Option<(Fate, String)> {
-        self.verdict.borrow().clone()
+    /// Returns the outcome and its reason. `None` if no code has read the statement.
+    pub(super) fn outcome(&self) -> Option<(Outcome, String)> {
+        self.outcome.borrow().clone()
     }
 
-    /// Records a fate, unless the statement has a worse one. It keeps each difference, so that none hides another.
-    pub(super) fn mark(&self, fate: Fate, reason: impl Into<String>) {
+    /// Records an outcome, unless the statement has a worse one. Several differences are all kept.
+    pub(super) fn mark(&self, outcome: Outcome, reason: impl Into<String>) {
         let reason = reason.into();
-        match &mut *self.verdict.borrow_mut() {
-            Some((Fate::Changed, known)) if fate == Fate::Changed && !known.contains(&reason) => {
+        match &mut *self.outcome.borrow_mut() {
+            Some((Outcome::Changed, known)) if outcome == Outcome::Changed && !known.contains(&reason) => {
                 *known += &format!("; {reason}");
             }
-            Some((old, _)) if *old <= fate => {}
-            verdict => *verdict = Some((fate, reason)),
+            Some((old, _)) if *old <= outcome => {}
+            stored => *stored = Some((outcome, reason)),
         }
     }
 
     pub(super) fn mark_used(&self) {
-        self.mark(Fate::Used, "");
+        self.mark(Outcome::Used, "");
     }
 
     /// Marks the statement and all of its block as not needed.
     pub(super) fn mark_all_unneeded(&self, reason: &str) {
-        self.mark(Fate::Unneeded, reason);
+        self.mark(Outcome::Unneeded, reason);
         self.block.iter().for_each(|inner| inner.mark_all_unneeded(reason));
     }
 
-    /// Marks the statement as lost. Returns `None`, for the reader that gives up.
+    /// Marks the statement as lost. Always returns `None`, so that the caller can return it.
     pub(super) fn lose<T>(&self, reason: impl Into<String>) -> Option<T> {
-        self.mark(Fate::Lost, reason);
+        self.mark(Outcome::Lost, reason);
         None
     }
 
@@ -110,7 +110,7 @@ impl Statement {
     pub(super) fn take(&self, keywords: &str) -> Option<&Self> {
         let mut all = self.all(keywords);
         let last = all.pop()?;
-        all.iter().for_each(|earlier| earlier.mark(Fate::Lost, format!("{} sets this again", last.place)));
+        all.iter().for_each(|earlier| earlier.mark(Outcome::Lost, format!("{} sets this again", last.location)));
         last.mark_used();
         Some(last)
     }
@@ -121,7 +121,7 @@ impl Statement {
         for list in &lists {
             match list.words.len() {
                 1 => list.mark_used(),
-                _ => list.mark(Fate::Lost, "the entries of a list belong between braces"),
+                _ => list.mark(Outcome::Lost, "the entries of a list belong between braces"),
             }
         }
         lists.into_iter().filter(|list| list.words.len() == 1).flat_map(|list| &list.block).collect()
@@ -148,7 +148,7 @@ impl Statement {
     /// Parses a word as the address of a host.
     pub(super) fn address(&self, text: &str) -> Option<IpAddr> {
         match text.parse::<IpAddr>().map(|address| address.to_canonical()) {
-            Ok(address) if is_of_host(address) => Some(address),
+            Ok(address) if is_unicast(address) => Some(address),
             Ok(address) => self.lose(format!("other hosts cannot reach {address}")),
             Err(_) => self.lose(format!("{text:?} is not an IP address")),
         }
@@ -156,6 +156,6 @@ impl Statement {
 }
 
 /// Returns whether a host can have this address on a network.
-pub(super) fn is_of_host(address: IpAddr) -> bool {
+pub(super) fn is_unicast(address: IpAddr) -> bool {
     !(address.is_unspecified() || address.is_loopback() || address.is_multicast() || address == IpAddr::from([255; 4]))
 }

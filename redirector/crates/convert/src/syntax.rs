@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::{Path, PathBuf};
 
-use super::statement::{Fate, Place, Statement};
+use super::statement::{Location, Outcome, Statement};
 
 /// Deepest nesting of blocks. keepalived needs four levels.
 const DEPTH_MAX: usize = 32;
-/// Most files that one node includes. It ends files that include each other by wildcards.
+/// Most files that one node includes. The limit stops files that include each other by wildcards.
 const INCLUDES_MAX: usize = 10_000;
-/// Most replacements in one line. It ends definitions that contain themselves.
+/// Most replacements in one line. The limit stops recursive definitions.
 const REPLACEMENTS_MAX: usize = 100;
 
 /// A file and its text.
@@ -18,7 +18,7 @@ const REPLACEMENTS_MAX: usize = 100;
 pub struct Source {
     /// Its path, for the report and for relative includes.
     pub path: PathBuf,
-    /// Its content.
+    /// The whole text, with its `include` lines not yet expanded.
     pub text: String,
 }
 
@@ -30,14 +30,14 @@ pub type Include<'a> = &'a dyn Fn(&Path) -> Result<Vec<Source>, String>;
 pub(super) struct Parsed {
     /// One statement for each node. Its block is the node's file, and its word says where that came from.
     pub(super) nodes: Vec<Statement>,
-    /// The lines that only the parser reads. They have their marks.
+    /// Lines that only the parser reads, such as `include`. They are already marked.
     pub(super) directives: Vec<Statement>,
 }
 
 /// Parses the file of each node. A file with `@host` lines stands for one node for each host that it names.
 pub(super) fn parse(sources: &[Source], include: Include<'_>) -> Parsed {
     let mut parsed = Parsed::default();
-    let mut conditionals: BTreeMap<Place, bool> = BTreeMap::new();
+    let mut conditionals: BTreeMap<Location, bool> = BTreeMap::new();
     for source in sources {
         let mut hosts = Parser::run(source, "", include).hosts;
         // `@^host` needs a node that has another name.
@@ -46,8 +46,8 @@ pub(super) fn parse(sources: &[Source], include: Include<'_>) -> Parsed {
         }
         for host in hosts {
             let mut parser = Parser::run(source, &host, include);
-            for (place, applies) in parser.conditionals {
-                *conditionals.entry(place).or_default() |= applies;
+            for (location, applies) in parser.conditionals {
+                *conditionals.entry(location).or_default() |= applies;
             }
             let origin = format!("{}{}{host}", source.path.display(), if host.is_empty() { "" } else { " @" });
             parser.current.words = vec![origin];
@@ -55,9 +55,9 @@ pub(super) fn parse(sources: &[Source], include: Include<'_>) -> Parsed {
             parsed.directives.append(&mut parser.directives);
         }
     }
-    for (place, _) in conditionals.into_iter().filter(|(_, applies)| !applies) {
-        let line = Statement::new(place, vec!["@".into()]);
-        line.mark(Fate::Lost, "the condition holds for none of the nodes");
+    for (location, _) in conditionals.into_iter().filter(|(_, applies)| !applies) {
+        let line = Statement::new(location, vec!["@".into()]);
+        line.mark(Outcome::Lost, "the condition holds for none of the nodes");
         parsed.directives.push(line);
     }
     parsed
@@ -74,7 +74,7 @@ struct Parser<'a> {
     /// The names in conditions, in their order.
     hosts: Vec<String>,
     /// The lines with a condition, and whether it holds.
-    conditionals: BTreeSet<(Place, bool)>,
+    conditionals: BTreeSet<(Location, bool)>,
     /// The statement whose block is being read, and those around it.
     current: Statement,
     outer: Vec<Statement>,
@@ -106,10 +106,10 @@ impl<'a> Parser<'a> {
 
     fn read_file(&mut self, source: &Source) {
         self.open_files.push(source.path.clone());
-        let mut place = Place { file: source.path.display().to_string().into(), line: 0 };
+        let mut location = Location { file: source.path.display().to_string().into(), line: 0 };
         let mut lines = source.text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..);
         while let Some((line, number)) = lines.next() {
-            place.line = number;
+            location.line = number;
             let mut text = line.to_owned();
             let is_definition = line.split_whitespace().take(2).any(|word| definition(word).is_some());
             while is_definition && !text.starts_with(['#', '!']) && text.ends_with('\\') {
@@ -118,33 +118,33 @@ impl<'a> Parser<'a> {
                 text.push_str(lines.next().map_or("", |(line, _)| line));
             }
             // No argument of a program can have a NUL byte.
-            self.read_line(&text.replace('\0', "\u{fffd}"), &place);
+            self.read_line(&text.replace('\0', "\u{fffd}"), &location);
         }
         self.open_files.pop();
     }
 
     /// Reads a line. A definition may turn it into several.
-    fn read_line(&mut self, text: &str, place: &Place) {
-        let Some(text) = self.check_condition(text, place) else { return };
+    fn read_line(&mut self, text: &str, location: &Location) {
+        let Some(text) = self.check_condition(text, location) else { return };
         if self.define(text) {
             return;
         }
         let directory = self.open_files.last().and_then(|file| file.parent()).unwrap_or(Path::new("")).to_owned();
         self.definitions.insert("_PWD".into(), directory.display().to_string());
         for line in self.substitute(text).lines() {
-            let Some(line) = self.check_condition(line.trim(), place) else { continue };
+            let Some(line) = self.check_condition(line.trim(), location) else { continue };
             match line.split_once(char::is_whitespace) {
                 Some(("include" | "includer" | "includem" | "includew" | "includeb" | "includea", pattern)) => {
-                    self.read_included(&directory, without_comment(pattern).trim_matches(['"', '\'']), place);
+                    self.read_included(&directory, without_comment(pattern).trim_matches(['"', '\'']), location);
                 }
                 _ if self.define(line) => {}
-                _ => self.read_tokens(tokens(line), place),
+                _ => self.read_tokens(tokens(line), location),
             }
         }
     }
 
     /// Returns the line without its condition, if it applies to this node.
-    fn check_condition<'t>(&mut self, line: &'t str, place: &Place) -> Option<&'t str> {
+    fn check_condition<'t>(&mut self, line: &'t str, location: &Location) -> Option<&'t str> {
         let Some(conditional) = line.strip_prefix('@') else { return Some(line) };
         let (condition, rest) = conditional.split_once(char::is_whitespace).unwrap_or((conditional, ""));
         let host = condition.trim_start_matches('^');
@@ -152,7 +152,7 @@ impl<'a> Parser<'a> {
             self.hosts.push(host.to_owned());
         }
         let applies = !host.is_empty() && (host == self.host) != condition.starts_with('^');
-        self.conditionals.insert((place.clone(), applies));
+        self.conditionals.insert((location.clone(), applies));
         applies.then_some(rest.trim_start())
     }
 
@@ -182,11 +182,11 @@ impl<'a> Parser<'a> {
         line
     }
 
-    fn read_included(&mut self, directory: &Path, pattern: &str, place: &Place) {
-        let line = Statement::new(place.clone(), vec!["include".into(), pattern.into()]);
+    fn read_included(&mut self, directory: &Path, pattern: &str, location: &Location) {
+        let line = Statement::new(location.clone(), vec!["include".into(), pattern.into()]);
         line.mark_used();
         let sources = (self.include)(&directory.join(pattern)).unwrap_or_else(|error| {
-            line.mark(Fate::Lost, error);
+            line.mark(Outcome::Lost, error);
             Vec::new()
         });
         for source in sources {
@@ -195,7 +195,7 @@ impl<'a> Parser<'a> {
                 || self.open_files.len() > DEPTH_MAX
                 || self.includes > INCLUDES_MAX
             {
-                line.mark(Fate::Lost, "the files include each other without an end");
+                line.mark(Outcome::Lost, "the files include each other without an end");
             } else {
                 self.read_file(&source);
             }
@@ -203,47 +203,48 @@ impl<'a> Parser<'a> {
         self.directives.push(line);
     }
 
-    fn read_tokens(&mut self, tokens: Vec<Token>, place: &Place) {
+    fn read_tokens(&mut self, tokens: Vec<Token>, location: &Location) {
         let mut words = Vec::new();
         for token in tokens {
-            self.extend_blocks_to(place);
+            self.extend_blocks_to(location);
             match token {
                 Token::Word(word) => words.push(word),
                 Token::Open => {
-                    self.add_statement(mem::take(&mut words), place);
-                    self.open_block(place);
+                    self.add_statement(mem::take(&mut words), location);
+                    self.open_block(location);
                 }
                 Token::Close => {
-                    self.add_statement(mem::take(&mut words), place);
+                    self.add_statement(mem::take(&mut words), location);
                     if self.outer.is_empty() {
-                        self.reject("}", place, "this brace closes no block");
+                        self.reject("}", location, "this brace closes no block");
                     }
                     self.close_block();
                 }
             }
         }
-        self.add_statement(words, place);
+        self.add_statement(words, location);
     }
 
-    fn extend_blocks_to(&mut self, place: &Place) {
-        for open in self.outer.iter_mut().chain([&mut self.current]).filter(|open| open.place.file == place.file) {
-            open.last_line = open.last_line.max(place.line);
+    fn extend_blocks_to(&mut self, location: &Location) {
+        for open in self.outer.iter_mut().chain([&mut self.current]).filter(|open| open.location.file == location.file)
+        {
+            open.last_line = open.last_line.max(location.line);
         }
     }
 
-    fn add_statement(&mut self, words: Vec<String>, place: &Place) {
+    fn add_statement(&mut self, words: Vec<String>, location: &Location) {
         if !words.is_empty() {
-            self.current.block.push(Statement::new(place.clone(), words));
+            self.current.block.push(Statement::new(location.clone(), words));
         }
     }
 
     /// Opens the block of the last statement, which may be in an earlier line.
-    fn open_block(&mut self, place: &Place) {
+    fn open_block(&mut self, location: &Location) {
         if self.outer.len() >= DEPTH_MAX {
-            return self.reject("{", place, "the blocks are nested too deeply");
+            return self.reject("{", location, "the blocks are nested too deeply");
         }
         let owner = self.current.block.pop_if(|last| last.block.is_empty());
-        let owner = owner.unwrap_or_else(|| Statement::new(place.clone(), vec!["{".into()]));
+        let owner = owner.unwrap_or_else(|| Statement::new(location.clone(), vec!["{".into()]));
         self.outer.push(mem::replace(&mut self.current, owner));
     }
 
@@ -254,9 +255,9 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn reject(&mut self, text: &str, place: &Place, reason: &str) {
-        let line = Statement::new(place.clone(), vec![text.into()]);
-        line.mark(Fate::Lost, reason);
+    fn reject(&mut self, text: &str, location: &Location, reason: &str) {
+        let line = Statement::new(location.clone(), vec![text.into()]);
+        line.mark(Outcome::Lost, reason);
         self.directives.push(line);
     }
 }
@@ -339,7 +340,7 @@ fn unescape(c: char) -> char {
     }
 }
 
-/// Returns the length of a leading `${NAME}` or `{{ name }}`. The braces of such a gap in a template open no block.
+/// Returns the length of a leading placeholder, `${NAME}` or `{{ name }}`. Its braces open no block.
 fn template_length(text: &str) -> Option<usize> {
     let (_, end) = [("${", "}"), ("{{", "}}")].into_iter().find(|(start, _)| text.starts_with(start))?;
     Some(text.find(end)? + end.len())

@@ -135,7 +135,7 @@ fn losses(converted: &Converted) -> &str {
 fn is_named(text: &str, line: usize) -> bool {
     let parsed = syntax::parse(&[Source { path: "n1".into(), text: text.into() }], &|_: &Path| Ok(Vec::new()));
     read_site(&parsed, &[]);
-    notes::collect(&parsed).iter().any(|note| (note.place.line..=note.last_line).contains(&line))
+    notes::collect(&parsed).iter().any(|note| (note.location.line..=note.last_line).contains(&line))
 }
 
 #[test]

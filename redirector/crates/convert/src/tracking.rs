@@ -6,9 +6,9 @@ use super::election::{Election, WeightEffect};
 use super::instances::Group;
 use super::scripts::{self, shell_word};
 use super::site::{LocalCheck, Probe, ProbeRequest, Timing};
-use super::statement::{Fate, Statement};
+use super::statement::{Outcome, Statement};
 
-/// The lists of tracked things.
+/// The keywords that list what an instance tracks.
 pub(super) const LISTS: &str = "track_script|track_process|track_interface";
 
 /// The defaults of a `vrrp_script`. Its timeout is its interval.
@@ -17,7 +17,7 @@ const DEFAULT: Timing = Timing { interval: Duration::from_secs(1), timeout: Dura
 const NO_EFFECT: &str = "with these priorities or `nopreempt`, its weight never moves the VIP, so the probe ignores \
                          its result: remove `|| true` from all new files to fail over";
 
-/// An entry of such a list.
+/// A tracked script, process or interface.
 struct Tracked<'a> {
     entry: &'a Statement,
     script: String,
@@ -35,23 +35,23 @@ pub(super) fn check(group: &Group<'_>, election: &Election<'_>, check_user: &mut
     let mut parts: Vec<String> = Vec::new();
     for Tracked { entry, script, timing: own_timing, weight } in &all {
         if *own_timing != timing {
-            entry.mark(Fate::Changed, "a VIP has one probe: it runs all checks with the timing of the first");
+            entry.mark(Outcome::Changed, "a VIP has one probe: it runs all checks with the timing of the first");
         }
         // A script whose result does not count still runs: many restart their application.
         let ignored = format!("( {script} ) || true");
         let part = match election.effect_of(*weight, total) {
             _ if *weight == 0 => script.clone(),
             WeightEffect::Never => {
-                entry.mark(Fate::Changed, NO_EFFECT);
+                entry.mark(Outcome::Changed, NO_EFFECT);
                 ignored
             }
             _ if !is_weighted => {
-                entry.mark(Fate::Lost, "a VIP has one probe, in which only the checks without a weight count");
+                entry.mark(Outcome::Lost, "a VIP has one probe, in which only the checks without a weight count");
                 ignored
             }
             WeightEffect::Sometimes => {
                 entry.mark(
-                    Fate::Changed,
+                    Outcome::Changed,
                     "each failure moves the VIP to a node that passes all checks, whatever the weight",
                 );
                 script.clone()
@@ -76,12 +76,14 @@ fn tracked_in<'a>(group: &Group<'a>, block: &'a Statement, check_user: &mut Opti
         entries("track_script").filter_map(|entry| script(group.node, entry, check_user)).collect();
     let ignores_weights = group.ignores_weights_in(block);
     for ignored in all.extract_if(.., |tracked| ignores_weights && tracked.weight != 0) {
-        ignored.entry.mark(Fate::Unneeded, "keepalived runs no weighted script of an instance in a sync group");
+        ignored.entry.mark(Outcome::Unneeded, "keepalived runs no weighted script of an instance in a sync group");
     }
     all.extend(entries("track_process").filter_map(|entry| process(group.node, entry)));
     all.extend(entries("track_interface").filter_map(|entry| interface(group, entry)));
     for tracked in all.iter_mut().filter(|tracked| ignores_weights && tracked.weight != 0) {
-        tracked.entry.mark(Fate::Changed, "its weight does not count in a sync group: the holder must pass this check");
+        tracked
+            .entry
+            .mark(Outcome::Changed, "its weight does not count in a sync group: the holder must pass this check");
         tracked.weight = 0;
     }
     all
@@ -89,7 +91,7 @@ fn tracked_in<'a>(group: &Group<'a>, block: &'a Statement, check_user: &mut Opti
 
 /// Marks the definitions that no probe uses.
 pub(super) fn mark_untracked(node: &Statement) {
-    for definition in node.all("vrrp_script|vrrp_track_process").into_iter().filter(|one| one.verdict().is_none()) {
+    for definition in node.all("vrrp_script|vrrp_track_process").into_iter().filter(|one| one.outcome().is_none()) {
         definition.mark_all_unneeded("no floating VIP tracks it");
     }
 }
@@ -97,7 +99,7 @@ pub(super) fn mark_untracked(node: &Statement) {
 fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<String>) -> Option<Tracked<'a>> {
     let (definition, weight) = definition(node, "vrrp_script", entry)?;
     let Some(script) = definition.take("script").and_then(scripts::only_script) else {
-        definition.mark(Fate::Lost, "it has no valid `script`");
+        definition.mark(Outcome::Lost, "it has no valid `script`");
         return entry.lose("its vrrp_script is not carried over");
     };
     scripts::choose_user(node, definition, check_user);
@@ -111,7 +113,7 @@ fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<St
 fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
     let (definition, weight) = definition(node, "vrrp_track_process", entry)?;
     let Some(name) = definition.value::<String>("process").filter(|name| name.len() <= 15) else {
-        definition.mark(Fate::Lost, "only the name of a process, without arguments, is carried over");
+        definition.mark(Outcome::Lost, "only the name of a process, without arguments, is carried over");
         return entry.lose("its vrrp_track_process is not carried over");
     };
     let script = match definition.value::<u32>("quorum") {
@@ -124,7 +126,7 @@ fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
 fn interface<'a>(group: &Group<'_>, entry: &'a Statement) -> Option<Tracked<'a>> {
     let name = super::instances::interface_name(entry, entry.word(0))?;
     if group.interface.as_ref() == Some(&name) {
-        entry.mark(Fate::Unneeded, "a node that its peers cannot reach loses its VIPs");
+        entry.mark(Outcome::Unneeded, "a node that its peers cannot reach loses its VIPs");
         return None;
     }
     let weight = check_weight(entry, entry.option("weight"))?;
@@ -140,8 +142,8 @@ fn definition<'a>(node: &'a Statement, keyword: &str, entry: &Statement) -> Opti
     let weight = match (entry.option("weight"), default) {
         (None, Some(default)) => {
             let Some(weight) = check_weight(default, Some(default.word(1))) else {
-                let (_, reason) = default.verdict()?;
-                definition.mark(Fate::Lost, &reason);
+                let (_, reason) = default.outcome()?;
+                definition.mark(Outcome::Lost, &reason);
                 return entry.lose(reason);
             };
             check_weight(entry, None)?;
@@ -159,7 +161,7 @@ fn check_weight(statement: &Statement, weight: Option<&str>) -> Option<i32> {
         return statement.lose("a probe cannot be reversed");
     }
     if weight.is_none() && statement.words.len() > 1 {
-        statement.mark(Fate::Changed, "only the first word of an entry counts");
+        statement.mark(Outcome::Changed, "only the first word of an entry counts");
     }
     statement.mark_used();
     match weight.unwrap_or("0").parse() {

@@ -1,0 +1,156 @@
+//! Writes the converted site as TOML.
+
+use std::time::Duration;
+
+use super::site::{
+    Hook, LocalCheck, Pool, Probe, ProbeRequest, Role, Service, Site, Timing, UNKNOWN_ADDRESS, Vip, node_name,
+};
+
+impl Site {
+    /// Returns the file of one node.
+    pub(super) fn node_file(&self, id: usize, key: &str, hooks: &[Hook]) -> String {
+        let name = node_name(id);
+        let mut text = format!("\n[node]\nname = \"{name}\"\n");
+        let commands = self.check_commands();
+        if !commands.is_empty() {
+            let commands: Vec<String> = commands.into_iter().map(list).collect();
+            text += &format!("check_commands = [{}]\n", commands.join(", "));
+            text += &format!("check_user = {}\n", string(self.check_user.as_deref().unwrap_or("root")));
+        }
+        if !self.members.is_empty() {
+            text += &format!("\n[cluster]\nkey = \"{key}\"\nca = \"ca.crt\"\n");
+            text += &format!("certificate = \"node-{name}.crt\"\nprivate_key = \"node-{name}.key\"\n");
+        }
+        for interface in &self.interfaces {
+            let name = self.local_name(id, interface);
+            text += &format!("\n[[interface]]\nname = {}\n", string(name));
+            if name != interface {
+                text += &format!("alias = {}\n", string(interface));
+            }
+        }
+        for (Hook { name, events, script }, number) in hooks.iter().zip(1..) {
+            text += &format!("\n[[hook]]\nname = \"{name}-{number}\"\non = {}\n", list(events));
+            // keepalived runs a script once, and without a time limit.
+            text += &format!("command = {}\ntimeout = \"5m\"\nretries = 0\n", list(["/bin/sh", "-c", script]));
+        }
+        text
+    }
+
+    /// Returns the file that all nodes share.
+    pub(super) fn cluster_file(&self) -> String {
+        let mut text = String::new();
+        let interface = self.interfaces.first().map_or("", String::as_str);
+        for (address, id) in self.members.iter().zip(1..) {
+            let address = address.map_or(UNKNOWN_ADDRESS.to_owned(), |address| address.to_string());
+            text += &format!("\n[[member]]\nname = \"{}\"\n", node_name(id));
+            text += &format!("address = \"{address}\"\ninterface = {}\n", string(interface));
+        }
+        text.extend(self.vips.iter().map(|vip| vip_table(vip, interface)));
+        text.extend(self.services.iter().map(service_table));
+        text.extend(self.pools.iter().map(pool_table));
+        text
+    }
+}
+
+fn vip_table(vip: &Vip, default_interface: &str) -> String {
+    let mut text = format!("\n[[vip]]\naddress = \"{}\"\n", vip.address);
+    if let Some(interface) = vip.interface.as_ref().filter(|interface| *interface != default_interface) {
+        text += &format!("interface = {}\n", string(interface));
+    }
+    text.extend(vip.prefix_length.map(|length| format!("prefix_length = {length}\n")));
+    text + &match &vip.role {
+        Role::Routed => "advertise = \"none\"\n".to_owned(),
+        Role::Balanced { nodes, has_other_ports } => {
+            "advertise = \"arp\"\n".to_owned() + &holder_keys(nodes, *has_other_ports)
+        }
+        Role::Gateway { nodes, has_other_ports } => {
+            "advertise = \"arp\"  # the gateway of backends in mode \"nat\"\n".to_owned()
+                + &holder_keys(nodes, *has_other_ports)
+        }
+        Role::Follows(first) => format!("advertise = \"floating\"\nfollows = \"{first}\"\n"),
+        Role::Floating { nodes, preempt, check } => {
+            let probe = check.as_ref().map(check_keys).unwrap_or_default();
+            format!("advertise = \"floating\"\nnodes = {}\npreempt = {preempt}\n{probe}", node_names(nodes))
+        }
+    }
+}
+
+fn holder_keys(nodes: &[usize], has_other_ports: bool) -> String {
+    let action = if has_other_ports { "default_action = \"pass\"  # the holder gets all other ports\n" } else { "" };
+    format!("nodes = {}\n{action}", node_names(nodes))
+}
+
+fn node_names(nodes: &[usize]) -> String {
+    list(nodes.iter().copied().map(node_name))
+}
+
+fn check_keys(check: &LocalCheck) -> String {
+    let last_resort = if check.is_weighted { "last_resort = true\n" } else { "" };
+    format!("{last_resort}{}", probe_table("vip", &check.probe))
+}
+
+fn service_table(service: &Service) -> String {
+    let Service { vip, protocol, port, balancing, pool } = service;
+    let ports = if *port == 0 { string("any") } else { port.to_string() };
+    let balancing = balancing.map(|(key, value)| format!("{key} = \"{value}\"\n")).unwrap_or_default();
+    format!(
+        "\n[[service]]\nname = \"{}\"\nvip = \"{vip}\"\nprotocol = \"{protocol}\"\nports = {ports}\n{balancing}pool = \"{pool}\"\n",
+        service.name()
+    )
+}
+
+fn pool_table(pool: &Pool) -> String {
+    let mut text = format!("\n[[pool]]\nname = \"{}\"\nmode = \"{}\"\n", pool.name, pool.mode);
+    text.extend(pool.backup.iter().map(|backup| format!("backup = \"{backup}\"\n")));
+    if pool.probes().next().is_some() {
+        text += "\n[pool.health]\npanic_threshold = 0  # as in keepalived, a backend that fails is never used\n";
+    }
+    text.extend(pool.probe.iter().map(|probe| probe_table("pool", probe)));
+    for backend in &pool.backends {
+        text += &format!("\n[[pool.backend]]\nname = \"{}\"\naddress = \"{}\"\n", backend.name(), backend.address);
+        text.extend(backend.port.map(|port| format!("port = {port}\n")));
+        match backend.weight {
+            0 => text += "state = \"draining\"\n",
+            1 => {}
+            weight => text += &format!("weight = {weight}\n"),
+        }
+        text.extend(backend.max_connections.map(|limit| format!("max_connections = {limit}\n")));
+        text.extend(backend.probe.iter().map(|probe| probe_table("pool.backend", probe)));
+    }
+    text
+}
+
+fn probe_table(owner: &str, probe: &Probe) -> String {
+    let mut text = format!("\n[{owner}.probe]\n");
+    match &probe.request {
+        ProbeRequest::Command(command) => text += &format!("kind = \"command\"\ncommand = {}\n", list(command)),
+        ProbeRequest::Network(kind, keys) => {
+            text += &format!("kind = \"{kind}\"\n");
+            text.extend(keys.iter().map(|(key, value)| format!("{key} = {value}\n")));
+        }
+    }
+    let Timing { interval, timeout, rise, fall } = probe.timing;
+    text + &format!("interval = {}\ntimeout = {}\nrise = {rise}\nfall = {fall}\n", time(interval), time(timeout))
+}
+
+fn time(time: Duration) -> String {
+    match time.subsec_millis() {
+        0 => format!("\"{}s\"", time.as_secs()),
+        _ => format!("\"{}ms\"", time.as_millis()),
+    }
+}
+
+/// Returns a text as a TOML string in one line.
+pub(super) fn string(text: &str) -> String {
+    let escape = |c: char| match c {
+        '"' | '\\' => format!("\\{c}"),
+        _ if c.is_control() => format!("\\u{:04x}", u32::from(c)),
+        _ => c.to_string(),
+    };
+    format!("\"{}\"", text.chars().map(escape).collect::<String>())
+}
+
+/// Returns texts as a TOML list.
+pub(super) fn list(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    format!("[{}]", texts.into_iter().map(|text| string(text.as_ref())).collect::<Vec<_>>().join(", "))
+}
