@@ -208,7 +208,7 @@ impl Site {
         self.use_connections(|connection| Some(now - connection.sent_at) >= connection.habit.pause());
     }
 
-    fn use_connections(&mut self, is_due: impl Fn(&Connection) -> bool) {
+    pub(super) fn use_connections(&mut self, is_due: impl Fn(&Connection) -> bool) {
         let due: Vec<Connection> = self.connections.extract_if(.., |connection| is_due(connection)).collect();
         due.into_iter().for_each(|connection| self.use_connection(connection));
     }
@@ -323,6 +323,7 @@ impl Site {
         let mut route = vec![NodeId(node)];
         let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(node, 0)).bytes();
         let outcome = match self.follow(flow, frame, &mut route) {
+            Ok(done) if self.layout.has_fabrics && !self.fabrics.carry(&done.bytes) => Outcome::Lost,
             Ok(done) => {
                 let last = route[route.len() - 1];
                 let server = self.server_with_id(last, done.backend);

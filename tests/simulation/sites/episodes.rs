@@ -3,6 +3,7 @@
 use fixtures::random::Random;
 use promises::Exemption;
 use redirector_config::Scheduler;
+use redirector_types::node::NodeId;
 
 use super::{Habit, Health, Kind, Layout, STEP, ServerId, Site};
 use crate::{Failure, Summary, catch_panic};
@@ -50,7 +51,11 @@ enum Episode {
 /// The first violated invariant.
 pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
     catch_panic(|| {
-        let mut site = Site::start(Layout::draw(&mut Random::new(seed), kind), seed)?;
+        let mut layout = Layout::draw(&mut Random::new(seed), kind);
+        // Fabrics and the faults of hosts have a random stream of their own, so that they change no other episode.
+        let mut random = Random::new(!seed);
+        layout.has_fabrics = layout.can_have_fabrics() && !random.once_in(3);
+        let mut site = Site::start(layout, seed)?;
         let Layout { kind, nodes, has_witness, is_ipv6, pools, services, .. } = &site.layout;
         site.world.log(format_args!(
             "{kind:?}: {nodes} nodes, witness {has_witness}, IPv6 {is_ipv6}, {} services, {:?}",
@@ -64,6 +69,7 @@ pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
             site.world.log(format_args!("{episode:?}"));
             site.run_episode(episode, number)?;
         }
+        site.stress_hosts_and_fabrics(&mut random)?;
         site.use_all_connections();
         site.run_for(1)?;
         Ok(site.world.finish(EPISODES.into()))
@@ -194,6 +200,24 @@ impl Site {
                 self.wait(seconds)
             }
         }
+    }
+
+    fn stress_hosts_and_fabrics(&mut self, random: &mut Random) -> Result<(), Failure> {
+        if !self.servers.faulty().is_empty() {
+            self.recover_servers()?;
+        }
+        let node = NodeId(1 + random.below(self.layout.nodes.into()) as u8);
+        // A single node serves whatever its health is.
+        match random.below(4) {
+            0 if self.layout.nodes > 1 => self.degrade_host(node)?,
+            1 if self.layout.nodes > 1 => self.stall_disk(node)?,
+            _ => self.overload_nodes()?,
+        }
+        if self.layout.has_fabrics {
+            self.fail_fabrics()?;
+            self.filter_best_fabric()?;
+        }
+        Ok(())
     }
 
     pub(super) fn fail_server(&mut self, server: ServerId) -> Result<(), Failure> {

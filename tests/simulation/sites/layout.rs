@@ -8,6 +8,7 @@ use fixtures::random::Random;
 use redirector_config::{Protocol, Scheduler};
 use redirector_types::node::NodeId;
 
+use super::fabrics::{self, FABRICS};
 use crate::witness::WITNESS;
 
 /// A host with servers. It is the backend `bN` in each pool that has it.
@@ -48,6 +49,8 @@ pub struct Layout {
     pub flows: usize,
     /// Whether the pools have a probe besides their L4 checks, unless their settings have one.
     pub has_probes: bool,
+    /// Whether each backend has a path through each [fabric](fabrics), with heartbeats and a passive check that ejects.
+    pub(super) has_fabrics: bool,
     pub pools: Vec<Pool>,
     pub services: Vec<Service>,
     /// Further tables, as TOML.
@@ -97,6 +100,11 @@ pub(super) fn port(service: usize) -> u16 {
     1000 + service as u16
 }
 
+/// Returns the priority of the service with this index.
+pub(super) fn priority(service: usize) -> &'static str {
+    ["normal", "low", "high", "critical"][service % 4]
+}
+
 impl Layout {
     /// Returns a site with one TCP service, on the servers from 1 to `servers`.
     pub fn new(kind: Kind, nodes: u8, servers: u8) -> Self {
@@ -107,6 +115,7 @@ impl Layout {
             is_ipv6: false,
             flows: 4096,
             has_probes: true,
+            has_fabrics: false,
             pools: Vec::new(),
             services: Vec::new(),
             settings: "",
@@ -202,6 +211,11 @@ impl Layout {
         layout
     }
 
+    /// Returns whether its backends can have several paths. Those of a large pool would make the run slow.
+    pub(super) fn can_have_fabrics(&self) -> bool {
+        matches!(self.kind, Kind::Tier | Kind::Tunnels) && !self.is_ipv6 && self.pools[0].servers.len() <= 20
+    }
+
     /// Returns whether a quorum is left if one node fails.
     pub(super) fn has_spare_vote(&self) -> bool {
         self.nodes > 2 || self.has_witness
@@ -243,8 +257,9 @@ impl Layout {
     pub(super) fn text(&self, me: NodeId) -> String {
         let vip = self.vip();
         let advertise = if self.kind == Kind::Floating { "floating" } else { "arp" };
+        let path_key = if self.has_fabrics { "path_heartbeat_key = 'f0f1f2f3f4f5f6f7f8f9fafbfcfdfeff'" } else { "" };
         let mut text = format!(
-            "[node]\nid = {me}\n[cluster]\nid = 7\nkey = '000102030405060708090a0b0c0d0e0f'\n\
+            "[node]\nid = {me}\n[cluster]\nid = 7\nkey = '000102030405060708090a0b0c0d0e0f'\n{path_key}\n\
              ca = 'ca.crt'\ncertificate = 'node.crt'\nprivate_key = 'node.key'\n\
              [map_sizes]\nflows4 = {}\n[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '{vip}'\nadvertise = '{advertise}'\n",
             self.flows
@@ -273,6 +288,7 @@ impl Layout {
                 if *is_sticky { "client" } else { "flow" },
             );
             text.extend(scheduler.to_possible_value().map(|value| format!("scheduler = '{}'\n", value.get_name())));
+            text += &format!("priority = '{}'\n", priority(index));
             text.extend(has_one_reply.then_some("one_reply = true\n"));
         }
         text.extend(self.pools.iter().map(|pool| self.pool_text(pool)));
@@ -290,6 +306,7 @@ impl Layout {
         };
         let mut text = format!("[[pool]]\nname = '{}'\n{mode}\n{}\n", pool.name, pool.settings);
         text.extend((self.has_probes && !pool.settings.contains("probe")).then_some(PROBE));
+        text.extend(self.has_fabrics.then_some("health = { passive_check = 'eject' }\n"));
         text.extend(pool.backup.map(|backup| format!("backup = '{}'\n", self.pools[backup].name)));
         for server in &pool.servers {
             let state = if pool.draining.contains(server) { "draining" } else { "active" };
@@ -297,7 +314,17 @@ impl Layout {
             text += &format!("[[pool.backend]]\nname = 'b{server}'\naddress = '{address}'\nstate = '{state}'\n");
             text.extend(pool.max_connections.map(|limit| format!("max_connections = {limit}\n")));
             text.extend(pool.port.map(|port| format!("port = {port}\n")));
+            if self.has_fabrics {
+                text.extend(FABRICS.map(|fabric| self.path_text(fabric, *server)));
+            }
         }
+        text
+    }
+
+    fn path_text(&self, fabric: u8, server: ServerId) -> String {
+        let address = fabrics::address(fabric, server);
+        let mut text = format!("[[pool.backend.path]]\ninterface = 'eth0'\nnext_hop = '{address}'\n");
+        text.extend((self.kind == Kind::Tunnels).then(|| format!("remote = '{address}'\n")));
         text
     }
 }

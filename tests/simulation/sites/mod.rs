@@ -9,6 +9,7 @@ mod clients;
 pub mod endpoints;
 mod episodes;
 mod exemptions;
+mod fabrics;
 mod foreign_hosts;
 mod invariants;
 pub mod isolation;
@@ -16,6 +17,7 @@ mod layout;
 mod lossy_link;
 mod moments;
 mod outages;
+mod overload;
 mod replies;
 mod responders;
 mod servers;
@@ -26,6 +28,7 @@ use std::collections::BTreeMap;
 
 pub use clients::{Connection, Flow, Habit, Outcome, Segment};
 pub use episodes::run;
+use fabrics::Fabrics;
 use fixtures::random::Random;
 pub use layout::{Kind, Layout, ServerId};
 use promises::{Exemption, outage};
@@ -62,6 +65,7 @@ pub struct Site {
     world: World,
     layout: Layout,
     servers: Servers,
+    fabrics: Fabrics,
     sockets: Sockets,
     /// The open connections that must stay on their servers.
     pub connections: Vec<Connection>,
@@ -105,6 +109,7 @@ impl Site {
             world: World::of(hosts, random),
             layout,
             servers: Servers::default(),
+            fabrics: Fabrics::default(),
             sockets: Sockets::default(),
             connections: Vec::new(),
             troubled_at: BTreeMap::new(),

@@ -11,6 +11,7 @@ use redirector_tables::desired::checks::{CheckedService, Expected};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
+use super::fabrics::Fabrics;
 use super::layout::{ServerId, port};
 use super::servers::Servers;
 use super::{Health, Layout, Site};
@@ -31,6 +32,7 @@ const PROMPT_UDP_PORTS: usize = 2;
 struct SiteFrom<'a> {
     node: NodeId,
     servers: &'a Servers,
+    fabrics: &'a Fabrics,
     network: &'a Network,
     /// The nodes whose kernels run.
     running: &'a [NodeId],
@@ -71,7 +73,7 @@ impl SiteFrom<'_> {
                 (is_open && self.running.contains(&peer), Some(peer))
             }
             Remote::Router => (self.has_carrier, None),
-            Remote::Server(server) => (self.servers.health(server) != Health::Dead, None),
+            Remote::Server(server) => (self.servers.health(server) != Health::Dead && self.fabrics.reach(host), None),
         };
         let me = Some(self.node);
         is_reachable
@@ -153,7 +155,7 @@ impl Site {
 
     /// Lets each node send the pings, L4 checks and probes that are due, and runs its timer of paths.
     fn run_checks(&mut self) {
-        let Self { world, servers, .. } = self;
+        let Self { world, servers, fabrics, .. } = self;
         let running: Vec<NodeId> = world.hosts.iter().filter(|host| host.forwards()).map(|host| host.id).collect();
         for host in &mut world.hosts {
             let time = host.time(world.now);
@@ -171,6 +173,7 @@ impl Site {
                 node,
                 is_blocked: world.segment.dead_nic == Some(node),
                 servers,
+                fabrics,
                 network: &world.network,
                 running: &running,
                 has_carrier,
