@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use clap::{Parser, ValueEnum as _};
 use promises::Tally;
+use simulation::coverage::Coverage;
 use simulation::injected_bugs::InjectedBug;
 use simulation::sites::{Kind, endpoints};
 use simulation::standby::{self, Flaw};
@@ -34,17 +35,20 @@ struct Args {
     /// Simulate only sites of this kind.
     #[arg(long, requires = "sites")]
     kind: Option<Kind>,
+    /// Fail if the seeds miss a state or a packet reason that no other test covers.
+    #[arg(long, requires = "sites")]
+    require_coverage: bool,
 }
 
 impl Args {
     /// Runs a seed, and prints its digest.
-    fn run(&self, seed: u64) -> Result<Tally, Failure> {
+    fn run(&self, seed: u64) -> Result<(Tally, Coverage), Failure> {
         if self.standby {
             let standby::Summary { faults, promotions, commits, digest, tally } = standby::run(seed, Flaw::None)?;
             println!("seed {seed}: digest {digest:016x}; {faults} faults, {promotions} promotions, {commits} commits");
-            return Ok(tally);
+            return Ok((tally, Coverage::default()));
         }
-        let Summary { virtual_seconds, packets, suspicions, digest, tally, .. } = if !self.sites {
+        let Summary { virtual_seconds, packets, suspicions, digest, tally, coverage, .. } = if !self.sites {
             run(seed, self.episodes, InjectedBug::None)?
         } else if endpoints::is_chosen(seed, self.kind) {
             endpoints::run(seed)?
@@ -52,7 +56,7 @@ impl Args {
             simulation::sites::run(seed, self.kind)?
         };
         println!("seed {seed}: digest {digest:016x}; {virtual_seconds} s, {suspicions} suspicions, {packets} packets");
-        Ok(tally)
+        Ok((tally, coverage))
     }
 
     /// Returns the command that replays a seed.
@@ -73,13 +77,17 @@ fn main() -> ExitCode {
     let next = AtomicU64::new(args.first);
     let failed = AtomicU64::new(0);
     let total = Mutex::new(Tally::default());
+    let reached = Mutex::new(Coverage::default());
     let work = || loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= args.first + args.seeds {
             return;
         }
         match args.run(seed) {
-            Ok(tally) => total.lock().expect("no thread panics").add(&tally),
+            Ok((tally, coverage)) => {
+                total.lock().expect("no thread panics").add(&tally);
+                reached.lock().expect("no thread panics").add(&coverage);
+            }
             Err(failure) => {
                 failed.fetch_add(1, Ordering::Relaxed);
                 println!("seed {seed} fails:\n{failure}\nreplay it with: {}\n", args.replay(seed));
@@ -90,7 +98,13 @@ fn main() -> ExitCode {
     thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(work))));
 
     let failed = failed.into_inner();
-    println!("{}", total.into_inner().expect("no thread panics"));
+    let reached = reached.into_inner().expect("no thread panics");
+    println!("{reached}{}", total.into_inner().expect("no thread panics"));
     println!("{} seeds from {}, {failed} failed, in {:.1} s", args.seeds, args.first, began.elapsed().as_secs_f64());
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+
+    let gaps = if args.require_coverage { reached.gaps() } else { Vec::new() };
+    for gap in &gaps {
+        println!("no seed reaches {gap}: draw its cause, or name its test in tests/simulation/coverage/elsewhere.rs");
+    }
+    if failed == 0 && gaps.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -15,6 +15,7 @@
 
 pub mod agent;
 mod checks;
+pub mod coverage;
 pub mod data_plane;
 pub mod disk;
 pub mod fault;
@@ -37,6 +38,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use coverage::Coverage;
 use injected_bugs::InjectedBug;
 use promises::Tally;
 
@@ -71,6 +73,8 @@ pub struct Summary {
     pub digest: u64,
     /// What the run has checked, and what it has excused.
     pub tally: Tally,
+    /// The states and packet reasons that it has reached.
+    pub coverage: Coverage,
 }
 
 /// A violated invariant.

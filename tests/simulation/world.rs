@@ -294,6 +294,9 @@ impl World {
                 .filter_map(|host| Some((host.id, (host.agent.as_ref()?.life, host.is_agent_running()))));
             self.network.update_connections(&lives.chain(witness).collect(), self.now, &mut self.random);
         }
+        if self.now.is_multiple_of(100 * MS) {
+            self.hosts.iter().for_each(|host| self.summary.coverage.observe(host, self.now));
+        }
         self.propose_due_changes();
         self.use_connections();
         self.check_invariants();

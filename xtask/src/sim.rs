@@ -10,6 +10,9 @@ use crate::build::{Profile, SIM};
 use crate::setup::{self, Purpose};
 use crate::step;
 
+/// So many seeds of sites must reach all states and packet reasons.
+const COVERAGE_SEEDS: u64 = 20;
+
 /// Seeds to run.
 #[derive(ClapArgs, Debug)]
 pub struct Args {
@@ -46,7 +49,9 @@ pub fn command(args: &Args) -> Result<()> {
 /// Runs all simulations with `count` seeds, starting at `first`.
 pub(crate) fn run(program: &Path, first: u64, count: u64) -> Result<()> {
     step::run(&mut seeds(program, first, count))?;
-    step::run(seeds(program, first, count).arg("--sites"))?;
+    step::run(
+        seeds(program, first, count).arg("--sites").args((count >= COVERAGE_SEEDS).then_some("--require-coverage")),
+    )?;
     step::run(seeds(program, first, count).arg("--standby"))
 }
 

@@ -1,0 +1,2 @@
+use super::Dimension;
+pub const COVERED_ELSEWHERE: &[(Dimension, &[&str], &str)] = &[];
