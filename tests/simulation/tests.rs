@@ -18,9 +18,11 @@ mod steps;
 mod syncing;
 mod two_nodes;
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
+use simulation::coverage::COVERED_ELSEWHERE;
 use simulation::injected_bugs::InjectedBug;
 use simulation::standby::{self, Flaw};
 use simulation::{replay, run};
@@ -34,6 +36,13 @@ fn first_seeds_pass() {
     for seed in 1..=4 {
         run(seed, EPISODES, InjectedBug::None)
             .unwrap_or_else(|failure| panic!("{failure}\nreplay it with: {}", replay(seed)));
+    }
+}
+
+#[test]
+fn tests_exist_for_what_no_seed_reaches() {
+    for (.., file) in COVERED_ELSEWHERE {
+        assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file).exists(), "tests/{file} is gone");
     }
 }
 

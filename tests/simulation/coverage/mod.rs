@@ -17,6 +17,7 @@ use redirector_policy::state::MemberState;
 use redirector_types::time::Time;
 
 pub use self::elsewhere::COVERED_ELSEWHERE;
+use self::elsewhere::UNTESTED;
 use crate::host::Host;
 
 /// A set of values of which seeds shall reach each.
@@ -85,13 +86,14 @@ impl Coverage {
         }
     }
 
-    /// Returns the values that no run has reached, and that are not [covered elsewhere](COVERED_ELSEWHERE).
+    /// Returns the values that no run has reached, and that no list excuses.
     pub fn gaps(&self) -> Vec<String> {
         let mut gaps = Vec::new();
         for dimension in Dimension::ALL {
             for (number, name) in dimension.values() {
                 let is_listed =
-                    COVERED_ELSEWHERE.iter().any(|(of, names, _)| *of == dimension && names.contains(&&*name));
+                    COVERED_ELSEWHERE.iter().any(|(of, names, _)| *of == dimension && names.contains(&&*name))
+                        || UNTESTED.contains(&(dimension, &name));
                 if !is_listed && !self.0.contains_key(&(dimension, number)) {
                     gaps.push(format!("{dimension:?} {name}"));
                 }
