@@ -8,6 +8,7 @@ use promises::{Exemption, Tally};
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::raft::log::disk::key;
 use redirector_config::ConfigVersion;
+use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
 use redirector_node::heartbeats::controller::digest;
@@ -20,11 +21,12 @@ use redirector_types::node::NodeId;
 
 use super::data_plane::Done;
 use super::host::Host;
+use super::workload::STATEFUL_PORT;
 use super::world::World;
 use super::{MS, SECOND};
 
 /// Longest time until an assured flow has its copies, in ns.
-const MAX_COPY_DELAY: u64 = SECOND;
+pub(crate) const MAX_COPY_DELAY: u64 = SECOND;
 /// Age from which a connection must survive a fault of a redundant cluster, in ns.
 pub(crate) const REPLICATION_TIME: u64 = 100 * MS;
 /// Time limit for flow sync, in ns. After it, a syncing node serves without the missing flows.
@@ -39,6 +41,16 @@ pub(crate) struct SentHeartbeat {
     pub at: u64,
 }
 
+/// The latest heartbeat that the network has delivered from a peer.
+#[derive(Clone, Copy, Debug, Default)]
+struct ReceivedHeartbeat {
+    heartbeat: Heartbeat,
+    /// Arrival time, by the receiver's clock.
+    at: u64,
+    /// Arrival time of the first heartbeat with the same incarnation.
+    incarnation_since: u64,
+}
+
 /// Raft term and vote of a disk.
 type Vote = (u64, u64);
 
@@ -51,6 +63,10 @@ pub(crate) struct Checks {
     pub events: Vec<String>,
     /// Unanswered heartbeats, by sender and peer.
     requests: BTreeMap<(NodeId, NodeId), VecDeque<SentHeartbeat>>,
+    /// When each node sent its latest heartbeat, by its clock.
+    last_sent: BTreeMap<NodeId, u64>,
+    /// By receiver and sender.
+    received: BTreeMap<(NodeId, NodeId), ReceivedHeartbeat>,
     /// Responses that arrived while their receiver was paused: nonce, and the latest time of delivery.
     waiting_responses: BTreeMap<(NodeId, NodeId), Vec<(u64, u64)>>,
     /// Each committed state with its digest, by version.
@@ -72,6 +88,8 @@ pub(crate) struct Checks {
     pub tally: Tally,
     /// The clients of a site that have an open connection, which needs its replicas.
     pub open_clients: Vec<SocketAddr>,
+    /// Those of them whose connection must survive a fault, whatever the flow tables say about it.
+    pub guaranteed_clients: Vec<SocketAddr>,
 }
 
 /// Returns a digest with one more value.
@@ -115,11 +133,14 @@ impl Checks {
     /// Forgets what depended on a node's old tables.
     pub(super) fn forget(&mut self, id: NodeId) {
         self.slots.remove(&id);
+        self.last_sent.remove(&id);
+        self.received.retain(|(receiver, _), _| *receiver != id);
         self.requests.retain(|(sender, _), _| *sender != id);
         self.waiting_responses.retain(|(sender, _), _| *sender != id);
     }
 
     pub(super) fn record_request(&mut self, sender: NodeId, peer: NodeId, request: SentHeartbeat) {
+        self.last_sent.insert(sender, request.at);
         let all = self.requests.entry((sender, peer)).or_default();
         all.push_back(request);
         if all.len() > 64 {
@@ -127,7 +148,21 @@ impl Checks {
         }
     }
 
-    pub(super) fn record_response(&mut self, sender: NodeId, peer: NodeId, nonce: u64) {
+    /// Records a heartbeat that a node has accepted. Only a reply proves a new incarnation, since a request may be a
+    /// replay.
+    pub(super) fn record_received(&mut self, receiver: NodeId, sender: NodeId, heartbeat: Heartbeat, at: u64) {
+        let latest = self.received.entry((receiver, sender)).or_default();
+        let is_known = heartbeat.incarnation() == latest.heartbeat.incarnation();
+        if !is_known && heartbeat.is_request() {
+            return;
+        }
+        let incarnation_since = if is_known { latest.incarnation_since } else { at };
+        *latest = ReceivedHeartbeat { heartbeat, at, incarnation_since };
+        let nonce = if heartbeat.is_request() { heartbeat.answered_nonce() } else { heartbeat.nonce() };
+        self.record_response(receiver, sender, nonce);
+    }
+
+    fn record_response(&mut self, sender: NodeId, peer: NodeId, nonce: u64) {
         if let Some(all) = self.requests.get_mut(&(sender, peer))
             && let Some(at) = all.iter().position(|sent| sent.nonce == nonce)
         {
@@ -282,11 +317,6 @@ impl World {
         let Some(plane) = &host.plane else { return };
         let Ok(watch) = plane.board.heartbeat_config() else { return };
         let time = host.time(self.now);
-        let has_rebooted = self.now - self.hosts[usize::from(peer) - 1].booted_at < SYNC_TIMEOUT;
-        let rejoined = plane.board.find_tracked_peer(peer).is_some_and(|(row, _)| {
-            let heard = plane.board.link_rx(peer, 0).incarnation.load();
-            heard != 0 && heard != plane.board.tracked_peer(row).incarnation.load()
-        });
         let due = watch.multiplier as usize;
         let sent = self.checks.requests.get(&(host.id, peer));
         let is_timed_out = sent.is_some_and(|sent| {
@@ -294,27 +324,11 @@ impl World {
             let long = (due as u64 - 1) * watch.interval + watch.reply_timeout_ns;
             sent.len() >= due && age(0) + MS >= long && age(due - 1) + MS >= watch.reply_timeout_ns
         });
-        let is_overdue = |at: u64| time.saturating_sub(at) + MS > u64::from(watch.multiplier) * watch.interval;
-        let is_witness = |other: NodeId| {
-            let heard = plane.board.link_rx(other, 0);
-            other != peer
-                && heard.at.load() != 0
-                && !is_overdue(heard.at.load() + 2 * MS)
-                && heard.view[0].load() >> peer.0 & 1 == 0
-        };
-        let follows_peers = is_overdue(plane.board.local_status().sender.load())
-            && is_overdue(plane.board.link_rx(peer, 0).at.load())
-            && self.hosts.iter().any(|other| is_witness(other.id));
+        let exemption = self.exemption_of_early_suspicion(host, peer, due as u64 * watch.interval);
         let id = host.id;
         let waits = self.checks.has_waiting_response(id, peer, self.now);
         self.checks.mix(u64::from(id.0) << 8 | u64::from(peer.0));
         self.summary.suspicions += 1;
-        // Only the fault permits an early suspicion. The node must have seen the signs of that fault too.
-        let exemption = if has_rebooted && rejoined {
-            Some(Exemption::NODE_BOOTS)
-        } else {
-            (self.now - host.agent_running_since < SECOND && follows_peers).then_some(Exemption::AGENT_AWAY)
-        };
         if !is_timed_out {
             self.checks
                 .fail_unless(exemption, format_args!("n{id} suspects n{peer} without enough unanswered heartbeats"));
@@ -322,6 +336,26 @@ impl World {
             self.checks
                 .fail_unless(exemption, format_args!("n{id} suspects n{peer}, although a response waits for delivery"));
         }
+    }
+
+    /// Returns the fault that lets a host suspect a peer without a timeout of its own. The network must have delivered
+    /// the signs of that fault too. `timeout` is the detection time, in ns.
+    fn exemption_of_early_suspicion(&self, host: &Host, peer: NodeId, timeout: u64) -> Option<Exemption> {
+        let is_overdue = |at: u64| host.time(self.now).saturating_sub(at) + MS > timeout;
+        let received = |sender: NodeId| self.checks.received.get(&(host.id, sender));
+
+        let has_rebooted = self.now - self.host(peer).booted_at < SYNC_TIMEOUT;
+        if has_rebooted && received(peer).is_some_and(|latest| !is_overdue(latest.incarnation_since)) {
+            return Some(Exemption::NODE_BOOTS);
+        }
+
+        let is_agent_away = self.now - host.agent_running_since < SECOND
+            && self.checks.last_sent.get(&host.id).is_none_or(|at| is_overdue(*at));
+        let is_silent = received(peer).is_none_or(|latest| is_overdue(latest.at));
+        let mut from_others = self.nodes().filter(|other| *other != peer).filter_map(received);
+        let is_reported_dead =
+            from_others.any(|latest| !is_overdue(latest.at + 2 * MS) && latest.heartbeat.view()[0] >> peer.0 & 1 == 0);
+        (is_agent_away && is_silent && is_reported_dead).then_some(Exemption::AGENT_AWAY)
     }
 
     /// Checks that a peer has all flows that it needs when a node marks it alive.
@@ -337,6 +371,8 @@ impl World {
     }
 
     /// Returns an open connection of `host` that belongs to `other` by the slot table of `host`, but is missing there.
+    ///
+    /// Every guaranteed connection counts. The flow table can only add others: those that it has had time to replicate.
     fn missing(&self, host: &Host, other: &Host) -> Option<String> {
         let plane = host.plane.as_ref()?;
         let theirs = other.plane.as_ref()?;
@@ -356,7 +392,7 @@ impl World {
             let flow_key = FlowKey::new(&flow.record.tuple, flow.v6);
             let slot = flow_key.slot(&hash, mask) as usize;
             // A later owner may still be waiting for its copies.
-            if !live || first_alive(&memory.desired.slots[slot], &memory.desired.alive) != other.id.0 {
+            if first_alive(&memory.desired.slots[slot], &memory.desired.alive) != other.id.0 {
                 return None;
             }
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
@@ -366,10 +402,24 @@ impl World {
                 self.checks.open_clients.contains(&flow.source())
                     || self.connections.iter().any(|one| one.client == flow.source())
             };
-            (copied.is_none() && is_open()).then(|| {
-                format!("{} on {own:?}, of slot {slot}: {:?}, {:?}", flow.source(), flow.state(), flow.binding())
+            (copied.is_none() && (self.is_guaranteed(flow.source()) || live && is_open())).then(|| {
+                let age_ms = time.saturating_sub(flow.record.since) / MS;
+                let assured = if flow.entry.is_assured() { "assured" } else { "unassured" };
+                format!(
+                    "{} on {own:?}, of slot {slot}: {:?}, {assured}, {age_ms} ms old, {:?}",
+                    flow.source(),
+                    flow.state(),
+                    flow.binding()
+                )
             })
         })
+    }
+
+    fn is_guaranteed(&self, client: SocketAddr) -> bool {
+        // A stateless connection has an entry only during a migration, which may have ended on the other node.
+        let mut tracked = self.connections.iter().filter(|one| one.service.port() == STATEFUL_PORT);
+        self.checks.guaranteed_clients.contains(&client)
+            || tracked.any(|one| one.client == client && one.works_since.is_some() && one.exemption.is_none())
     }
 
     /// Returns when a client's flow became assured on a host. For a replica, that is when it first did on any host.

@@ -31,7 +31,7 @@ impl World {
         connection
     }
 
-    fn host(&self, node: NodeId) -> &Host {
+    pub(super) fn host(&self, node: NodeId) -> &Host {
         &self.hosts[usize::from(node) - 1]
     }
 

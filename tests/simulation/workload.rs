@@ -11,6 +11,9 @@ use redirector_types::node::NodeId;
 
 use super::{MS, SECOND, VIP};
 
+/// The port of the service whose flows are always tracked.
+pub(crate) const STATEFUL_PORT: u16 = 443;
+
 /// Number of simultaneous connections.
 pub(crate) const CONNECTIONS: usize = 24;
 
@@ -45,7 +48,8 @@ impl Connection {
     pub(crate) fn new(number: u64, now: u64, random: &mut Random) -> Self {
         let port = 1_024 + (number % 60_000) as u16;
         let client = format!("192.0.2.{}:{port}", 1 + number / 60_000 % 250).parse().expect("an address");
-        let service = format!("{VIP}:{}", if random.once_in(3) { 80 } else { 443 }).parse().expect("an address");
+        let service =
+            format!("{VIP}:{}", if random.once_in(3) { 80 } else { STATEFUL_PORT }).parse().expect("an address");
         let ends = now + SECOND + random.number() % (30 * SECOND);
         Self {
             client,

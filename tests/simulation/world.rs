@@ -13,7 +13,6 @@ use redirector_ebpf::heartbeat::{Heartbeat, WORDS};
 use redirector_ebpf::reason::Reason;
 use redirector_policy::state;
 use redirector_policy::state::{ClusterState, Command, Origin};
-use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
 use super::agent::AgentOutput;
@@ -327,14 +326,11 @@ impl World {
                     let Some(plane) = &mut host.plane else { continue };
                     let done = plane.run(&bytes, time);
                     let is_replied = done.reason == Reason::HeartbeatReplied;
-                    let known = plane.board.link_rx(from, 0).incarnation.load();
                     if is_replied {
                         self.network.send_frame(to, from, &done.bytes, at, &mut self.random);
                     }
-                    if (is_replied || done.reason == Reason::HeartbeatAccepted)
-                        && known == u64::from(heartbeat(&bytes).incarnation())
-                    {
-                        self.checks.record_response(to, from, answered_nonce(&bytes));
+                    if is_replied || done.reason == Reason::HeartbeatAccepted {
+                        self.checks.record_received(to, from, heartbeat(&bytes), time);
                     }
                 }
                 content => {

@@ -1,7 +1,5 @@
 //! Which connections may break. That follows from the faults, and from what clients and backends have sent and received.
 
-use std::net::SocketAddr;
-
 use promises::Exemption;
 use redirector_config::Scheduler;
 use redirector_ebpf::reason::Reason;
@@ -9,6 +7,7 @@ use redirector_types::node::NodeId;
 
 use super::{Connection, Flow, Habit, Kind, Outcome, SETTLING_TIME, Segment, Site};
 use crate::SECOND;
+use crate::checks::MAX_COPY_DELAY;
 
 /// The default idle timeout of a UDP flow is longer than this.
 const UDP_IDLE_MAX: u64 = 20 * SECOND;
@@ -146,11 +145,24 @@ impl Site {
             || self.source_holder(node).is_some_and(is_cut)
     }
 
-    /// Returns the clients whose connections a returning node must get. Closed flows expire early in a table that is a
+    /// Records the clients whose connections a returning node must get. Closed flows expire early in a table that is a
     /// quarter full, and a half-closed connection looks like one.
-    pub(super) fn clients_with_replicas(&self) -> Vec<SocketAddr> {
-        let lasting = self.connections.iter().filter(|one| !self.may_evict() || one.habit != Habit::HalfClosed);
-        lasting.map(|one| one.flow.client).collect()
+    pub(super) fn note_open_clients(&mut self) {
+        let may_evict = self.may_evict();
+        let lasting = self.connections.iter().filter(|one| !may_evict || one.habit != Habit::HalfClosed);
+        self.world.checks.open_clients = lasting.clone().map(|one| one.flow.client).collect();
+
+        let guaranteed = lasting.filter(|one| self.must_have_replicas(one));
+        self.world.checks.guaranteed_clients = guaranteed.map(|one| one.flow.client).collect();
+    }
+
+    /// Returns whether a connection is tracked, has had time for its replication, and cannot have timed out since.
+    fn must_have_replicas(&self, connection: &Connection) -> bool {
+        connection.is_checked
+            && self.is_tracked(connection.flow)
+            && connection.assured_at.is_some_and(|at| self.world.now - at > MAX_COPY_DELAY)
+            && connection.habit != Habit::HalfClosed
+            && !self.has_timed_out(connection)
     }
 
     /// Returns whether the flows of clients could fill a quarter of the flow table. Some buckets are full then.

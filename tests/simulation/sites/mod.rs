@@ -526,7 +526,7 @@ impl Site {
     fn advance(&mut self, time: u64) -> Result<(), Failure> {
         for _ in 0..time / STEP {
             self.note_crowding();
-            self.world.checks.open_clients = self.clients_with_replicas();
+            self.note_open_clients();
             self.advance_cluster(STEP)?;
             self.use_due_connections();
             if self.has_arrivals {

@@ -86,6 +86,8 @@ impl Endpoints {
     fn step(&mut self) -> Result<(), Failure> {
         let promised = self.clients.values().filter(|client| client.promise != Promise::None);
         self.site.world.checks.open_clients = promised.map(|client| client.address().into()).collect();
+        let lasting = self.clients.values().filter(|client| client.promise == Promise::Lasting);
+        self.site.world.checks.guaranteed_clients = lasting.map(|client| client.address().into()).collect();
         self.site.advance_cluster(STEP)?;
         self.draw_client();
 
