@@ -98,7 +98,10 @@ pub fn commands() -> Vec<Command> {
         Command::SetWeights([(NodeId(1), 3)].into()),
         Command::ClearPreviousOwners { unchanged_since: LogIndex(9), except: [NodeId(3)].into() },
         Command::MoveSlots { first: 1, ranks: vec![[2, 1, 0, 0].map(NodeId), [1, 2, 0, 0].map(NodeId)] },
-        Command::PlanVips(named("192.0.2.1", vec![NodeId(2), NodeId(1)])),
+        Command::PlanVips {
+            holders: named("192.0.2.1", vec![NodeId(2), NodeId(1)]),
+            weights: [(NodeId(1), 1), (NodeId(2), 1)].into(),
+        },
         Command::RotateKeys { salt: u128::MAX, ca: None },
         Command::KeyRotationStep { since: LogIndex(32), next_keys: [].into() },
         Command::SetNames([(NodeId(1), "left".to_owned())].into()),

@@ -4,10 +4,11 @@
 //! computes from the configuration. So do clusters without Raft.
 //!
 //! Holders are spread evenly over the nodes by weight. So are the first successors of each holder's VIPs; the later
-//! ranks are random. If a node fails, only its own VIPs move, each to the next node in its list. A membership change
-//! creates a new plan. That may move a few more VIPs, to keep the shares even.
+//! ranks are random. If a node fails, only its own VIPs move, each to the next node in its list. Only a change of the members
+//! or their weights creates a new plan. That may move a few more VIPs, to keep the shares even. Adding or removing a VIP
+//! moves no other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector_config::{Advertise, Config};
@@ -28,15 +29,63 @@ pub fn plan(vips: impl IntoIterator<Item = IpAddr>, members: &[(NodeId, u32)]) -
     keyed.into_keys().map(|(_, vip)| vip).zip(ranked).collect()
 }
 
-/// Returns the plan of a configuration, with the committed lists where they exist.
-pub fn committed(config: &Config, committed: &BTreeMap<String, Vec<NodeId>>) -> HolderPlan {
-    let mut plan = of(config);
-    for (vip, ranks) in &mut plan {
-        if let Some(ranks_committed) = committed.get(&vip.to_string()) {
-            ranks.clone_from(ranks_committed);
+/// A plan as the cluster commits it, with each VIP as text.
+pub type CommittedPlan = BTreeMap<String, Vec<NodeId>>;
+
+/// What a configuration asks of the plan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DesiredHolders {
+    /// The weight of each configured member.
+    pub weights: BTreeMap<NodeId, u32>,
+    /// The plan for a cluster that has none yet.
+    pub initial: CommittedPlan,
+    /// The VIPs whose nodes the configuration ranks itself.
+    pub pinned: BTreeSet<String>,
+}
+
+impl DesiredHolders {
+    /// Reads the VIPs that are announced by ARP and ND.
+    pub fn of(config: &Config) -> Self {
+        let pinned =
+            config.vips.iter().filter(|vip| !vip.nodes.is_empty() || config.member_with_source(vip.address).is_some());
+        Self {
+            weights: config.members.iter().map(|member| (member.id, member.weight)).collect(),
+            initial: of(config).into_iter().map(|(vip, ranks)| (vip.to_string(), ranks)).collect(),
+            pinned: pinned.map(|vip| vip.address.address().to_string()).collect(),
         }
     }
-    plan
+
+    /// Returns the plan in which each VIP keeps its `committed` list, unless it is pinned. A new VIP goes to a node that
+    /// is below its share.
+    pub fn extend(&self, committed: &CommittedPlan) -> CommittedPlan {
+        let mut plan = self.initial.clone();
+        let mut room: BTreeMap<NodeId, i64> = BTreeMap::new();
+        let mut added = Vec::new();
+        for (vip, ranks) in plan.iter_mut().filter(|(vip, _)| !self.pinned.contains(*vip)) {
+            let Some(&initial_holder) = ranks.first() else { continue };
+            *room.entry(initial_holder).or_default() += 1;
+            match committed.get(vip).filter(|kept| !kept.is_empty()) {
+                Some(kept) => {
+                    *room.entry(kept[0]).or_default() -= 1;
+                    ranks.clone_from(kept);
+                }
+                None => added.push(ranks),
+            }
+        }
+        for ranks in added {
+            let with_room = ranks.iter().position(|node| room.get(node).is_some_and(|room| *room > 0));
+            ranks[..=with_room.unwrap_or(0)].rotate_right(1);
+            *room.entry(ranks[0]).or_default() -= 1;
+        }
+        plan
+    }
+}
+
+/// Returns the plan of a configuration, with the committed lists where they exist. The other VIPs get the lists that the
+/// leader is about to commit, so that they do not move then.
+pub fn committed(config: &Config, committed: &CommittedPlan) -> HolderPlan {
+    let plan = DesiredHolders::of(config).extend(committed).into_iter();
+    plan.filter_map(|(vip, ranks)| Some((vip.parse().ok()?, committed.get(&vip).cloned().unwrap_or(ranks)))).collect()
 }
 
 /// Computes the plan for the VIPs of a configuration that are announced by ARP and ND.
@@ -72,7 +121,7 @@ fn hash(vip: IpAddr) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeSet, HashMap};
+    use std::collections::HashMap;
     use std::net::Ipv4Addr;
 
     use proptest::prelude::*;
@@ -133,6 +182,21 @@ mod tests {
             let one = plan(forth, &members);
             members.reverse();
             prop_assert_eq!(one, plan(back, &members));
+        }
+    }
+
+    #[test]
+    fn adding_or_removing_a_vip_moves_no_other_and_additions_keep_the_shares_even() {
+        let mut before = CommittedPlan::new();
+        for count in (1..=30).chain((1..30).rev()) {
+            let initial = plan(vips(0..count), &equal(&NodeId::up_to(3).collect())).into_iter();
+            let initial = initial.map(|(vip, ranks)| (vip.to_string(), ranks)).collect();
+            let after = DesiredHolders { initial, ..DesiredHolders::default() }.extend(&before);
+
+            assert!(after.iter().all(|(vip, ranks)| before.get(vip).is_none_or(|kept| kept == ranks)), "{count} VIPs");
+            let holders = counted(after.values().map(|ranks| ranks[0]));
+            assert!(holders.values().all(|held| *held <= after.len().div_ceil(3)), "{holders:?}");
+            before = after;
         }
     }
 

@@ -16,7 +16,7 @@ use redirector_policy::state::{
     ClusterState, Command, ConfigChange, Content, ContentChange, Member, Origin, RaftMembership, ServingState,
 };
 use redirector_policy::version::SupportedVersions;
-use redirector_policy::vip_plan;
+use redirector_policy::vip_plan::DesiredHolders;
 use redirector_types::node::NodeId;
 
 /// Number of log entries after which a snapshot replaces them.
@@ -47,11 +47,6 @@ pub fn is_alone(config: &Config) -> bool {
     others(config).is_empty()
 }
 
-/// Returns the nodes that should hold each VIP, in order of preference.
-pub fn vips(config: &Config) -> BTreeMap<String, Vec<NodeId>> {
-    vip_plan::of(config).into_iter().map(|(vip, ranks)| (vip.to_string(), ranks)).collect()
-}
-
 /// Returns the planner's part of the configuration. `version` is 0 if it was not committed.
 pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
     PlannerConfig {
@@ -59,7 +54,7 @@ pub fn planner(config: &Config, version: ConfigVersion) -> PlannerConfig {
         managed_revision: 0,
         allowed_members: others(config),
         awaits_confirmation: !config.confirm_within.is_zero(),
-        vips: vips(config),
+        vips: DesiredHolders::of(config),
         service_pools: config.services.iter().map(|service| (service.name.clone(), service.pool.clone())).collect(),
         times: pool_timers(config),
         timeouts: PlannerTimeouts { down: config.liveness.down_after, ..PlannerTimeouts::default() },

@@ -59,6 +59,7 @@ pub use report::{BackendReport, BackendReports, NodeReport, TurnOutcome, TurnRep
 use super::state::{ClusterState, Command, Member, PoolWeights, ServingState};
 use crate::raft_status::{JoinCandidate, RaftStatus, Role};
 use crate::state::LogIndex;
+use crate::vip_plan::DesiredHolders;
 
 /// Timeouts of the planner.
 #[derive(Clone, Copy, Debug)]
@@ -187,7 +188,7 @@ pub struct PlannerInput<'a> {
     /// Members that the configuration does not list any more.
     pub removed_members: BTreeSet<NodeId>,
     /// Desired holders of each VIP by the configuration, in order of rank.
-    pub vips: &'a BTreeMap<String, Vec<NodeId>>,
+    pub vips: &'a DesiredHolders,
     /// The pool of each service. `None` unless this node has applied the committed configuration.
     pub service_pools: Option<&'a BTreeMap<String, String>>,
     /// Times from the configuration.
@@ -454,20 +455,28 @@ impl Planner {
     /// and lose them again soon.
     fn vips(&mut self, view: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let is_member = |id: &NodeId| view.state.is_node(*id);
-        if view.vips.values().flatten().all(is_member) {
+        if view.vips.initial.values().flatten().all(is_member) {
             self.incomplete_since = None;
         } else if now - *self.incomplete_since.get_or_insert(now) < self.timeouts.down {
             return None;
         }
-        let members = |ranks: &[NodeId]| ranks.iter().copied().filter(is_member).collect::<Vec<NodeId>>();
-        let plan = view.vips.iter().map(|(vip, ranks)| (vip.clone(), members(ranks)));
+        let DesiredHolders { weights, initial, pinned } = view.vips;
+        let mut weights = weights.clone();
+        weights.retain(|id, _| is_member(id));
+        let has_same_members = weights == view.state.vip_weights;
         // This runs ten times a second, and there may be thousands of VIPs.
-        let mut both = view.vips.iter().zip(&view.state.vips);
-        let is_same = view.vips.len() == view.state.vips.len()
-            && both.all(|((vip, ranks), (known, planned))| {
-                vip == known && ranks.iter().filter(|id| is_member(id)).eq(planned)
+        let is_current = (has_same_members || initial.is_empty())
+            && initial.len() == view.state.vips.len()
+            && initial.iter().zip(&view.state.vips).all(|((vip, ranks), (known, planned))| {
+                vip == known && (!pinned.contains(vip) || ranks.iter().filter(|id| is_member(id)).eq(planned))
             });
-        (!is_same).then(|| Command::PlanVips(plan.collect()))
+        if is_current {
+            return None;
+        }
+
+        let mut holders = if has_same_members { view.vips.extend(&view.state.vips) } else { initial.clone() };
+        holders.values_mut().for_each(|ranks| ranks.retain(is_member));
+        Some(Command::PlanVips { holders, weights })
     }
 
     /// Finds a node that has completed its drain.

@@ -44,7 +44,7 @@ fn revoke_keys_of_removed_members(state: &mut ClusterState) {
 fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {
     match command {
         Command::Apply(change) => configure(state, index, change),
-        Command::PlanVips(vips) => plan_vips(state, vips),
+        Command::PlanVips { holders, weights } => plan_vips(state, holders, weights),
         Command::MoveVip { node, .. } if !state.is_node(*node) => Err(CommandError::Unknown(*node)),
         Command::MoveVip { vip, node } => {
             state.vip_moves.insert(*vip, VipMove { node: *node, index });
@@ -378,11 +378,16 @@ fn set_drain_progress(
     Ok(())
 }
 
-fn plan_vips(state: &mut ClusterState, vips: &BTreeMap<String, Vec<NodeId>>) -> Result<(), CommandError> {
+fn plan_vips(
+    state: &mut ClusterState,
+    vips: &BTreeMap<String, Vec<NodeId>>,
+    weights: &BTreeMap<NodeId, u32>,
+) -> Result<(), CommandError> {
     match vips.values().flatten().find(|id| !state.is_node(**id)) {
         Some(&id) => Err(CommandError::Unknown(id)),
         None => {
             state.vips.clone_from(vips);
+            state.vip_weights.clone_from(weights);
             Ok(())
         }
     }
@@ -531,6 +536,7 @@ fn leave(state: &mut ClusterState, index: LogIndex, id: NodeId) -> Result<(), Co
         .removed_disks
         .extend(state.members.remove(&id).and_then(|member| member.membership).map(|membership| membership.disk));
     slots::remove_node(state, id, index);
+    state.vip_weights.clear();
     state.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
     Ok(())
 }

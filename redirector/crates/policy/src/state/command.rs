@@ -25,7 +25,12 @@ pub enum Command {
     /// Changes the configuration.
     Apply(ConfigChange),
     /// Sets the nodes that may hold each VIP, in order of rank.
-    PlanVips(BTreeMap<String, Vec<NodeId>>),
+    PlanVips {
+        /// The nodes that may hold each VIP, in order of rank.
+        holders: BTreeMap<String, Vec<NodeId>>,
+        /// The members and weights that the plan is for.
+        weights: BTreeMap<NodeId, u32>,
+    },
     /// Moves the group of floating VIPs with this first one to a node.
     MoveVip { vip: IpAddr, node: NodeId },
     /// Lets a node begin a drill, unless another one has begun since the proposal.

@@ -91,6 +91,9 @@ pub struct ClusterState {
     pub previous_pools: Arc<BTreeMap<String, PreviousPool>>,
     /// The nodes that may hold each VIP, in order of rank.
     pub vips: BTreeMap<String, Vec<NodeId>>,
+    /// The members and weights for which `vips` was planned. Empty once a member has left, which asks for a new plan.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vip_weights: BTreeMap<NodeId, u32>,
     /// The last move of each group of floating VIPs, by its first VIP. It does not say where the group is now.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vip_moves: BTreeMap<IpAddr, VipMove>,

@@ -41,6 +41,7 @@ impl ClusterState {
             self.members.remove(&id);
             self.supported_versions.remove(&id);
             slots::remove_node(self, id, index);
+            self.vip_weights.clear();
             self.vips.values_mut().for_each(|holders| holders.retain(|&holder| holder != id));
         }
         for (&id, member) in &mut self.members {

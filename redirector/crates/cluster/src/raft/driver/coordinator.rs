@@ -12,6 +12,7 @@ use redirector_policy::codec::Kind;
 use redirector_policy::planner::{NodeReport, Planner, PlannerInput, PlannerTimeouts, PoolTimers, ProposalKind};
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::{ClusterState, Command, LogIndex};
+use redirector_policy::vip_plan::DesiredHolders;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
@@ -51,7 +52,7 @@ pub struct PlannerConfig {
     /// Whether the version still awaits confirmation. Until then, no node joins or leaves.
     pub awaits_confirmation: bool,
     /// Desired holders of each VIP, in order of rank.
-    pub vips: BTreeMap<String, Vec<NodeId>>,
+    pub vips: DesiredHolders,
     /// The pool of each service.
     pub service_pools: BTreeMap<String, String>,
     /// Times for slow start and drains.

@@ -11,6 +11,7 @@ use redirector_policy::state::{
     RaftMembership, ServingState,
 };
 use redirector_policy::version::SupportedVersions;
+use redirector_policy::vip_plan::DesiredHolders;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
@@ -189,7 +190,7 @@ impl Net {
     /// Proposes what the leaders' planners want to change about voters and learners.
     fn plan_voters(&mut self) {
         let allowed_members = NodeId::up_to(self.nodes).collect();
-        let vips = BTreeMap::new();
+        let vips = DesiredHolders::default();
         let times = PoolTimers::default();
         for (id, planner) in &mut self.planners {
             let Some(machine) = self.machines.get_mut(id) else { continue };

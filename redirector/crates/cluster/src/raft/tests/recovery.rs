@@ -221,7 +221,7 @@ fn witness_votes_and_owns_nothing() {
         (Command::NodeDown { id: NodeId(3), incarnation: 0 }, CommandError::Stale(NodeId(3))),
         (Command::MoveSlots { first: 0, ranks: vec![[3, 1, 0, 0].map(NodeId)] }, CommandError::Ranks { first: 0 }),
         (
-            Command::PlanVips([("10.0.0.1".to_owned(), [3].map(NodeId).to_vec())].into()),
+            Command::PlanVips { holders: [("10.0.0.1".to_owned(), vec![NodeId(3)])].into(), weights: [].into() },
             CommandError::Unknown(NodeId(3)),
         ),
     ] {

@@ -335,7 +335,7 @@ fn follower_does_not_count_drain_time() {
     world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(64))]);
     set_weight_of_one(&mut world, "b", 0);
     assert_eq!(drain_for(&mut world, 4_200), Some(1));
-    let vips = BTreeMap::new();
+    let vips = DesiredHolders::default();
     let times = world.times.clone();
     let status = world.status();
     let welcome = BTreeSet::new();

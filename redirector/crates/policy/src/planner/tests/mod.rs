@@ -23,7 +23,7 @@ struct World {
     state: ClusterState,
     planner: Planner,
     reports: BTreeMap<NodeId, NodeReport>,
-    vips: BTreeMap<String, Vec<NodeId>>,
+    vips: DesiredHolders,
     times: PoolTimers,
     /// Members that the configuration does not list any more.
     removed: BTreeSet<NodeId>,
@@ -51,7 +51,7 @@ impl World {
             state,
             planner: Planner::new(PlannerTimeouts::default()),
             reports,
-            vips: BTreeMap::new(),
+            vips: DesiredHolders::default(),
             times: PoolTimers::default(),
             removed: BTreeSet::new(),
             now: Time::ZERO,
@@ -381,7 +381,7 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
         let welcome = welcome.iter().copied().collect();
         status.peers = vec![crate::raft_status::Peer { id, votes: false, matched: Some(status.last), is_heard: true }];
         let strangers = BTreeMap::from([(id, &stranger)]);
-        let vips = &BTreeMap::new();
+        let vips = &DesiredHolders::default();
         let times = &PoolTimers::default();
         let removed_members = BTreeSet::new();
         let view = PlannerInput {
@@ -441,20 +441,27 @@ fn node_is_drained_when_it_owns_and_holds_nothing() {
 }
 
 #[test]
-fn vip_plan_waits_for_joining_nodes() {
+fn vip_plan_waits_for_joining_nodes_and_changes_only_with_weights_or_pins() {
+    const VIP: &str = "192.0.2.1";
     let mut world = World::of(3);
     world.settle();
-    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), [2, 3, 1].map(NodeId).to_vec())]);
-    assert_eq!(world.pass(), [Command::PlanVips(world.vips.clone())]);
-    assert_eq!(world.pass(), []);
-    world.vips = BTreeMap::from([("192.0.2.1".to_owned(), [4, 2, 3, 1].map(NodeId).to_vec())]);
+    world.vips.weights = NodeId::up_to(4).map(|id| (id, 1)).collect();
+    world.vips.initial.insert(VIP.to_owned(), [4, 2, 3, 1].map(NodeId).to_vec());
     (0..100).for_each(|_| assert_eq!(world.pass(), [], "node 4 may join yet"));
-    world.vips.insert("192.0.2.2".to_owned(), vec![NodeId(1), NodeId(4), NodeId(2), NodeId(3)]);
-    let without = BTreeMap::from([
-        ("192.0.2.1".to_owned(), [2, 3, 1].map(NodeId).to_vec()),
-        ("192.0.2.2".to_owned(), [1, 2, 3].map(NodeId).to_vec()),
-    ]);
-    assert_eq!(world.pass(), [Command::PlanVips(without)]);
+    world.pass();
+    assert_eq!(world.state.vips[VIP], [2, 3, 1].map(NodeId));
+
+    world.vips.initial.insert(VIP.to_owned(), [1, 2, 3].map(NodeId).to_vec());
+    assert_eq!(world.pass(), []);
+    world.vips.weights.insert(NodeId(1), 2);
+    world.pass();
+    assert_eq!(world.state.vips[VIP], [1, 2, 3].map(NodeId));
+
+    world.vips.initial.insert(VIP.to_owned(), [3, 1, 2].map(NodeId).to_vec());
+    world.vips.pinned.insert(VIP.to_owned());
+    world.pass();
+    assert_eq!(world.state.vips[VIP], [3, 1, 2].map(NodeId));
+    assert_eq!(world.pass(), []);
 }
 
 /// Returns the number of slots that each node is primary of.

@@ -59,7 +59,7 @@ fn planner_does_not_wait_for_witness() {
     for id in [1, 2].map(NodeId) {
         world.reports.get_mut(&id).unwrap().entries_with_old_flows.insert("web".to_owned(), EntrySet::default());
     }
-    world.vips = BTreeMap::from([("10.0.0.1".to_owned(), [9, 2, 1].map(NodeId).to_vec())]);
+    world.vips.initial = BTreeMap::from([("10.0.0.1".to_owned(), [9, 2, 1].map(NodeId).to_vec())]);
     world.settle();
     assert_eq!(world.state.pools["web"].phase(), MigrationPhase::Settled);
     assert_eq!(world.state.vips["10.0.0.1"], [2, 1].map(NodeId));
