@@ -181,13 +181,19 @@ fn wait_for_backends(lab: &Lab, clients: &[&str], targets: [SocketAddr; 2], back
     Ok(())
 }
 
-/// Connects a container to Docker's bridge, and lets it through the firewall in both families.
+/// Connects a container, and lets it through the firewall. On n1 it is behind Docker's bridge, and on n2 it is routed.
 fn start_container(lab: &Lab, node: &str, container: &str) -> Result<()> {
     let inside = lab.host(container)?;
-    lab.host(node)?.ip(&[
-        &format!("link add container0 up master docker0 type veth peer name inside netns {}", inside.namespace()),
-        "address add fd17::1/64 dev docker0 nodad",
-    ])?;
+    let host = lab.host(node)?;
+    host.ip(&[format!("link add container0 up type veth peer name inside netns {}", inside.namespace())])?;
+    let gateway = if node == "n1" {
+        host.ip(&["link set container0 master docker0"])?;
+        "docker0"
+    } else {
+        host.ip(&["route add 172.17.0.2 dev container0", "address add 172.17.0.1/32 dev container0"])?;
+        "container0"
+    };
+    host.ip(&[format!("address add fd17::1/64 dev {gateway} nodad")])?;
     inside.ip(&[
         "link set eth0 down",
         "link set inside up",
@@ -197,8 +203,8 @@ fn start_container(lab: &Lab, node: &str, container: &str) -> Result<()> {
         "route replace ::/0 via fd17::1",
     ])?;
     shell(lab, container, "ip address flush dev lo scope global")?;
-    for chain in ["inet host_firewall forward", "ip6 filter FORWARD"] {
-        for packets in ["iifname docker0", "ct state established,related"] {
+    for chain in ["inet host_firewall forward", "ip filter FORWARD", "ip6 filter FORWARD"] {
+        for packets in [&format!("iifname {gateway}"), "ct state established,related"] {
             shell(lab, node, &format!("nft add rule {chain} {packets} accept"))?;
         }
     }

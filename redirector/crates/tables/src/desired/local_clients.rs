@@ -34,6 +34,9 @@ pub const TABLE: u32 = 4200;
 pub(super) const NEXT_HOP: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 0, 44));
 /// Longer frames may need several buffers, which not every driver accepts from a redirect.
 const MTU_MAX: u32 = 1500;
+/// The kinds of interface that lead to this host's containers, bridged or routed. Hosts behind a NIC or a tunnel must not
+/// get this node's address, with which they could pass a service's `clients`.
+const CONTAINER_LINKS: [&str; 3] = ["bridge", "veth", "netkit"];
 
 /// What a node with `local_clients` needs from its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,11 +126,13 @@ impl LocalClients {
         // leads back to the container.
         let untracked = [Action::NoTrack, Action::Mark(TO_OWN_SERVER)].map(|action| steering.rule(Vec::new(), action));
         let mut requests = self.returning_requests(steering, xdp_end, &Action::Goto(untracked.to_vec()));
-        // A configured interface may be a bridge too. Its packets have passed XDP.
+        // A configured interface may be of such a kind too. Its packets have passed XDP.
         for index in self.interfaces.values() {
             requests.push(steering.rule(vec![Match::Interface(*index)], Action::Accept));
         }
-        requests.push(steering.rule(vec![Match::Bridge], Action::Mark(FROM_CONTAINER)));
+        for kind in CONTAINER_LINKS {
+            requests.push(steering.rule(vec![Match::InterfaceKind(kind)], Action::Mark(FROM_CONTAINER)));
+        }
         self.with_replies(steering, requests)
     }
 

@@ -26,8 +26,8 @@ pub enum Match {
     Loopback,
     /// The packet has arrived at the interface with this index.
     Interface(u32),
-    /// The packet has arrived at a bridge.
-    Bridge,
+    /// The packet has arrived at a virtual interface of this kind, such as `bridge`.
+    InterfaceKind(&'static str),
     /// The packet leaves by the interface with this index.
     OutInterface(u32),
     /// The packet has this `fwmark`.

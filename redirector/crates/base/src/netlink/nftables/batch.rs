@@ -24,8 +24,6 @@ const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_IMMEDIATE_DATA: u16 = 2;
 const NFTA_META_KEY: u16 = 2;
 const NFT_META_IIFKIND: i32 = 26;
-/// The kind of a bridge, as long as the name of an interface.
-const BRIDGE: &[u8; libc::IFNAMSIZ] = b"bridge\0\0\0\0\0\0\0\0\0\0";
 
 /// Encoded attributes.
 #[derive(Default)]
@@ -137,7 +135,11 @@ impl Batch {
         match (condition, family) {
             (Match::Loopback, _) => equals(meta(libc::NFT_META_IIF), &LOOPBACK.to_ne_bytes()),
             (Match::Interface(index), _) => equals(meta(libc::NFT_META_IIF), &index.to_ne_bytes()),
-            (Match::Bridge, _) => equals(meta(NFT_META_IIFKIND), BRIDGE),
+            (Match::InterfaceKind(kind), _) => {
+                let mut padded = kind.as_bytes().to_vec();
+                padded.resize(libc::IFNAMSIZ, 0);
+                equals(meta(NFT_META_IIFKIND), &padded)
+            }
             (Match::OutInterface(index), _) => equals(meta(libc::NFT_META_OIF), &index.to_ne_bytes()),
             (Match::Mark(mark), _) => equals(meta(libc::NFT_META_MARK), &mark.to_ne_bytes()),
             (Match::OtherMark(mark), _) => {
