@@ -1,4 +1,6 @@
 //! BPF subprograms: functions that are rarely needed, or whose stack must not be part of the whole program's.
+//!
+//! The large ones are global (`no_mangle`), so that the verifier checks them once and not for each state of their caller.
 
 use core::ffi::c_void;
 
@@ -22,6 +24,9 @@ use super::log::{self, ErrorKind};
 use super::tables::MapTables;
 use super::{maps, trace};
 
+/// The XDP context of the global functions, which read only maps. The verifier rejects one that uses it.
+const NO_PACKET: XdpContext = XdpContext { ctx: core::ptr::null_mut() };
+
 /// Counts a SYN or RST for passive checks. Not inlined, since few packets need it.
 #[inline(never)]
 fn record_tcp_packet(ctx: &XdpContext, bits: u64, path_key: u32, tcp_flags: u32) -> u32 {
@@ -43,17 +48,19 @@ fn fallback_path(ctx: &XdpContext, paths: u64) -> u32 {
 
 /// Finds another backend for the current packet's flow. Not inlined, since it is rarely needed.
 #[inline(never)]
-fn find_redispatch(ctx: &XdpContext) -> u64 {
+#[unsafe(no_mangle)]
+extern "C" fn find_redispatch() -> u64 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: a per-CPU value that no other program uses.
-    redispatch::find_redispatch(&MapTables::new(ctx), unsafe { &*context }).word()
+    redispatch::find_redispatch(&MapTables::new(&NO_PACKET), unsafe { &*context }).word()
 }
 
 /// Finds the pool for the current packet's flow. Not inlined, since it needs stack.
 #[inline(never)]
-fn find_pool(ctx: &XdpContext) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn find_pool() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    canary::find_pool(&MapTables::new(ctx), context).into()
+    canary::find_pool(&MapTables::new(&NO_PACKET), context).into()
 }
 
 /// Looks up the last connection of the current packet's tuple. Not inlined, since it needs stack.
@@ -65,34 +72,38 @@ fn follows_ended_connection(ctx: &XdpContext) -> u32 {
 
 /// Finds the node to which the current packet is rerouted. Not inlined, since it needs stack.
 #[inline(never)]
-fn find_reroute_target(ctx: &XdpContext) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn find_reroute_target() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
-    reroute::find_reroute_target(&MapTables::new(ctx), unsafe { &*context }).into()
+    reroute::find_reroute_target(&MapTables::new(&NO_PACKET), unsafe { &*context }).into()
 }
 
 /// Finds the node to which a headless node forwards the current packet. Not inlined, since it needs stack.
 #[inline(never)]
-fn find_headless_target(ctx: &XdpContext) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn find_headless_target() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
-    headless::find_headless_target(&MapTables::new(ctx), unsafe { &*context })
+    headless::find_headless_target(&MapTables::new(&NO_PACKET), unsafe { &*context })
 }
 
 /// Moves the current packet's flow to this backend. Separate from the search, since both together need too much stack.
 #[inline(never)]
-fn reassign_flow(ctx: &XdpContext, backend: u32) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn reassign_flow(backend: u32) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
-    redispatch::reassign_flow(&MapTables::new(ctx), unsafe { &*context }, backend as u16).into()
+    redispatch::reassign_flow(&MapTables::new(&NO_PACKET), unsafe { &*context }, backend as u16).into()
 }
 
 /// Records the current SYN on this backend. Separate from [`reassign_flow`], since both together need too much stack.
 #[inline(never)]
-fn record_redispatched_syn(ctx: &XdpContext, backend: u32) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn record_redispatched_syn(backend: u32) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
-    redispatch::record_redispatched_syn(&MapTables::new(ctx), unsafe { &*context }, backend as u16).into()
+    redispatch::record_redispatched_syn(&MapTables::new(&NO_PACKET), unsafe { &*context }, backend as u16).into()
 }
 
 /// Counts the current packet for passive checks. Not inlined, since few packets need it.
@@ -219,7 +230,7 @@ impl Subprograms for MapTables<'_> {
 
     #[inline(always)]
     fn find_redispatch(&self, _: &PacketContext) -> u64 {
-        find_redispatch(self.ctx)
+        find_redispatch()
     }
 
     #[inline(always)]
@@ -229,27 +240,27 @@ impl Subprograms for MapTables<'_> {
 
     #[inline(always)]
     fn find_pool(&self, _: &PacketContext) -> u16 {
-        find_pool(self.ctx) as u16
+        find_pool() as u16
     }
 
     #[inline(always)]
     fn find_reroute_target(&self, _: &PacketContext) -> u8 {
-        find_reroute_target(self.ctx) as u8
+        find_reroute_target() as u8
     }
 
     #[inline(always)]
     fn find_headless_target(&self, _: &PacketContext) -> u32 {
-        find_headless_target(self.ctx)
+        find_headless_target()
     }
 
     #[inline(always)]
     fn reassign_flow(&self, _: &PacketContext, backend: u16) -> bool {
-        reassign_flow(self.ctx, backend.into()) != 0
+        reassign_flow(backend.into()) != 0
     }
 
     #[inline(always)]
     fn record_redispatched_syn(&self, _: &PacketContext, backend: u16) -> bool {
-        record_redispatched_syn(self.ctx, backend.into()) != 0
+        record_redispatched_syn(backend.into()) != 0
     }
 
     #[inline(always)]

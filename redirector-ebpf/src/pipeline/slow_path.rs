@@ -234,9 +234,6 @@ fn serve<T: Subprograms>(
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => found.entry.0,
         _ => 0,
     };
-    // Read again, or the verifier would check the rest once for each combination of the service's options.
-    let context = barrier_ref(context);
-    let service = &context.service.ok_or(Reason::TablesMissing)?;
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, context, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();
