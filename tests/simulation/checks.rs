@@ -458,27 +458,6 @@ impl World {
             })
     }
 
-    /// Returns whether in addition all nodes are up, vote, see each other alive, and have all flow copies.
-    pub(super) fn has_recovered(&self) -> bool {
-        self.is_stable()
-            && self.has_witness_recovered()
-            && self.hosts.iter().all(|host| {
-                let Some((agent, plane)) = host.agent.as_ref().zip(host.plane.as_ref()) else { return false };
-                let state = agent.coordinator.state();
-                let votes = |id| {
-                    state
-                        .members
-                        .get(&id)
-                        .and_then(|member| member.membership)
-                        .is_some_and(|membership| membership.votes)
-                };
-                let others: Vec<NodeId> = self.nodes().filter(|id| *id != host.id).collect();
-                self.nodes().all(|id| state.is_up(id) && votes(id) && plane.tables.memory.desired.alive.is_alive(id.0))
-                    && agent.node.reconciler().installed() == state.index
-                    && agent.are_in_sync(&others)
-            })
-    }
-
     /// Marks the connections that must stay on their backend from now on. The cluster must report that it is redundant.
     /// The product's tables are not consulted, since a lost replica would then cancel the guarantee.
     fn guarantee(&mut self) {

@@ -29,6 +29,7 @@ mod segment;
 pub mod sites;
 mod split_brain;
 pub mod standby;
+mod status;
 mod traffic;
 mod witness;
 mod workload;

@@ -158,8 +158,10 @@ fn drained_node_can_be_switched_off() -> Result {
         assert_eq!(site.exchange(connection.flow, Segment::Ack), SERVED, "no packet waits for a failover");
     }
     site.settle()?;
-    site.repair_nodes()?;
+    site.end_node_faults()?;
+    site.wait(15)?;
     site.undrain_node(2)?;
+    site.repair_nodes()?;
     assert_eq!(site.source_holder(2), Some(2));
     finish(site)
 }

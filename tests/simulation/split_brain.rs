@@ -65,7 +65,7 @@ impl World {
         let mut recovered_at = None;
         while recovered_at.is_none_or(|at| self.now - at < SETTLE_TIME) {
             self.use_flows(&contested, minority[0], majority[0])?;
-            if recovered_at.is_none() && self.has_recovered() {
+            if recovered_at.is_none() && self.reports_recovery() {
                 recovered_at = Some(self.now);
             }
             if self.now - self.last_disturbance > 60 * SECOND {

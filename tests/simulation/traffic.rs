@@ -101,6 +101,7 @@ impl World {
         };
         self.check_route(&visited);
         if let Some(lost) = lost {
+            self.status_checks.has_loss = true;
             self.log_packet(connection, &visited, &lost);
             self.check_service(connection, &visited, sender, &lost);
         }

@@ -6,7 +6,6 @@ use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;
 use redirector_config::{Config, ConfigVersion};
-use redirector_policy::raft_status::Role;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
@@ -120,13 +119,5 @@ impl World {
                 Effect::Response(..) | Effect::LogEvent(_) => {}
             }
         }
-    }
-
-    /// Returns whether the witness, if there is one, votes, has the nodes' state, and has left the lead to a node.
-    pub(super) fn has_witness_recovered(&self) -> bool {
-        let Some(witness) = &self.witness else { return true };
-        witness.process.as_ref().is_some_and(|Process { coordinator, .. }| {
-            coordinator.overview().status.role == Role::Follower && *coordinator.state() == self.hosts[0].seen
-        })
     }
 }

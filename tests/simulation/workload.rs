@@ -119,5 +119,7 @@ pub(crate) fn configuration(me: NodeId, heartbeats: &str, down_after: &str, chan
 pub(crate) fn parse(text: &str) -> redirector_config::Config {
     let mut config = redirector_config::parse("file", text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
     config.cluster.slots = 256;
+    // The default is the name of the host that runs the simulation.
+    config.node.name = format!("n{}", config.node.id);
     config
 }

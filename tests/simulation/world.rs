@@ -22,6 +22,7 @@ use super::host::Host;
 use super::injected_bugs::InjectedBug;
 use super::network::{Content, Network};
 use super::segment::Segment;
+use super::status::StatusChecks;
 use super::witness::{WITNESS, Witness};
 use super::workload::{self, Connection, configuration};
 use super::{Failure, HOSTS, MS, SECOND, Summary, VIP, nanos};
@@ -55,6 +56,7 @@ pub(crate) struct World {
     pub(super) segment: Segment,
     pub(super) connections: Vec<Connection>,
     pub(super) checks: Checks,
+    pub(super) status_checks: StatusChecks,
     pub(super) changes: BTreeMap<u64, Change>,
     pub(super) heartbeats: (String, u64),
     down_after: &'static str,
@@ -71,7 +73,7 @@ pub(crate) struct World {
     pub(super) faults: usize,
     /// The client in `SIM_FLOW`.
     pub(super) traced: Option<SocketAddr>,
-    /// Whether the cluster has recovered completely since the last fault.
+    /// Whether the nodes have said that the cluster is redundant, since the last fault.
     pub(super) recovered: bool,
     /// Changes that were committed since the last faults ended.
     pub(super) done_since_healed: u64,
@@ -106,6 +108,7 @@ impl World {
             segment: Segment::default(),
             connections: Vec::new(),
             checks: Checks::default(),
+            status_checks: StatusChecks::default(),
             changes: BTreeMap::new(),
             heartbeats: ("standard".to_owned(), 300 * MS),
             down_after: "10s",
@@ -131,7 +134,7 @@ impl World {
         }
         self.advance(300 * MS)?;
         self.bootstrap();
-        self.advance_until("the cluster is formed", 40 * SECOND, |world| world.has_recovered())?;
+        self.advance_until("the cluster is formed", 40 * SECOND, |world| world.reports_recovery())?;
         self.change_at = self.now;
         self.recovered = true;
         self.connections = (0..workload::CONNECTIONS as u64).map(|number| self.new_connection(number)).collect();
@@ -182,8 +185,8 @@ impl World {
             world.is_stable() && world.done_since_healed > 0
         })?;
         self.change_at = u64::MAX;
-        self.advance_until("all nodes see each other alive and have all copies", 60 * SECOND, |world| {
-            world.has_recovered()
+        self.advance_until("all nodes say that the cluster is redundant", 60 * SECOND, |world| {
+            world.reports_recovery()
         })?;
         self.recovered = true;
         self.change_at = self.now + self.random.number() % CHANGE_INTERVAL;
@@ -299,6 +302,11 @@ impl World {
         self.propose_due_changes();
         self.use_connections();
         self.check_invariants();
+        self.status_checks.run_time += MS;
+        // A site has clients of its own, and checks `status` with the faults of its servers.
+        if self.status_checks.is_due() && !self.connections.is_empty() {
+            self.check_status(&self.node_faults());
+        }
     }
 
     fn deliver(&mut self) {

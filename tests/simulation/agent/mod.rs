@@ -7,6 +7,7 @@ mod flow_sync;
 mod links;
 mod outputs;
 mod revert;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +22,6 @@ use flow_sync::FlowReplication;
 pub(crate) use links::ROUTER;
 use links::SimulatedLinks;
 use outputs::DiskWrite;
-use redirector_cluster::flow_sync::SyncState;
 use redirector_cluster::flow_sync::store::Mapped;
 use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
@@ -258,12 +258,6 @@ impl Agent {
     /// Returns whether the node serves.
     pub fn is_serving(&self) -> bool {
         self.node.record().may_serve()
-    }
-
-    /// Returns whether these peers are in sync.
-    pub fn are_in_sync(&self, to: &[NodeId]) -> bool {
-        let current = |id: &NodeId| self.replication.peers.get(id).is_some_and(|peer| peer.state == SyncState::InSync);
-        to.iter().all(current)
     }
 
     /// Returns the outputs since the last call.

@@ -58,7 +58,7 @@ pub const COVERED_ELSEWHERE: &[(Dimension, &[&str], &str)] = &[
     // The few seeds of CI do not reach these.
     (Reason, &["ShedEstablished"], "e2e/alone/shedding.rs"),
     (Reason, &["NoBackend", "ReplyViaKernel"], "packets/cases/owners.rs"),
-    (Reason, &["FlowBucketFull"], "packets/properties/flow_table.rs"),
+    (Reason, &["FlowBucketFull", "FlowEvicted"], "packets/properties/flow_table.rs"),
     (Reason, &["SnatUnknownReply", "SnatNoBinding"], "packets/cases/snat/replicas.rs"),
     (Reason, &["SnatNotReady"], "packets/cases/snat/udp.rs"),
     (Reason, &["SnatOutOfState", "SnatBackendReset"], "packets/cases/snat/tcp.rs"),

@@ -63,6 +63,7 @@ pub fn run(seed: u64, kind: Option<Kind>) -> Result<Summary, Failure> {
             pools.first()
         ));
         site.has_arrivals = *kind != Kind::Floating;
+        site.checks_problems = true;
         site.run_for(2)?;
         for number in 0..EPISODES {
             let episode = site.world.script.pick(&possible_episodes(&site.layout));

@@ -36,6 +36,10 @@ pub(super) fn address(fabric: u8, server: ServerId) -> Ipv4Addr {
 }
 
 impl Fabrics {
+    pub(super) fn has_fault(&self) -> bool {
+        !self.dead.is_empty() || self.filtering.is_some()
+    }
+
     /// Returns whether checks and heartbeats reach this address of a server.
     pub(super) fn reach(&self, host: IpAddr) -> bool {
         !matches!(host, IpAddr::V4(host) if self.dead.contains(&host.octets()[2]))

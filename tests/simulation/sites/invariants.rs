@@ -52,6 +52,7 @@ impl Site {
         match outcome {
             Outcome::Reached(server) if server == connection.server => {}
             Outcome::Lost | Outcome::Dropped(_) => {
+                self.world.status_checks.has_loss = true;
                 let exemption = self.loss_exemption().or(self.pause_exemption(connection, outcome));
                 self.world.checks.fail_unless(exemption, format_args!("a packet is lost: {connection:?}: {outcome:?}"));
             }
@@ -65,6 +66,7 @@ impl Site {
 
     /// One service's trouble does not touch another: a new flow fails only for a reason of its own service.
     pub(super) fn check_refusal(&mut self, flow: Flow, outcome: Outcome) {
+        self.world.status_checks.has_loss = true;
         let exemption = self.request_exemption(flow);
         self.world
             .checks

@@ -10,6 +10,7 @@ pub mod endpoints;
 mod episodes;
 mod exemptions;
 mod fabrics;
+mod faults;
 mod foreign_hosts;
 mod invariants;
 pub mod isolation;
@@ -85,6 +86,8 @@ pub struct Site {
     replugged: Option<NodeId>,
     /// Whether random clients arrive.
     has_arrivals: bool,
+    /// Whether `status` is checked in each second. Scripted tests have faults that the checks do not know, such as attacks.
+    checks_problems: bool,
     /// Until when new requests to each service may fail after a fault of its own, by its index.
     outages_until: BTreeMap<usize, u64>,
     /// When each server last recovered, or came to a service that had no healthy one.
@@ -120,6 +123,7 @@ impl Site {
             agents_returned_at: None,
             replugged: None,
             has_arrivals: false,
+            checks_problems: false,
             outages_until: BTreeMap::new(),
             returned_at: BTreeMap::new(),
             slots_disturbed_at: 0,
@@ -132,9 +136,7 @@ impl Site {
         site.world.heal();
         site.advance(3 * STEP)?;
         site.world.bootstrap();
-        site.advance_until("the cluster is formed", |site| {
-            site.world.has_recovered() && site.world.now >= SETTLING_TIME
-        })?;
+        site.advance_until("the cluster is formed", |site| site.reports_recovery() && site.world.now >= SETTLING_TIME)?;
         Ok(site)
     }
 
@@ -398,7 +400,7 @@ impl Site {
         self.world.hosts.push(host);
         self.commit_layout()?;
         self.world.start(usize::from(node) - 1);
-        self.advance_until("the node has joined", |site| site.world.has_recovered())?;
+        self.advance_until("the node has joined", |site| site.reports_recovery())?;
         self.settle()
     }
 
@@ -425,7 +427,7 @@ impl Site {
     pub fn repair_nodes(&mut self) -> Result<(), Failure> {
         self.end_node_faults()?;
         self.settle()?;
-        self.advance_until("the cluster is whole", |site| site.world.has_recovered())?;
+        self.advance_until("the cluster is whole", |site| site.reports_recovery())?;
         self.replugged = None;
         Ok(())
     }

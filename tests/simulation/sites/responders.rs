@@ -133,6 +133,9 @@ impl Site {
         for _ in 0..time / CHECK_STEP {
             self.world.advance(CHECK_STEP)?;
             self.run_checks();
+            if self.checks_problems && self.world.status_checks.is_due() {
+                self.check_problems();
+            }
         }
         Ok(())
     }

@@ -67,7 +67,7 @@ impl Site {
         self.repair_nodes()?;
         self.layout_before_confirmation = None;
         self.advance_until("no version awaits its confirmation", |site| {
-            site.world.has_recovered() && site.running_hosts().all(|host| !host.seen.history.is_unconfirmed())
+            site.reports_recovery() && site.running_hosts().all(|host| !host.seen.history.is_unconfirmed())
         })?;
         self.check_running_layout(self.running_hosts()).map_err(|what| self.world.failure(what))
     }

@@ -289,7 +289,7 @@ impl Endpoints {
         self.note_disturbance();
         self.site.agents_died_at.clear();
         self.site.world.heal();
-        self.advance_until("the cluster is whole", |site| site.world.has_recovered())?;
+        self.advance_until("the cluster is whole", |site| site.reports_recovery())?;
         self.site.note_node_trouble("all nodes are repaired");
         self.note_disturbance();
         Ok(())
