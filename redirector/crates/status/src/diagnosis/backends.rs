@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use super::{Snapshots, SurveyedBackend};
-use crate::problem::{ClusterProblem, ProblemKind, abbreviate};
+use crate::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, abbreviate};
 
 /// Reports a service as degraded instead of down, unless most nodes find it down. The other nodes still serve it.
 pub(super) fn outvote_outages(snapshots: &mut Snapshots, is_witness: impl Fn(&str) -> bool) {
@@ -18,6 +18,10 @@ pub(super) fn outvote_outages(snapshots: &mut Snapshots, is_witness: impl Fn(&st
     for problem in problems.filter(|problem| problem.kind == ProblemKind::ServiceDown) {
         by_service.entry(problem.subject.clone()).or_default().push(problem);
     }
+    // A node may have cut its list short, and an omitted service would count as healthy there.
+    if by_service.len() >= PROBLEMS_PER_KIND {
+        return;
+    }
     for problem in by_service.into_values().filter(|votes| votes.len() * 2 <= voters).flatten() {
         problem.kind = ProblemKind::ServiceDegraded;
         problem.cause = "some nodes find no healthy backend for it, but others do".to_owned();
@@ -28,14 +32,14 @@ pub(super) fn outvote_outages(snapshots: &mut Snapshots, is_witness: impl Fn(&st
 pub(super) fn join_hosts(problems: Vec<ClusterProblem>, backends: &[SurveyedBackend]) -> Vec<ClusterProblem> {
     let addresses: HashMap<&String, IpAddr> = backends.iter().map(|backend| (&backend.name, backend.address)).collect();
     let mut kept: Vec<ClusterProblem> = Vec::new();
-    // The index of each host's first problem, and the subjects of its further ones.
-    let mut hosts: HashMap<IpAddr, (usize, Vec<String>)> = HashMap::new();
+    // The index of each host's first problem of a kind, and the subjects of its further ones.
+    let mut hosts: HashMap<(IpAddr, ProblemKind), (usize, Vec<String>)> = HashMap::new();
     for problem in problems {
         // The other kinds depend on the mode or on the VIP, so each pool needs its own repair.
         if matches!(problem.kind, ProblemKind::BackendAddressUnused | ProblemKind::BackendDown)
             && let Some(address) = addresses.get(&problem.subject)
         {
-            let (first, further) = hosts.entry(*address).or_insert((kept.len(), Vec::new()));
+            let (first, further) = hosts.entry((*address, problem.kind)).or_insert((kept.len(), Vec::new()));
             if *first < kept.len() {
                 further.push(problem.subject);
                 continue;
