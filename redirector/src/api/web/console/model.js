@@ -77,7 +77,9 @@ function services(reasonOf) {
 
 function vips(reasonOf, serviceRows, nodeRows) {
   const byVip = groupBy(serviceRows, (service) => service.vip);
-  const serving = nodeRows.filter((node) => node.alive && node.state !== "drained").map((node) => node.name);
+  const serving = nodeRows
+    .filter((node) => node.alive && node.cluster_state?.state !== "drained")
+    .map((node) => node.name);
   const own = nodeRows.find((node) => node.self)?.name;
   const isLost = (vip) => feeds.status.data?.problems.some((one) => one.kind === "vip-not-held" && one.subject === vip);
   return (feeds.vips.data ?? []).map((vip) => {
