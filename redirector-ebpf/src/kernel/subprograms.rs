@@ -7,8 +7,8 @@ use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, headless, mark, neighbour, passive_check, path,
-    redispatch, reroute, service, snat,
+    PacketContext, admission, backend_search, canary, client_sequence, established, headless, mark, neighbour,
+    passive_check, path, redispatch, reroute, service, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::Service;
@@ -62,6 +62,14 @@ extern "C" fn find_redispatch() -> u64 {
 extern "C" fn find_pool() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
     canary::find_pool(&MapTables::new(&NO_PACKET), context).into()
+}
+
+/// Applies the short rule to the current packet. Not inlined, since it needs stack.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn is_served_here() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    established::is_served_here(&MapTables::new(&NO_PACKET), context).into()
 }
 
 /// Looks up the last connection of the current packet's tuple. Not inlined, since it needs stack.
@@ -169,7 +177,7 @@ fn search(context: &mut PacketContext, steps: u32, step: impl Fn() -> u32) {
 pub(super) fn begin_context<'a>() -> Option<&'a mut PacketContext> {
     // SAFETY: a per-CPU value that no other program uses.
     let context = unsafe { &mut *maps::PACKET_CONTEXT.get_ptr_mut(0)? };
-    context.ingress = maps::INTERFACE.load();
+    context.ingress = maps::ingress();
     Some(context)
 }
 
@@ -299,6 +307,17 @@ impl Subprograms for MapTables<'_> {
         unsafe { maps::PROGRAMS.tail_call(self.ctx, program::SNAT_REPLY) };
         // A node without source NAT does not load that program, and the packet is no reply.
         None
+    }
+
+    #[inline(always)]
+    fn track<F: Frame>(&self, _: &mut F, service: &Service) -> Option<Verdict> {
+        begin_context()?.service = Some(*service);
+        Some(tail_call(self.ctx, program::OWNER))
+    }
+
+    #[inline(always)]
+    fn is_served_here(&self, _: &PacketContext) -> bool {
+        is_served_here() != 0
     }
 
     #[inline(always)]

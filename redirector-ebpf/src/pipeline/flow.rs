@@ -14,6 +14,7 @@
 
 use super::admission;
 use super::context::PacketContext;
+use crate::atomic::SharedU64;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
@@ -38,7 +39,13 @@ pub struct FoundFlow {
     pub entry: FlowEntry,
 }
 
-impl FlowLocation<'_> {
+impl<'a> FlowLocation<'a> {
+    /// Returns the word of a flow that was found here.
+    #[inline(always)]
+    pub(super) fn word_of(&self, found: FoundFlow) -> &'a SharedU64 {
+        self.bucket.word(found.way)
+    }
+
     /// Returns the index of the record of a flow that was found here.
     #[inline(always)]
     pub(super) fn index_of(&self, found: FoundFlow) -> u32 {
@@ -81,12 +88,11 @@ fn prefetch_bucket<T: Tables>(tables: &T, v6: bool, index: u32) {
     tables.bucket(v6, index).map(|bucket| bucket.word(0).load());
 }
 
-/// Loads the likely entry and record of a known flow into the CPU cache, so that both are waited for only once.
+/// Loads the likely record of a known flow into the CPU cache, so that it is waited for together with its bucket.
 #[inline(always)]
-pub(super) fn prefetch<T: Tables>(tables: &T, v6: bool, hash: FlowHash) {
+pub(super) fn prefetch_record<T: Tables>(tables: &T, v6: bool, hash: FlowHash) {
     let index = tables.flow_layout(v6).newest().main_bucket(hash.flow_bits());
     tables.prefetch_record(v6, tuple_index(index, preferred(hash.tag())));
-    prefetch_bucket(tables, v6, index);
 }
 
 /// Finds the flow's entry. For a SYN the full tuple is compared, so that it cannot take over another flow's entry.

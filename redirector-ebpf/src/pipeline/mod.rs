@@ -12,6 +12,7 @@ mod context;
 mod decide;
 mod destination;
 pub mod drill;
+pub mod established;
 pub mod fast_path;
 pub mod flow;
 pub mod fragment;

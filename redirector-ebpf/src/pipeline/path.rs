@@ -4,12 +4,13 @@
 //! Also says which packets count as new connections.
 
 use super::context::PacketContext;
+use super::old_flow;
 use super::subprograms::Subprograms;
 use crate::abi::PATHS;
-use crate::packet::{Packet, PacketKind, protocol, tcp};
+use crate::packet::{Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::path::alive;
-use crate::tables::{Backend, Service, Tables};
+use crate::tables::{Backend, Path, Service, Tables};
 
 /// A selected path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +38,39 @@ pub fn choose<T: Subprograms>(tables: &T, backend: &Backend) -> StageResult<Sele
     let paths = packed(backend);
     let rank = tables.fallback_path(paths);
     Ok(SelectedPath { path: of_rank(paths, rank.into()), rank, alive: false })
+}
+
+/// Where the fast path sends a packet.
+#[derive(Clone, Copy)]
+pub(super) struct Target<'a> {
+    pub(super) path: &'a Path,
+    /// The backend's id; 0: the path leads to another node.
+    pub(super) backend: u16,
+    /// As [`SelectedPath::rank`].
+    pub(super) rank: u8,
+}
+
+/// Selects a live path to a backend that keeps the packet's flow. `allows_pool` is asked if the backend is not in the
+/// service's pool.
+#[inline(always)]
+pub(super) fn select_target<'a, T: Tables>(
+    tables: &'a T,
+    service: &Service,
+    packet: &Packet,
+    id: u16,
+    allows_pool: impl Fn(u16) -> bool,
+) -> Option<Target<'a>> {
+    let backend = tables.backend(id)?;
+    // Most backends are active. Their state is 0, which is cheaper to test than `may_leave`.
+    if id == 0
+        || backend.pool != service.pool && !allows_pool(backend.pool)
+        || backend.may_be_closed_for(service)
+        || backend.state != 0 && old_flow::may_leave(backend.state, packet.tuple.protocol == protocol::TCP)
+    {
+        return None;
+    }
+    let choice = first_alive(tables, &backend)?;
+    Some(Target { path: tables.path(choice.path)?, backend: id, rank: choice.rank })
 }
 
 /// Returns the first path that is alive.
@@ -95,10 +129,4 @@ pub fn opens_connection(service: &Service, context: &PacketContext) -> bool {
 #[inline(always)]
 pub fn counts_flows(service: &Service, packet: &Packet) -> bool {
     packet.tuple.protocol != protocol::TCP && service.is_stateful()
-}
-
-/// Whether the packet opens or resets a TCP connection.
-#[inline(always)]
-pub fn is_syn_or_rst(packet: &Packet) -> bool {
-    packet.tcp_flags & (tcp::SYN | tcp::RST) != 0 && packet.tuple.protocol == protocol::TCP
 }

@@ -12,8 +12,8 @@ use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
 use super::verdict::finish;
 use super::{
-    client_sequence, drill, flow, fragment, headless, heartbeat, link_echo, maglev, neighbour, old_flow, parse,
-    passive_check, path, queue, schedule, service, snat, transmit,
+    client_sequence, drill, established, flow, fragment, headless, heartbeat, link_echo, maglev, neighbour, old_flow,
+    parse, passive_check, path, queue, schedule, service, snat, transmit,
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
@@ -54,6 +54,10 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
 #[inline(always)]
 pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
     client_sequence::record(frame, tables, context);
+    let context = barrier_ref(context);
+    if context.service.is_some() && matches!(Destination::from_word(context.destination), Destination::Node(..)) {
+        established::distrust_replica(tables, &context.packet, context.hash);
+    }
     let context = barrier_ref(context);
     context.verdict = match send(frame, tables, context) {
         Ok(verdict) => verdict,
@@ -198,6 +202,7 @@ fn serve<T: Subprograms>(
         return forward_headless(tables, node, service, context, target);
     }
     context.follows_ended_connection = tables.follows_ended_connection(&context.packet);
+    context.is_served_here = tables.is_served_here(context);
     let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
@@ -220,9 +225,12 @@ fn serve<T: Subprograms>(
         }
         is_valid
     };
+    // A final packet stays on this node.
+    let sender = || {
+        Some(if context.is_served_here { ForwardedBy::forwarded_final(node.id) } else { context.forwarded_by(tables) })
+    };
     let decision =
-        decide(tables, node, &lookup, context.hash, &context.packet, || Some(context.forwarded_by(tables)), is_valid)
-            .ok_or(Reason::TablesMissing)?;
+        decide(tables, node, &lookup, context.hash, &context.packet, sender, is_valid).ok_or(Reason::TablesMissing)?;
     if matches!(decision, Decision::New(..))
         && let Some(to) = headless::find_former_target(tables, node, context)
     {

@@ -34,6 +34,8 @@ pub(super) struct Segment {
     pub(super) ack: u32,
     /// The sender's timestamp; 0: none.
     pub(super) timestamp: u32,
+    /// Whether it is a FIN or RST that a peer has forwarded. That peer may have served the data before it.
+    pub(super) may_follow_unseen_data: bool,
 }
 
 /// A flow's state after a packet. It starts as the present state, and the rules of the protocol change it.

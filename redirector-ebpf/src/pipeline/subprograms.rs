@@ -55,6 +55,10 @@ pub trait Subprograms: Tables {
     fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
     /// [`fast_path::snat::reply`](super::fast_path::snat::reply), likewise.
     fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict>;
+    /// [`fast_path::tracking::run`](super::fast_path::tracking::run), likewise.
+    fn track<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
+    /// [`is_served_here`](super::established::is_served_here).
+    fn is_served_here(&self, context: &PacketContext) -> bool;
     /// [`snat::translates`](super::snat::translates).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).

@@ -248,7 +248,8 @@ impl FlowEntry {
         (self.0 >> Self::BACKEND) as u16
     }
 
-    /// Whether another flow in the bucket has the same tag. If so, the full tuple must be compared.
+    /// Whether the tag may stand for another connection: a second flow in the bucket has it, or the client may have
+    /// [reused its port](crate::pipeline::established). The full tuple is compared then, and only the owner serves the flow.
     #[inline(always)]
     pub const fn ambiguous(self) -> bool {
         self.0 >> Self::AMBIGUOUS & 1 == 1
@@ -407,6 +408,20 @@ impl FlowEntry {
     pub const fn expired_priority(self) -> u64 {
         const BY_STATE: u64 = 0xffff ^ 2 << (2 * FlowState::Closing as u8);
         BY_STATE >> (2 * self.state_bits()) & 3
+    }
+
+    /// Whether it is assured, and is an established connection or a UDP stream.
+    #[inline(always)]
+    pub const fn is_established(self) -> bool {
+        // Two bits for each state: unassured, and assured.
+        const STATES: u64 = 0b10 << (2 * FlowState::Established as u8) | 0b10 << (2 * FlowState::UdpStream as u8);
+        STATES >> (self.0 >> Self::ASSURED & 0xf) & 1 == 1
+    }
+
+    /// Whether an assured entry was stamped in the second of `now`.
+    #[inline(always)]
+    pub const fn has_stamp_of(self, now: Timestamp) -> bool {
+        (self.0 >> Self::STAMP | self.0 & 1 << Self::COARSE) == now.seconds & STAMP_MASK
     }
 
     /// Whether the client has sent a FIN or RST.

@@ -77,6 +77,9 @@ pub struct LocalStatus {
     pub last_loss: SharedU64,
     /// 1: the maps are new, and a reachable peer has not sent its flows yet. Source NAT leaves new flows to a peer then.
     pub lacks_flows: SharedU64,
+    /// Until when this node may [serve flows from their replicas](crate::pipeline::established), monotonic nanoseconds.
+    /// The agent renews it while replication is in sync in both directions.
+    pub replica_lease_until: SharedU64,
     /// When all members with a source address had sent their flows to these maps, monotonic nanoseconds; 0: not yet.
     pub synced_at: SharedU64,
     /// When each of these members was last in sync with this node, in monotonic seconds, by its position.
@@ -403,7 +406,7 @@ macro_rules! words {
 }
 
 words! {
-    LocalStatus = 22, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
+    LocalStatus = 23, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
     TimerState = 36,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

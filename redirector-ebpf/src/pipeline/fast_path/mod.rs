@@ -6,16 +6,19 @@
 //! [`crate::tables::service_cache`] instead of several tables. If it cannot handle a packet, it returns `None` before
 //! it changes the packet, a table or a counter.
 //!
-//! In the kernel it is a program of its own, small enough to keep its state in registers. It tail-calls the slow path.
+//! In the kernel, one short program serves stateless packets and [established](super::established) flows. It tail-calls
+//! [`snat`] for source NAT, [`tracking`] for other packets of tracked flows, and the slow path for the rest.
 
 mod parse;
 pub mod snat;
+pub mod tracking;
 
-use super::decide::{Decision, commit, decide};
-use super::maglev::MaglevLookup;
+use super::decide::{Decision, commit};
+use super::established::EstablishedFlow;
+use super::path::{Target, select_target};
 use super::subprograms::Subprograms;
 use super::transmit::{self, Link};
-use super::{admission, canary, flow, maglev, nat, old_flow, passive_check, path, queue, schedule};
+use super::{admission, maglev, nat, passive_check, queue};
 use crate::abi::{FORWARD_PORT, HEARTBEAT_PORT};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::packet::headers::ethertype;
@@ -24,8 +27,8 @@ use crate::reason::{Reason, Verdict};
 use crate::tables::passive_check::SampleTarget;
 use crate::tables::path::kind;
 use crate::tables::service::option;
-use crate::tables::service::tracking;
-use crate::tables::{DeniedKey, ForwardedBy, LocalNode, Path, Service, Tables, service_cache};
+use crate::tables::service::tracking::SNAT;
+use crate::tables::{DeniedKey, DenyReason, ForwardedBy, LocalNode, Path, Service, Tables, service_cache};
 
 /// Processes a packet. `None`: the slow path must process it.
 #[inline(always)]
@@ -83,102 +86,121 @@ fn serve<F: Frame, T: Subprograms>(
     if service.has(option::RESTRICTED) && !tables.lists_client(service.id.into(), &packet.tuple.src) {
         return Some(finish(tables, Reason::ClientNotAllowed, ingress));
     }
-    if service.tracking & tracking::SNAT != 0 {
+    if service.tracking & SNAT != 0 {
         return tables.snat_request(frame, service);
     }
-    let mut hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
-    if service.has(option::SHARED_SLOT | option::PER_DATAGRAM) {
-        if service.has(option::PAIRED | option::PER_DATAGRAM) {
-            return None;
-        }
-        hash = hash.with_slot_of_vip(destination_hash);
+    if service.has(option::PAIRED | option::PER_DATAGRAM) {
+        return None;
     }
-    let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, v6, hash);
-    let lookup = maglev::find(tables, service, entry_hash).ok()?;
-    let is_forwarded = || !tables.peer_of_mac(packet.source_mac).unwrap_or(ForwardedBy::NONE).is_none();
-    let from_client = || (!is_forwarded()).then_some(ForwardedBy::NONE);
-    // Any flow entry is accepted here. `select_path` checks below whether its backend is in the right pool.
-    let mut decision = decide(tables, node, &lookup, hash, packet, from_client, |_, _| true)?;
-    if let Decision::New(location, backend, version) = &mut decision {
-        // Headless forwarding may have sent its flow to a peer.
-        if node.was_headless != 0 && !packet.is_syn() {
-            return None;
-        }
-        // Only the slow path runs the schedule stage.
-        if service.has(option::SCHEDULED) {
-            return None;
-        }
-        // The slow path decides where a connection goes that needs an entry and cannot get one.
-        if needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, service.id, location) {
-            return None;
-        }
-        if service.has_override() {
-            let pool = canary::canary_pool(tables, service, entry_hash, &packet.tuple.src).unwrap_or(service.pool);
-            let lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash).ok()?;
-            *backend = lookup.maglev_entry.backend_for(lookup.opens_flow(tables, packet), *version);
-        }
-    }
+    let hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
+    balance(frame, tables, node, service, packet, hash)
+}
 
-    let (path, backend, rank) = match decision {
-        Decision::Forward(node) => (tables.peer(node)?, 0, 0),
-        Decision::Untracked(id) | Decision::New(_, id, _) => {
-            select_path(tables, service, packet, id, |_| service.has_override())?
+/// Sends a packet to the backend of its Maglev entry, or of its established flow.
+#[inline(always)]
+fn balance<F: Frame, T: Subprograms>(
+    frame: &mut F,
+    tables: &T,
+    node: &LocalNode,
+    service: &Service,
+    packet: &Packet,
+    hash: FlowHash,
+) -> Option<Verdict> {
+    let (target, link) = if let Some(backend) = untracked_backend(tables, node, service, packet, hash) {
+        let target = select_target(tables, service, packet, backend, |_| false)?;
+        let link = link_to(frame, tables, packet, target.path)?;
+        if may_reply_to_denial(node) {
+            return None;
         }
-        Decision::Known(_, found) => {
-            if service.has(option::SCHEDULED) && !schedule::keeps_open(packet, found.entry) {
-                return None;
-            }
-            // A backend of another pool counts as draining, so a SYN may leave it.
-            let stays = |pool| !packet.is_syn() && old_flow::stays_in_pool(tables, service, packet, pool);
-            select_path(tables, service, packet, found.entry.backend(), stays)?
+        let decision = Decision::Untracked(backend);
+        if let Err(deny_reason) = commit(tables, node, service, packet, &decision, || is_forwarded(tables, packet)) {
+            return deny(tables, service, packet, deny_reason);
         }
-        Decision::Reopened(..) | Decision::ForwardFinal(_) | Decision::Reset(_) => return None,
+        (target, link)
+    } else if let Some(flow) = EstablishedFlow::find(tables, packet, hash)
+        && let Some(target) = flow.target(tables, node, service, packet, hash)
+    {
+        let link = link_to(frame, tables, packet, target.path)?;
+        flow.stamp(tables, node, packet.v6, tables.timestamp());
+        (target, link)
+    } else {
+        return tables.track(frame, service);
     };
-    let link = match path.kind {
-        kind::L2 | kind::NAT | kind::IPIP | kind::GUE | kind::NODE => Link::of(tables, packet, path).ok()?,
+    Some(deliver(frame, tables, service, packet, &target, &link, hash))
+}
+
+/// Returns the backend of a packet's Maglev entry. `None` if its flow is tracked.
+#[inline(always)]
+fn untracked_backend<T: Tables>(
+    tables: &T,
+    node: &LocalNode,
+    service: &Service,
+    packet: &Packet,
+    hash: FlowHash,
+) -> Option<u16> {
+    if service.tracking != 0 {
+        return None;
+    }
+    let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, hash);
+    let entry = maglev::find(tables, service, entry_hash).ok()?.maglev_entry;
+    (!entry.is_migrating()).then_some(entry.backend())
+}
+
+/// Returns the link-layer addresses for a path. `None` if only the slow path can send the packet there.
+#[inline(always)]
+fn link_to<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet, path: &Path) -> Option<Link> {
+    match path.kind {
+        // The sender has left the checksum to offloading.
+        kind::NAT if nat::unfinished::is_unfinished(frame, &parse::with_offsets(frame, packet)) => None,
+        kind::L2 | kind::NAT | kind::IPIP | kind::GUE | kind::NODE => Link::of(tables, packet, path).ok(),
         // The kernel gets the frame as it is.
-        kind::LOCAL => Link::new(0, 0),
-        _ => return None,
-    };
-    // `commit` may deny the packet, and only the slow path can build the reply.
-    if node.reply_to_denied != 0 && node.limits_new_flows() {
-        return None;
+        kind::LOCAL => Some(Link::new(0, 0)),
+        _ => None,
     }
-    // Only the slow path handles a checksum that the sender has left to offloading.
-    if path.kind == kind::NAT && nat::unfinished::is_unfinished(frame, &parse::with_offsets(frame, packet)) {
-        return None;
-    }
+}
 
-    // From here on, packet and tables are changed, so the fast path must finish the packet.
-    let is_recorded = match commit(tables, node, service, packet, &decision, is_forwarded) {
-        Ok(is_recorded) => is_recorded,
-        Err(deny_reason) => {
-            tables.count(deny_reason.reason());
-            tables.count_denied(DeniedKey::new(service.id, admission::class(service, packet), deny_reason));
-            return Some(Verdict { reason: deny_reason.reason(), interface: ingress });
-        }
-    };
-    // Another CPU has filled the bucket since `has_room`. Nothing has changed, but the SYN counts twice against the
-    // rate limits.
-    if !is_recorded && needs_entry(service, &lookup, packet) {
-        return None;
-    }
-    // Both cases of `path::opens_connection` are in branches that other packets do not take.
-    if matches!(decision, Decision::New(..)) && is_recorded && path::counts_flows(service, packet) {
-        tables.count_connection(service.id, backend);
-    }
+#[inline(always)]
+fn is_forwarded<T: Tables>(tables: &T, packet: &Packet) -> bool {
+    !tables.peer_of_mac(packet.source_mac).unwrap_or(ForwardedBy::NONE).is_none()
+}
+
+/// Whether admission may deny a packet with a reply, which only the slow path can build.
+#[inline(always)]
+fn may_reply_to_denial(node: &LocalNode) -> bool {
+    node.reply_to_denied != 0 && node.limits_new_flows()
+}
+
+/// Drops a packet that admission has denied.
+#[inline(always)]
+fn deny<T: Tables>(tables: &T, service: &Service, packet: &Packet, deny_reason: DenyReason) -> Option<Verdict> {
+    let (ingress, _) = tables.ingress()?;
+    tables.count_denied(DeniedKey::new(service.id, admission::class(service, packet), deny_reason));
+    Some(finish(tables, deny_reason.reason(), ingress))
+}
+
+/// Samples an admitted packet for the passive check, sends it, and counts it.
+#[inline(always)]
+fn deliver<F: Frame, T: Subprograms>(
+    frame: &mut F,
+    tables: &T,
+    service: &Service,
+    packet: &Packet,
+    &Target { path, backend, rank }: &Target<'_>,
+    link: &Link,
+    hash: FlowHash,
+) -> Verdict {
     if backend != 0 && passive_check::is_relevant(packet, path) {
         if packet.is_syn() {
             if queue::holds_syn(tables, service.id, path) {
-                return Some(finish(tables, Reason::ConnectionQueued, 0));
+                return finish(tables, Reason::ConnectionQueued, 0);
             }
             tables.count_connection(service.id, backend);
         }
         let target = SampleTarget::new(service.id, backend, rank);
         passive_check::record_request(frame, tables, &parse::with_hidden_offsets(frame, packet), target);
     }
-    if path.kind != kind::LOCAL && send(frame, packet, path, &link, hash, v6).is_none() {
-        return Some(finish(tables, Reason::ResizeFailed, ingress));
+    if path.kind != kind::LOCAL && send(frame, packet, path, link, hash, packet.v6).is_none() {
+        return finish(tables, Reason::ResizeFailed, 0);
     }
     tables.count_service(service.id, u64::from(packet.l3_len));
     let reason = if backend == 0 {
@@ -187,13 +209,7 @@ fn serve<F: Frame, T: Subprograms>(
         tables.count_backend(backend, rank, u64::from(packet.l3_len));
         if path.kind == kind::LOCAL { Reason::Delivered } else { Reason::Served }
     };
-    Some(finish(tables, reason, path.interface))
-}
-
-/// Whether the packet opens a connection whose later packets find its backend only by a flow entry.
-#[inline(always)]
-fn needs_entry(service: &Service, lookup: &MaglevLookup, packet: &Packet) -> bool {
-    packet.is_syn() && (lookup.maglev_entry.is_migrating() || service.has_override())
+    finish(tables, reason, path.interface)
 }
 
 /// Rewrites the packet for its path. `None` if the frame cannot be resized.
@@ -229,27 +245,4 @@ fn may_be_handled<T: Tables>(
     let between_nodes = packet.tuple.protocol == protocol::UDP
         && (packet.tuple.dport == FORWARD_PORT.to_be() || packet.tuple.dport == HEARTBEAT_PORT.to_be());
     Some(node.prefixes != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0)
-}
-
-/// Runs the path stage. Returns the path, the backend's id and the path's rank for a backend that keeps the packet's
-/// flow. `allows_pool` is asked if the backend is not in the service's pool.
-#[inline(always)]
-fn select_path<'a, T: Tables>(
-    tables: &'a T,
-    service: &Service,
-    packet: &Packet,
-    id: u16,
-    allows_pool: impl Fn(u16) -> bool,
-) -> Option<(&'a Path, u16, u8)> {
-    let backend = tables.backend(id)?;
-    // Most backends are active. Their state is 0, which is cheaper to test than `may_leave`.
-    if id == 0
-        || backend.pool != service.pool && !allows_pool(backend.pool)
-        || backend.may_be_closed_for(service)
-        || backend.state != 0 && old_flow::may_leave(backend.state, packet.tuple.protocol == protocol::TCP)
-    {
-        return None;
-    }
-    let choice = path::first_alive(tables, &backend)?;
-    Some((tables.path(choice.path)?, id, choice.rank))
 }

@@ -1,30 +1,24 @@
-//! The fast path for flows that have their source port: one program for requests, and one for replies.
-//!
-//! Both take their rules from the [source NAT stage](crate::pipeline::snat). They leave SYNs, resets and whatever needs a
-//! response to the slow path, and return `None` for those before they change anything.
+//! The [short rule](crate::pipeline::established) with source NAT: one program for requests, and one for replies. Both
+//! return `None` for any other packet, before they change anything.
 
-use super::{finish, parse, select_path};
+use super::{finish, parse};
 use crate::flow_hash::FlowHash;
 use crate::packet::headers::ethertype;
-use crate::packet::{Frame, Packet, Tuple, protocol, tcp};
-use crate::pipeline::decide::{Decision, decide};
-use crate::pipeline::maglev::MaglevLookup;
+use crate::packet::{Frame, Packet, Tuple};
+use crate::pipeline::established::{self, EstablishedFlow};
 use crate::pipeline::nat::{rewrite, unfinished};
-use crate::pipeline::snat::{known_flow, mtu};
+use crate::pipeline::path::Target;
+use crate::pipeline::snat::mtu;
+use crate::pipeline::snat::open_claim::OpenClaim;
 use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::transmit::{self, Link};
-use crate::pipeline::{PacketContext, admission, flow, old_flow, path, schedule};
+use crate::pipeline::{PacketContext, flow, passive_check};
 use crate::reason::{Reason, Verdict};
-use crate::tables::flow::FlowEntry;
+use crate::tables::Tables;
 use crate::tables::nat::REPLY_COUNTER;
-use crate::tables::passive_check::{SampleKey, SampleTarget};
+use crate::tables::passive_check::SampleTarget;
 use crate::tables::path::kind;
-use crate::tables::service::option;
-use crate::tables::{ForwardedBy, LocalNode, MaglevEntry, Service, Tables};
-
-/// New flows go to the slow path, so no Maglev entry is needed.
-const TRACKED: MaglevLookup =
-    MaglevLookup { maglev_entry: MaglevEntry::new(0, 0, false), migrating_until: 0, needs_owner: true };
+use crate::verifier::barrier_ref;
 
 /// Processes a packet for the service in its context. `None`: the slow path must process it.
 #[inline(always)]
@@ -60,79 +54,33 @@ fn serve_request<F: Frame, T: Subprograms>(
     packet: &Packet,
 ) -> Option<Verdict> {
     let node = tables.node()?;
-    let service = context.service?;
-    if node.limits_new_flows() && (packet.is_syn() || admission::any(tables, node, &service, packet).is_err()) {
-        return None;
-    }
+    let service = context.service.as_ref()?;
     let hash = FlowHash::of(&node.hash_key, &packet.tuple, packet.v6);
-    let hash = service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6);
-    if tables.slot(hash.slot(node.slot_mask))?.ranks[0] == node.id {
-        flow::prefetch(tables, packet.v6, hash);
-    }
-    let from_client = || tables.peer_of_mac(packet.source_mac).is_none().then_some(ForwardedBy::NONE);
-    match decide(tables, node, &TRACKED, hash, packet, from_client, |_, _| true)? {
-        Decision::Forward(owner) => forward(frame, tables, &service, packet, owner),
-        Decision::Known(location, found) if !path::is_syn_or_rst(packet) => {
-            context.snat.flow_index = location.index_of(found);
-            context.snat.fingerprint = hash.flow_bits();
-            translate_request(frame, tables, node, context, packet, found.entry)
-        }
-        _ => None,
-    }
-}
-
-#[inline(always)]
-fn forward<F: Frame, T: Tables>(
-    frame: &mut F,
-    tables: &T,
-    service: &Service,
-    packet: &Packet,
-    owner: u8,
-) -> Option<Verdict> {
-    let path = tables.peer(owner).filter(|path| path.kind == kind::L2)?;
-    let link = Link::of(tables, packet, path).ok()?;
-    let packet = &parse::with_hidden_offsets(frame, packet);
-    if transmit::send_without_tunnel(frame, packet, &link, path.vlan, packet.v6).is_none() {
-        return Some(finish(tables, Reason::ResizeFailed, 0));
-    }
-    tables.count_service(service.id, packet.l3_len.into());
-    Some(finish(tables, Reason::Forwarded, path.interface))
-}
-
-/// Sends a request of the flow in the context to its backend.
-#[inline(always)]
-fn translate_request<F: Frame, T: Subprograms>(
-    frame: &mut F,
-    tables: &T,
-    node: &LocalNode,
-    context: &mut PacketContext,
-    packet: &Packet,
-    entry: FlowEntry,
-) -> Option<Verdict> {
-    let service = context.service?;
-    if service.has(option::SCHEDULED) && !schedule::keeps_open(packet, entry) {
+    flow::prefetch_record(tables, packet.v6, hash);
+    let (flow, Target { path, backend, rank }) = if let Some(flow) = EstablishedFlow::find(tables, packet, hash)
+        && let Some(target) = flow.target(tables, node, service, packet, hash)
+    {
+        (flow, target)
+    } else if established::is_owner(tables, node, service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6))? {
         return None;
-    }
-    let stays = |pool| old_flow::stays_in_pool(tables, &service, packet, pool);
-    let (path, backend, rank) = select_path(tables, &service, packet, entry.backend(), stays)?;
+    } else {
+        return tables.track(frame, service);
+    };
+    let claim = OpenClaim::of_request(tables, node, packet, hash, &flow, path, &mut context.translated)?;
     let link = Link::of(tables, packet, path).ok()?;
     let packet = &parse::with_hidden_offsets(frame, packet);
     if path.kind != kind::SNAT || unfinished::is_unfinished(frame, packet) {
         return None;
     }
-    let claim = known_flow::track_request(frame, tables, node, context, packet, path)?;
+    let now = tables.timestamp();
+    claim.track_request(frame, node, packet, now.seconds)?;
 
-    // From here on, packet and tables are changed, so the fast path must finish the packet.
-    if known_flow::commit(tables, node, claim, context).is_err() {
-        return Some(finish(tables, Reason::SnatContention, 0));
+    // The claim has changed, so the fast path must finish the packet.
+    flow.stamp(tables, node, packet.v6, now);
+    if passive_check::is_relevant(packet, path) {
+        passive_check::record_request(frame, tables, packet, SampleTarget::new(service.id, backend, rank));
     }
-    // The slow path has had a connection's SYN. Any datagram may begin a sample, since many clients keep their port.
-    let flags = context.packet.tcp_flags;
-    if flags & (tcp::PSH | tcp::FIN) != 0 || context.packet.tuple.protocol == protocol::UDP {
-        let target = SampleTarget::new(service.id, backend, rank);
-        tables.update_sample(SampleKey::new(&packet.tuple, backend), target, flags, context.snat.segment.ack.to_be());
-    }
-    if send(frame, packet, &context.translated, &link, path.vlan).is_none() {
+    if send(frame, packet, barrier_ref(&mut context.translated), &link, path.vlan).is_none() {
         return Some(finish(tables, Reason::ResizeFailed, 0));
     }
     tables.count_service(service.id, packet.l3_len.into());
@@ -147,9 +95,12 @@ fn translate_reply<F: Frame, T: Tables>(
     context: &mut PacketContext,
     packet: &Packet,
 ) -> Option<Verdict> {
+    if established::opens_or_closes(packet) {
+        return None;
+    }
     let node = tables.node()?;
+    let (claim, flow) = OpenClaim::of_reply(tables, node, packet, &mut context.translated)?;
     let packet = &parse::with_hidden_offsets(frame, packet);
-    let claim = known_flow::track_reply(frame, tables, node, context, packet)?;
     let route = tables.client_route(&context.translated.dst, packet.v6);
     if !route.is_direct()
         || u32::from(packet.l3_len) > tables.segment(route.interface(), route.vlan())?.mtu
@@ -158,12 +109,16 @@ fn translate_reply<F: Frame, T: Tables>(
         return None;
     }
     let link = Link::new(route.mac(), tables.interface(route.interface())?.mac);
+    let now = tables.timestamp();
+    claim.track_reply(frame, node, packet, now.seconds)?;
 
-    // From here on, tables are changed, so the fast path must finish the packet.
-    if known_flow::commit_reply(tables, node, claim, context).is_err() {
-        return Some(finish(tables, Reason::SnatContention, 0));
+    // The claim has changed, so the fast path must finish the packet.
+    flow.stamp(tables, node, packet.v6, now);
+    let backend = flow.entry.backend();
+    if passive_check::is_response(packet) {
+        passive_check::record_response(tables, &context.translated.reversed(), backend, packet.tcp_flags);
     }
-    tables.count_backend(context.snat.backend, REPLY_COUNTER, packet.l3_len.into());
+    tables.count_backend(backend, REPLY_COUNTER, packet.l3_len.into());
     mtu::allow_fragmentation(frame, packet);
     if send(frame, packet, &context.translated, &link, route.vlan()).is_none() {
         return Some(finish(tables, Reason::ResizeFailed, 0));

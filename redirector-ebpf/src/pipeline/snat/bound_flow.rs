@@ -95,17 +95,7 @@ pub(super) fn claim<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Op
 /// Starts the update of the packet's flow. `None` unless the port in the context still belongs to this flow.
 #[inline(always)]
 pub(super) fn start_update<T: Tables>(tables: &T, context: &mut PacketContext, binding: Binding) -> Option<()> {
-    start_update_of(tables, claim(tables, context)?, context, binding)
-}
-
-/// As [`start_update`], for a caller that has the claim.
-#[inline(always)]
-pub(super) fn start_update_of<T: Tables>(
-    tables: &T,
-    claim: &Claim,
-    context: &mut PacketContext,
-    binding: Binding,
-) -> Option<()> {
+    let claim = claim(tables, context)?;
     let state = claim.state();
     if !is_own(claim, state, context) || state.remaining_s(tables.timestamp().seconds) == 0 {
         return None;
@@ -133,16 +123,14 @@ fn is_own(claim: &Claim, state: ClaimState, context: &PacketContext) -> bool {
 /// # Errors
 /// [`Reason::SnatContention`] if the flow has lost its entry or its port since the update began.
 #[inline(always)]
-pub(in crate::pipeline) fn commit<T: Tables>(
+pub(super) fn commit<T: Tables>(
     tables: &T,
     node: &LocalNode,
     claim: &Claim,
     context: &mut PacketContext,
 ) -> StageResult<()> {
     let update = &mut context.snat.update;
-    if update.numbers != update.old_numbers {
-        claim.replace_numbers(update.old_numbers, update.numbers);
-    }
+    claim.replace_numbers(update.old_numbers, update.numbers);
     if update.action == Action::Pass {
         if update.phase.is_unanswered() {
             claim.replace_state(update.old_state, update.old_state.with_phase(update.phase));

@@ -22,8 +22,8 @@
 mod bound_flow;
 mod fragments;
 mod identification;
-pub(super) mod known_flow;
 pub(super) mod mtu;
+pub(super) mod open_claim;
 mod ports;
 mod reply;
 mod request;

@@ -98,12 +98,7 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
 
 /// Writes the update of a reply that passes.
 #[inline(always)]
-pub(in crate::pipeline) fn commit<T: Tables>(
-    tables: &T,
-    node: &LocalNode,
-    claim: &Claim,
-    context: &mut PacketContext,
-) -> StageResult<()> {
+fn commit<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &mut PacketContext) -> StageResult<()> {
     bound_flow::commit(tables, node, claim, context)?;
     let context = barrier_ref(context);
     if context.snat.update.binding.has(Binding::BACKEND_FIN) && context.packet.tcp_flags & FIN != 0 {
@@ -151,8 +146,8 @@ fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContex
     let flow = BoundFlow::read(tables, context).ok()?;
     context.snat.backend = flow.entry.backend();
     bound_flow::start_update(tables, context, flow.binding())?;
-    let context = barrier_ref(context);
-    has_reply_tuple(tables, node, context, &context.packet)?.then_some(())
+    let PacketContext { packet, translated, snat, .. } = barrier_ref(context);
+    has_reply_tuple(tables, node, packet, translated, snat.update.binding, snat.backend)?.then_some(())
 }
 
 /// Whether the flow that was found has the packet's tuple. Ports of other backends and addresses share its place.
@@ -160,16 +155,17 @@ fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContex
 pub(super) fn has_reply_tuple<T: Tables>(
     tables: &T,
     node: &LocalNode,
-    context: &PacketContext,
     packet: &Packet,
+    translated: &Tuple,
+    binding: Binding,
+    backend: u16,
 ) -> Option<bool> {
     let Packet { tuple, v6, .. } = packet;
-    let binding = context.snat.update.binding;
-    let path = path_to(tables, context.snat.backend)?;
+    let path = path_to(tables, backend)?;
     Some(
         binding.port().to_be() == tuple.dport
-            && context.translated.protocol == tuple.protocol
-            && path.backend_port(context.translated.sport) == tuple.sport
+            && translated.protocol == tuple.protocol
+            && path.backend_port(translated.sport) == tuple.sport
             && path.remote.same(&tuple.src)
             && node.snat_sources.address_of(binding, *v6)?.same(&tuple.dst),
     )
@@ -177,7 +173,7 @@ pub(super) fn has_reply_tuple<T: Tables>(
 
 /// Applies the rules of the packet's protocol to the update in its context.
 #[inline(always)]
-pub(super) fn track<T: Tables>(tables: &T, flow: &BoundFlow<'_>, context: &mut PacketContext) {
+fn track<T: Tables>(tables: &T, flow: &BoundFlow<'_>, context: &mut PacketContext) {
     let packet = &context.packet;
     let segment = &context.snat.segment;
     let update = &mut context.snat.update;
@@ -264,7 +260,7 @@ fn may_peer_have_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<
 
 /// Whether this node may translate a reply in place of the member that has bound its flow.
 #[inline(always)]
-pub(super) fn may_translate_replica<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+fn may_translate_replica<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     let packet = &context.packet;
     let member = context.snat.member;
     if packet.tcp_flags & SYN != 0 {
@@ -280,7 +276,7 @@ pub(super) fn may_translate_replica<T: Tables>(tables: &T, context: &PacketConte
 
 /// Whether a peer is alive, and neither syncs nor drains.
 #[inline(always)]
-fn is_serving<T: Tables>(tables: &T, peer: u8) -> Option<bool> {
+pub(super) fn is_serving<T: Tables>(tables: &T, peer: u8) -> Option<bool> {
     let heard = tables.link_rx(link(peer, tables.peer(peer)?.interface))?;
     Some(tables.alive()?.is_alive(peer) && NodeStatus::of(heard.node_status.load()).state == state::ACTIVE)
 }

@@ -3,6 +3,7 @@
 use super::bound_flow::{self, BoundFlow};
 use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
+use crate::packet::tcp::{FIN, RST};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::{Destination, reject};
@@ -38,6 +39,9 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
         return Ok(destination);
     }
 
+    let context = barrier_ref(context);
+    context.snat.segment.may_follow_unseen_data =
+        context.packet.tcp_flags & (FIN | RST) != 0 && !context.forwarded_by(tables).is_none();
     track(tables, &BoundFlow::read(tables, barrier_ref(context))?, context);
     let context = barrier_ref(context);
     match context.snat.update.action {
@@ -123,7 +127,7 @@ fn use_binding<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCont
 
 /// A flow that opens again keeps its port, unless that is a peer's: the peer may give it to another client.
 #[inline(always)]
-pub(super) fn keeps_port(node: &LocalNode, flow: &BoundFlow<'_>, binding: Binding) -> bool {
+fn keeps_port(node: &LocalNode, flow: &BoundFlow<'_>, binding: Binding) -> bool {
     flow.entry.is_assured() || binding.member() == node.id
 }
 
@@ -242,7 +246,7 @@ fn reset_lost_connection<T: Tables>(tables: &T, context: &PacketContext) -> Stag
 
 /// Applies the rules of the packet's protocol to the update in its context.
 #[inline(always)]
-pub(super) fn track<T: Tables>(tables: &T, flow: &BoundFlow<'_>, context: &mut PacketContext) {
+fn track<T: Tables>(tables: &T, flow: &BoundFlow<'_>, context: &mut PacketContext) {
     let has_one_reply = has_one_reply(context);
     let packet = &context.packet;
     let update = &mut context.snat.update;

@@ -13,6 +13,10 @@
 //! that the other end expects (RFC 5961, section 3.2). A node learns the numbers from the backend. One that has only a
 //! replica ignores a client's FIN or RST until the backend has sent.
 //!
+//! A peer that serves from its replica forwards only the client's FIN or RST, which may be ahead of what the backend has
+//! acknowledged. Such a FIN counts if its acknowledgement number is exact, which is as hard to guess. Such a RST counts as
+//! a retransmission does below.
+//!
 //! A backend that gives up on a vanished client may send neither: its FIN waits behind the unacknowledged data. So the phase
 //! shows whether a retransmission is [unanswered](Phase::is_unanswered), and the agent ends a connection that stays so.
 
@@ -43,6 +47,12 @@ impl Segment {
         self.end.wrapping_sub(self.seq) == u32::from(self.has(FIN))
     }
 
+    /// Whether only data that a peer has served can lie between the known numbers and this segment.
+    #[inline(always)]
+    fn follows_unseen_data(&self, known: SequenceNumbers) -> bool {
+        self.may_follow_unseen_data && self.seq.wrapping_sub(known.client) < WINDOW
+    }
+
     /// Whether a backend in TIME_WAIT accepts this SYN at once (RFC 6191). Otherwise the client loses a second.
     #[inline(always)]
     pub(super) fn ends_time_wait(&self, old: SequenceNumbers) -> bool {
@@ -71,6 +81,21 @@ pub(super) fn read_segment<F: Frame>(frame: &F, packet: &Packet, segment: &mut S
         segment.timestamp = read_timestamp(frame, usize::from(packet.l4) + size_of::<Tcp>())?;
     }
     Some(())
+}
+
+/// Reads a segment without SYN, FIN or RST, whose options do not matter.
+#[inline(always)]
+pub(super) fn read_without_options<F: Frame>(frame: &F, packet: &Packet) -> Option<Segment> {
+    let header: Tcp = frame.read(packet.l4.into())?;
+    // Without the other flags, the compiler drops their branches.
+    let header = Tcp { flags: header.flags & ACK, ..header };
+    Some(Segment {
+        flags: header.flags,
+        seq: u32::from_be(header.seq),
+        end: packet.next_sequence(&header),
+        ack: u32::from_be(header.ack),
+        ..Segment::default()
+    })
 }
 
 #[inline(always)]
@@ -156,21 +181,27 @@ fn track_client_reset(update: &mut Update, segment: &Segment) {
     // After a FIN, some stacks reset with the number of that FIN. Linux accepts it.
     let behind = update.numbers.client.wrapping_sub(segment.seq);
     if update.numbers.are_known() && behind <= u32::from(update.phase == Phase::CLIENT_FIN) {
-        finish(update, Phase::CLOSED);
-    } else {
-        update.action = Action::Pass;
+        return finish(update, Phase::CLOSED);
     }
+    update.action = Action::Pass;
+    if segment.follows_unseen_data(update.numbers) {
+        update.phase = update.phase.unanswered();
+    }
+}
+
+/// Returns the numbers after a client's segment. `None` if it does not fit them.
+#[inline(always)]
+pub(super) fn after_client_data(known: SequenceNumbers, segment: &Segment) -> Option<SequenceNumbers> {
+    let is_in_order = known.client.wrapping_sub(segment.seq) <= segment.end.wrapping_sub(segment.seq)
+        || segment.follows_unseen_data(known) && segment.ack == known.backend;
+    let has_valid_ack = segment.has(ACK) && known.backend.wrapping_sub(segment.ack) < WINDOW;
+    (known.are_known() && is_in_order && has_valid_ack).then_some(SequenceNumbers { client: segment.end, ..known })
 }
 
 #[inline(always)]
 fn track_client_data(update: &mut Update, segment: &Segment) {
-    let numbers = update.numbers;
-    let is_in_order = numbers.client.wrapping_sub(segment.seq) <= segment.end.wrapping_sub(segment.seq);
-    let has_valid_ack = segment.has(ACK) && numbers.backend.wrapping_sub(segment.ack) < WINDOW;
-    if !numbers.are_known() || !is_in_order || !has_valid_ack {
-        return;
-    }
-    update.numbers.client = segment.end;
+    let Some(numbers) = after_client_data(update.numbers, segment) else { return };
+    update.numbers = numbers;
     if segment.has(FIN) {
         update.phase = Phase::CLIENT_FIN;
     }
@@ -233,17 +264,13 @@ fn track_handshake_reply(update: &mut Update, segment: &Segment) {
 #[inline(always)]
 fn track_backend_data(update: &mut Update, segment: &Segment) {
     let known = update.numbers;
-    if !segment.has(ACK) || known.are_known() && !is_plausible(segment, known) {
+    let Some(numbers) = after_backend_data(known, segment) else {
         // Another node may have translated the connection for a while, so the segment may be genuine.
         let keeps_flow = !segment.has(FIN) && !update.binding.has(Binding::BACKEND_FIN);
         update.action = if keeps_flow { Action::Refresh } else { Action::Pass };
         return;
-    }
-    update.numbers = if known.are_known() {
-        SequenceNumbers { client: later(known.client, segment.ack), backend: later(known.backend, segment.end) }
-    } else {
-        SequenceNumbers { client: segment.ack, backend: segment.end }
     };
+    update.numbers = numbers;
 
     if segment.has(FIN) && update.phase == Phase::CLIENT_FIN {
         // A backend that has not seen the client's FIN yet has closed first, as far as it knows.
@@ -255,9 +282,29 @@ fn track_backend_data(update: &mut Update, segment: &Segment) {
         update.action = Action::Pass;
     } else if segment.has(FIN) {
         update.binding = update.binding.with(Binding::BACKEND_FIN);
-    } else if is_after(known.backend, segment.seq) && known.are_known() {
+    } else if is_retransmission(known, segment) {
         update.phase = update.phase.unanswered();
     }
+}
+
+/// Returns the numbers after a backend's segment. `None` if it does not fit them.
+#[inline(always)]
+pub(super) fn after_backend_data(known: SequenceNumbers, segment: &Segment) -> Option<SequenceNumbers> {
+    if !segment.has(ACK) {
+        None
+    } else if !known.are_known() {
+        Some(SequenceNumbers { client: segment.ack, backend: segment.end })
+    } else if is_plausible(segment, known) {
+        Some(SequenceNumbers { client: later(known.client, segment.ack), backend: later(known.backend, segment.end) })
+    } else {
+        None
+    }
+}
+
+/// Whether a backend's segment is a retransmission or a probe.
+#[inline(always)]
+pub(super) fn is_retransmission(known: SequenceNumbers, segment: &Segment) -> bool {
+    is_after(known.backend, segment.seq) && known.are_known()
 }
 
 /// Whether a backend's segment fits the known numbers. A FIN may follow lost data, but the client ignores one before the

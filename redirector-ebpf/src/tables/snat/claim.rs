@@ -84,7 +84,9 @@ impl Claim {
     /// Replaces the sequence numbers, unless another packet has. The next packet then corrects them.
     #[inline(always)]
     pub fn replace_numbers(&self, old: SequenceNumbers, new: SequenceNumbers) {
-        self.numbers.compare_exchange(old.word(), new.word());
+        if new != old {
+            self.numbers.compare_exchange(old.word(), new.word());
+        }
     }
 
     /// Gives it to another flow, unless its state has changed. Returns whether it did.

@@ -1,6 +1,6 @@
 //! The programs that the fast paths of all interfaces share, and which of them a configuration needs.
 //!
-//! Verifying them is most of the cost of a start, and a site with DSR needs only two of the eight.
+//! Verifying them is most of the cost of a start, and a site with DSR needs only three of the nine.
 
 use std::ops::{BitOr, BitOrAssign, Sub};
 use std::path::Path;
@@ -20,6 +20,7 @@ const SHARED_PROGRAMS: [(u32, &str); program::COUNT] = [
     (program::SCHEDULE, "redirector_schedule"),
     (program::SLOW_PATH, "redirector_slow"),
     (program::NAT_REPLY, "redirector_nat_reply"),
+    (program::OWNER, "redirector_owner"),
     (program::SNAT_REQUEST, "redirector_request"),
     (program::SNAT_REPLY, "redirector_reply"),
 ];
@@ -32,7 +33,7 @@ impl ProgramSet {
     /// All shared programs.
     pub const ALL: Self = Self((1 << program::COUNT) - 1);
     /// The programs that every node needs.
-    pub(super) const BASE: Self = Self(1 << program::SLOW_PATH | 1 << program::TRANSMIT);
+    pub(super) const BASE: Self = Self(1 << program::OWNER | 1 << program::SLOW_PATH | 1 << program::TRANSMIT);
 
     const NAT: Self = Self(1 << program::NAT | 1 << program::NAT_REPLY);
     const SNAT: Self =

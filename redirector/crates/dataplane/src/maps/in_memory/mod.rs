@@ -16,8 +16,8 @@ use redirector_ebpf::packet::{Address, Frame, Tuple};
 use redirector_ebpf::pipeline::fast_path;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, headless, mark, nat, neighbour, passive_check,
-    path, process_packet, redispatch, reroute, schedule, service, snat, transmit_packet,
+    PacketContext, admission, backend_search, canary, client_sequence, established, headless, mark, nat, neighbour,
+    passive_check, path, process_packet, redispatch, reroute, schedule, service, snat, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
@@ -553,6 +553,14 @@ impl Subprograms for MemoryTables {
 
     fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict> {
         fast_path::snat::reply(frame, self, &mut PacketContext::default())
+    }
+
+    fn track<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict> {
+        fast_path::tracking::run(frame, self, service)
+    }
+
+    fn is_served_here(&self, context: &PacketContext) -> bool {
+        established::is_served_here(self, context)
     }
 
     fn is_snat_backend(&self, backend: u16) -> bool {

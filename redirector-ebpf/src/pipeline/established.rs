@@ -1,0 +1,176 @@
+//! The short rule: a packet of an established flow goes to the backend in its entry, from the node where it arrives.
+//!
+//! The owner still opens and closes each flow, and gets all packets for a backend that drains or has failed. Another node
+//! serves from its replica, unless that could do harm:
+//!
+//! | risk | the packet goes to the owner |
+//! |---|---|
+//! | the replica gets no updates, or the owner does not learn that the flow is alive | without the agent's [lease](crate::tables::LocalStatus::replica_lease_until), or outside the slot's ranks |
+//! | the client has reused its port | once this node has [forwarded](distrust_replica) a SYN, FIN or RST |
+//! | that SYN has overtaken the replica | while the replica is younger than [`REPLICA_DELAY_NS`] |
+//! | the owner matches requests with replies | if it is a datagram with NAT, or may respond to a tickle ACK |
+//!
+//! The serving node stamps its own entry, and its agent refreshes the other copies. A stamp of the current second thus
+//! shows that these checks have just passed, so most packets skip them.
+
+use super::context::PacketContext;
+use super::flow;
+use super::owner::Owners;
+use super::path::{self, Target};
+use super::transmit::Link;
+use super::{admission, connection_count, old_flow};
+use crate::atomic::SharedU64;
+use crate::flow_hash::FlowHash;
+use crate::packet::{Packet, PacketKind, protocol, tcp};
+use crate::tables::flow::{FlowEntry, Timestamp};
+use crate::tables::path::{REPLICA_DELAY_NS, kind};
+use crate::tables::{BackendState, LocalNode, Path, Service, Tables};
+
+/// With source NAT, the owner may send a tickle ACK after this many idle seconds. It resets the connection unless it sees
+/// the client's response.
+pub const TICKLE_IDLE_MIN_S: u64 = 120;
+
+/// The entry of an established flow.
+#[derive(Clone, Copy)]
+pub(super) struct EstablishedFlow<'a> {
+    word: &'a SharedU64,
+    /// Index of its record.
+    pub(super) index: u32,
+    pub(super) entry: FlowEntry,
+}
+
+impl<'a> EstablishedFlow<'a> {
+    /// Looks up the flow of a packet. `None` unless it is established before and after that packet.
+    #[inline(always)]
+    pub(super) fn find<T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> Option<Self> {
+        if opens_or_closes(packet) {
+            return None;
+        }
+        // Without flags, the compiler drops the branches for SYNs.
+        let packet = &Packet { tcp_flags: 0, ..*packet };
+        let location = flow::locate(tables, packet, hash).ok()?;
+        let found = flow::find(tables, &location, packet)?;
+        let flow = Self { word: location.word_of(found), index: location.index_of(found), entry: found.entry };
+        flow.entry.is_established().then_some(flow)
+    }
+
+    /// Reads the entry of a record. `None` unless it is established.
+    #[inline(always)]
+    pub(super) fn at<T: Tables>(tables: &'a T, v6: bool, index: u32) -> Option<Self> {
+        let word = connection_count::entry_word(tables, v6, index)?;
+        let entry = FlowEntry(word.load());
+        entry.is_established().then_some(Self { word, index, entry })
+    }
+
+    /// Returns where this node sends a packet of the flow. `None`: the owner's rules apply.
+    #[inline(always)]
+    pub(super) fn target<T: Tables>(
+        &self,
+        tables: &'a T,
+        node: &LocalNode,
+        service: &Service,
+        packet: &Packet,
+        hash: FlowHash,
+    ) -> Option<Target<'a>> {
+        admission::any(tables, node, service, packet).ok()?;
+        let stays = |pool| old_flow::stays_in_pool(tables, service, packet, pool);
+        let target = path::select_target(tables, service, packet, self.entry.backend(), stays)?;
+
+        let now = tables.timestamp();
+        let is_trusted = now.now < tables.local_status()?.replica_lease_until.load() && !self.entry.ambiguous();
+        let is_served_here = is_trusted && self.entry.has_stamp_of(now)
+            || is_owner(tables, node, service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6))?
+            || is_trusted
+                && self.is_current_replica(tables, node, packet.v6, hash)?
+                && !self.is_needed_by_owner(tables, packet, target.path)?;
+        is_served_here.then_some(target)
+    }
+
+    /// Whether the owner keeps this entry up to date, and has had the time to replace it.
+    #[inline(always)]
+    fn is_current_replica<T: Tables>(&self, tables: &T, node: &LocalNode, v6: bool, hash: FlowHash) -> Option<bool> {
+        let [first, second, third, fourth] = tables.slot(hash.slot(node.slot_mask))?.ranks;
+        let has_rank = first == node.id || second == node.id || third == node.id || fourth == node.id;
+        let since = tables.shared_record(v6, self.index)?.since.load();
+        Some(has_rank && tables.timestamp().now >= since + REPLICA_DELAY_NS)
+    }
+
+    /// Whether the owner would misjudge the flow or its backend without this packet.
+    #[inline(always)]
+    fn is_needed_by_owner<T: Tables>(&self, tables: &T, packet: &Packet, path: &Path) -> Option<bool> {
+        if packet.tuple.protocol != protocol::TCP {
+            let is_draining = tables.backend(self.entry.backend())?.state != BackendState::Active as u32;
+            return Some(is_draining || path.is_translated());
+        }
+        let may_be_tickled = path.kind == kind::SNAT && self.entry.idle(tables.timestamp()) >= TICKLE_IDLE_MIN_S;
+        Some(may_be_tickled && packet.tcp_flags & tcp::PSH == 0)
+    }
+
+    /// Records that the flow is alive. This writes once a second.
+    #[inline(always)]
+    pub(super) fn stamp<T: Tables>(&self, tables: &T, node: &LocalNode, v6: bool, now: Timestamp) {
+        if self.entry.has_stamp_of(now) {
+            return;
+        }
+        let stamped = self.entry.restamped(now);
+        // If another CPU is faster, it has written the same stamp or ended the flow.
+        let is_stored = self.word.compare_exchange(self.entry.0, stamped.0);
+        if is_stored && node.emit_flow_events != 0 && stamped.ends_long_pause(self.entry, &node.idle) {
+            tables.emit_flow_event(v6, self.index, stamped);
+        }
+    }
+}
+
+/// Whether the packet has a SYN, FIN or RST.
+#[inline(always)]
+pub(super) fn opens_or_closes(packet: &Packet) -> bool {
+    packet.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) != 0
+}
+
+/// Whether this node owns the slot of this hash. The previous owner counts too, since it keeps the flows that it knows.
+#[inline(always)]
+pub(super) fn is_owner<T: Tables>(tables: &T, node: &LocalNode, slot_hash: FlowHash) -> Option<bool> {
+    let slot = tables.slot(slot_hash.slot(node.slot_mask))?;
+    Some(Owners::of(slot, tables.alive()?, node.id).is_own() || slot.previous == node.id)
+}
+
+/// Whether the short rule lets this node serve a packet of the slow path.
+#[inline(always)]
+pub fn is_served_here<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+    find_link(tables, context).is_some()
+}
+
+#[inline(always)]
+fn find_link<T: Tables>(tables: &T, context: &PacketContext) -> Option<Link> {
+    let packet = &context.packet;
+    if !matches!(packet.kind, PacketKind::Unfragmented) {
+        return None;
+    }
+    let flow = EstablishedFlow::find(tables, packet, context.hash)?;
+    let node = tables.node()?;
+    // The context's hash may select a shared slot, but replicas follow the flow's own.
+    let hash = FlowHash::of(&node.hash_key, &packet.tuple, packet.v6);
+    let target = flow.target(tables, node, context.service.as_ref()?, packet, hash)?;
+    Link::of(tables, packet, target.path).ok()
+}
+
+/// Stops serving from a flow's replica if this packet, which goes to another node, may begin or end a connection. The
+/// packet may be forged, so the replica stays for a failover.
+#[inline(always)]
+pub(super) fn distrust_replica<T: Tables>(tables: &T, packet: &Packet, hash: FlowHash) -> Option<()> {
+    if !opens_or_closes(packet) {
+        return None;
+    }
+    let packet = &Packet { tcp_flags: 0, ..*packet };
+    let location = flow::locate(tables, packet, hash).ok()?;
+    let found = flow::find(tables, &location, packet)?;
+    let word = location.word_of(found);
+    if !word.compare_exchange(found.entry.0, found.entry.marked_ambiguous().0) {
+        // The agent has just refreshed the replica.
+        let entry = FlowEntry(word.load());
+        if !entry.is_empty() {
+            word.compare_exchange(entry.0, entry.marked_ambiguous().0);
+        }
+    }
+    Some(())
+}
