@@ -285,6 +285,25 @@ fn connections_that_open_while_an_agent_is_stopped_survive_the_move_of_its_slots
     finish(site)
 }
 
+/// With five nodes, the owner of the VIP is in no rank of some flows' slots.
+#[test]
+fn connections_that_open_on_an_isolated_node_survive_its_return() -> Result {
+    let mut site = start(Kind::Tier, 5, 4, |layout| layout.services[0].scheduler = Scheduler::RoundRobin)?;
+    for (node, seconds) in [(4, 5), (2, 15)] {
+        site.isolate(node);
+        site.run_for(seconds)?;
+        site.connect(0, 150, Habit::Busy);
+        site.run_for(1)?;
+        site.end_node_faults()?;
+        for _ in 0..30 {
+            site.step()?;
+            site.use_all_connections();
+        }
+        site.settle()?;
+    }
+    finish(site)
+}
+
 #[test]
 fn connection_survives_23_idle_hours_and_its_node() -> Result {
     let mut site = start(Kind::Snat, 2, 1, |layout| layout.settings = "[flow_timeouts]\ntcp_established = '24h'\n")?;

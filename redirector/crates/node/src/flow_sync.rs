@@ -34,6 +34,8 @@ pub struct SyncInput<'a> {
     pub committed: CommittedView<'a>,
     /// See [`extra_replica_services`].
     pub extra_replica_services: BTreeSet<u16>,
+    /// Whether this node returns from isolation. It is then in no rank of `slots`, although it still serves.
+    pub is_returning: bool,
     /// The source addresses of source NAT.
     pub snat_sources: SnatSources,
 }

@@ -29,6 +29,8 @@ pub struct View {
     /// Services whose flows also go to nodes outside the ranks, as extra replicas. A node that hears no owner serves
     /// all packets itself, and the Maglev tables do not tell the backends of these flows.
     pub extra_replica_services: BTreeSet<u16>,
+    /// Whether this node returns from isolation. It is then in no rank of `slots`, although it still serves.
+    pub is_returning: bool,
     /// The addresses for source NAT. Their members need all flows, also while they have no slots: they get the replies to
     /// their address, and must know which of their ports are in use.
     pub snat_sources: SnatSources,
@@ -49,11 +51,6 @@ impl View {
     pub(crate) fn is_outside(&self, slot: u32, node: NodeId) -> bool {
         let Some(slot) = self.slots.get(slot as usize) else { return false };
         slot.previous != node.0 && slot.ranks.iter().all(|rank| ![0, node.0].contains(rank))
-    }
-
-    /// Returns whether a full sync of `node` includes the extra replica of a flow. One sender is enough.
-    pub(crate) fn sends_extra_replica(&self, node: NodeId, slot: u32, service: u16) -> bool {
-        self.extra_replica_services.contains(&service) && self.owner(slot) == node
     }
 
     /// Returns the first live owner of a slot; 0 if it has none.

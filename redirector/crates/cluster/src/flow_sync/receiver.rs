@@ -166,6 +166,7 @@ impl FlowReceiver {
     /// slot table differs from the sender's, since it may be about to own the flow.
     fn refuses_extra_replicas(&self, header: &Header, flows: &impl Flows) -> bool {
         !self.view.extra_replica_services.is_empty()
+            && !self.view.is_returning
             && self.replicas.len() as u64 > flows.places() / 4
             && header.as_of == self.view.version()
     }

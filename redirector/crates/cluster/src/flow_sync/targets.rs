@@ -26,7 +26,7 @@ pub fn sync_status(peers: &BTreeMap<NodeId, PeerCounters>, complete_from: BTreeS
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>, SnatSources)>,
+    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>, bool, SnatSources)>,
 }
 
 impl SyncTargets {
@@ -41,18 +41,18 @@ impl SyncTargets {
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
     pub fn view(&mut self, input: SyncInput<'_>) -> Option<View> {
-        let SyncInput { slots, digest, alive, committed, extra_replica_services, snat_sources } = input;
+        let SyncInput { slots, digest, alive, committed, extra_replica_services, is_returning, snat_sources } = input;
         let (alive, to_all_ranks) = match committed {
             CommittedView::NoConsensus => (alive, false),
             CommittedView::Unknown => (alive, true),
             CommittedView::Applied(state) => (present(state), true),
         };
-        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone(), snat_sources));
+        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone(), is_returning, snat_sources));
         if self.seen == view {
             return None;
         }
         self.seen = view;
-        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services, snat_sources })
+        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services, is_returning, snat_sources })
     }
 }
 

@@ -98,9 +98,8 @@ impl Node {
     fn set_sync_targets(&self, context: &mut Context<'_, impl MapTypes>, committed: CommittedView<'_>) {
         let Context { flow_sync: Some(flow_sync), desired, liveness, .. } = context else { return };
         let awaited = self.reconciler.awaited();
-        // A node that returns from isolation is in no rank of its table for flow sync.
-        let extra_replica_services =
-            if awaited.is_some() { BTreeSet::new() } else { extra_replica_services(committed, desired) };
+        let extra_replica_services = extra_replica_services(committed, desired);
+        let is_returning = awaited.is_some();
         let (slots, digest, committed) =
             awaited.unwrap_or_else(|| (&desired.slots, liveness.local_status().slots.load(), committed));
         flow_sync.set_targets(SyncInput {
@@ -109,6 +108,7 @@ impl Node {
             alive: liveness.alive(),
             committed,
             extra_replica_services,
+            is_returning,
             snat_sources: desired.node.snat_sources,
         });
     }

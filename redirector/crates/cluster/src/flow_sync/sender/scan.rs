@@ -24,9 +24,7 @@ impl FlowSender {
         // Half of the queue stays free, so that a full sync does not crowd out new flows.
         while full_sync.scan_cursor < end && peer.pending.len() < self.limits.pending / 2 {
             if let Some((key, flow)) = find_assured(flows, full_sync.scan_cursor, now)
-                && let slot = self.slot(&key)
-                && (peer.wanted.contains(slot)
-                    || self.view.sends_extra_replica(self.own.node, slot, flow.record.service))
+                && self.is_in_full_sync(peer, &key, &flow)
             {
                 self.replicas.record_local(key, flow.entry.backend());
                 if needs_update(flows, &flow, self.replicas.replica_at(&key, id), now) {
@@ -42,6 +40,21 @@ impl FlowSender {
         if full_sync.scan_cursor >= flows.places() {
             peer.end_scan(now);
         }
+    }
+
+    /// Returns whether the full sync of a peer includes a flow.
+    fn is_in_full_sync(&self, peer: &Peer, key: &FlowKey, flow: &Flow) -> bool {
+        let slot = self.slot(key);
+        if peer.wanted.contains(slot) {
+            return true;
+        }
+        if !self.view.extra_replica_services.contains(&flow.record.service) {
+            return false;
+        }
+        // One sender is enough for an extra replica. But the owners of a VIP get the packets of its scheduled flows, and
+        // after an isolation only the node that opened such a flow has it.
+        let may_own_vip = peer.wanted.contains(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask()));
+        self.view.owner(slot) == self.own.node || may_own_vip && self.replicas.origin(key).node == self.own.node
     }
 
     /// Checks part of the flow table, so that each flow is checked a few times within the shortest idle timeout. Sends
