@@ -388,29 +388,57 @@ impl<P: SharedProbe> HostCheck<P> {
             service.results.update(ProbeStateMachine::give_up);
             return self.set_due(index, sent + self.interval);
         };
+        let has_reopened = result.is_ok() && service.refused_at.is_some();
         if result != Err(Failure::PortUnreachable) {
             service.refused_at = None;
         }
         let outcome = result.map(|()| None).map_err(|why| service.failure(why));
         service.results.update(|machine| machine.record_result(now, outcome));
         let found = if result.is_ok() { CheckResult::Healthy } else { CheckResult::Unhealthy };
+        let is_sure = service.results.check_result() == found;
+        if has_reopened {
+            self.expedite_closed_port(now);
+        }
         // The result differs from the state, but has not reached `rise` or `fall` yet. Check again soon.
-        if service.results.check_result() != found {
+        if !is_sure {
             self.set_due(index, sent + self.timing.retry());
             return self.expedite(index, before, now);
         }
         let mut interval = self.interval;
         match result {
-            Err(Failure::PortUnreachable) => {
-                let closed = self.services.iter().filter(|service| service.refused_at.is_some()).count();
-                interval = interval.max(ICMP_PACE * closed as u32);
-            }
+            Err(Failure::PortUnreachable) => interval = interval.max(self.time_to_next_turn(index)),
             Err(why @ (Failure::NoResponse | Failure::OnlyNeighbourResponds)) if before == CheckResult::Healthy => {
                 self.count_unreachable_service(why, now);
             }
             _ => {}
         }
         self.set_due(index, sent + interval);
+    }
+
+    /// Returns the closed UDP ports, each with its index.
+    fn closed_ports(&self) -> impl Iterator<Item = (usize, &Service<P>)> {
+        self.services.iter().enumerate().filter(|(_, service)| service.refused_at.is_some())
+    }
+
+    /// Returns the time between the last check of a closed UDP port and its next one, which follows those of all others.
+    fn time_to_next_turn(&self, index: usize) -> Duration {
+        let sent = self.services[index].sent;
+        let others = self.closed_ports().filter(|(other, _)| *other != index);
+        let last_turn = others.map(|(_, service)| service.due).fold(sent, Time::max);
+        let round = ICMP_PACE * self.closed_ports().count() as u32;
+        round.min(last_turn - sent + ICMP_PACE)
+    }
+
+    /// Passes the turn of a reopened UDP port on to a closed one, since it has cost the host no ICMP error. Otherwise a
+    /// server with many ports would need a second for each to return.
+    fn expedite_closed_port(&mut self, now: Time) {
+        let waiting = self.closed_ports().filter_map(|(index, service)| {
+            let earliest = now.max(service.refused_at? + DATAGRAM_REFUSED);
+            (!service.is_pending && earliest < service.due).then_some((earliest, index))
+        });
+        if let Some((due, index)) = waiting.min() {
+            self.set_due(index, due);
+        }
     }
 
     /// Checks other services at once whose result is `contradicted`. One service has just left that result, and the

@@ -173,6 +173,20 @@ fn death_of_a_host_is_noticed_within_a_second_with_any_number_of_services() {
 }
 
 #[test]
+fn closed_udp_ports_take_turns_but_return_together() {
+    let services: Vec<_> = (1..=40).map(|port| service(port, Expected::OpenUdpPort)).collect();
+    for seconds in [3, 20, 60] {
+        let mut simulation = Simulation::new(&services);
+        simulation.run(2 * SECOND, None, |_| CLOSED_UDP.to_vec());
+        simulation.asked = 0;
+        simulation.run(seconds * SECOND, None, |_| CLOSED_UDP.to_vec());
+        assert!(simulation.asked <= seconds as usize, "{} checks in {seconds} s", simulation.asked);
+        simulation.run(5 * SECOND, None, |_| REFUSES.to_vec());
+        assert_eq!(simulation.closed(), [0; 0], "closed for {seconds} s");
+    }
+}
+
+#[test]
 fn no_service_is_closed_by_a_timeout_of_the_whole_host() {
     for steps in (20..200).step_by(5) {
         let mut simulation = Simulation::new(&[service(7, Expected::OpenUdpPort), service(80, Expected::Connection)]);
