@@ -95,6 +95,8 @@ pub struct PoolRules {
     pub has_untracked_connections: bool,
     /// Whether L4 checks are off. If so, no check takes the same path as the clients' packets.
     pub lacks_l4_checks: bool,
+    /// Whether its backends are DNS servers, by their port or their probe.
+    pub serves_dns: bool,
     /// Minimum time that a migration takes.
     pub settle: Duration,
     /// Extra migration time for idle connections, which may be in no flow table.

@@ -246,8 +246,8 @@ fn record_in(pool: &PoolSpec, id: BackendId, backend: &BackendSpec, findings: &F
         }
         Some(_) => Closed::Some,
     };
-    let PoolRules { on_down, probe_selects_role, .. } = pool.rules;
-    BackendRecord { closed, probe_selects_role, on_down, ..default_record(id, backend, findings) }
+    let PoolRules { on_down, probe_selects_role, serves_dns, .. } = pool.rules;
+    BackendRecord { closed, probe_selects_role, serves_dns, on_down, ..default_record(id, backend, findings) }
 }
 
 /// Returns a backend's record with defaults for all that depends on its pool.
@@ -260,6 +260,7 @@ fn default_record(id: BackendId, backend: &BackendSpec, findings: &Findings) -> 
         is_busy: findings.busy.contains(&id),
         closed: Closed::None,
         probe_selects_role: false,
+        serves_dns: false,
         on_down: DownAction::Auto,
         eviction: None,
     }

@@ -113,6 +113,8 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
         has_untracked_connections: services.is_empty()
             || services.iter().any(|service| service.protocol == Protocol::Tcp && !service.stateful),
         lacks_l4_checks: pool.health.l4_check.is_none(),
+        serves_dns: services.iter().any(|service| service.is_dns())
+            || pool.probes().any(|probe| matches!(probe.request, ProbeKind::Dns { .. })),
         settle: migration_time.min(SETTLE_TIME),
         idle_time: migration_time.saturating_sub(SETTLE_TIME),
         tcp_idle_time: tcp_migration_time.saturating_sub(SETTLE_TIME),

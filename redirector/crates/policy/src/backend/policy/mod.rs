@@ -204,6 +204,7 @@ mod tests {
             on_drain_timeout: DownAction::Keep,
             has_untracked_connections: false,
             lacks_l4_checks: false,
+            serves_dns: false,
             settle: Duration::ZERO,
             idle_time: Duration::ZERO,
             tcp_idle_time: Duration::ZERO,

@@ -47,6 +47,8 @@ pub struct BackendRecord {
     pub closed: Closed,
     /// Whether it may fail its probe on purpose.
     pub probe_selects_role: bool,
+    /// Whether it is a DNS server.
+    pub serves_dns: bool,
     /// Action for its flows when it is down.
     pub on_down: DownAction,
     /// Action for the flows that are left, once its drain has timed out, or if it was dead when its pool was removed.
@@ -189,6 +191,8 @@ impl BackendRecord {
                 BackendVerdict::Down if self.failure.is_some_and(|it| it.is_dead) => BackendState::Unreachable,
                 // TCP connections stay. Other flows would never notice that their server has gone, so they move.
                 verdict if !verdict.does_server_respond() => BackendState::Refusing,
+                // DNS has no sessions to finish, and a client that keeps its port would get wrong answers for ever.
+                _ if self.serves_dns && self.failure.is_some() => BackendState::Refusing,
                 // This node's checks take the same paths as its packets. So flows stay on a server that it still reaches.
                 _ => BackendState::Unhealthy,
             },
