@@ -77,6 +77,7 @@ fn outcome(failure: Option<&CheckFailure>) -> &'static str {
         Some(BackendVerdict::Busy) => "busy",
         Some(BackendVerdict::NotReady(ServerState::Refusing)) => "closed",
         Some(BackendVerdict::NotReady(ServerState::Unhealthy)) => "no",
+        Some(BackendVerdict::NotReady(ServerState::Stalled)) => "stalled",
         Some(_) => "unreachable",
     }
 }

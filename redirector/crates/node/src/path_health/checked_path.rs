@@ -108,9 +108,11 @@ impl<P: SharedProbe> CheckedPath<P> {
         }
         let Some(CheckFailure { verdict, .. }) = self.failure() else { return self.verdict_without_result() };
         let only_probe_fails = self.health.why == Some(PathFault::ProbesFail) && self.is_usable();
+        // A frozen server accepts connections only until its listen queue is full.
+        let has_stalled = self.probed.as_ref().is_some_and(|probe| probe.machine().stalls > 0);
         match verdict {
             // The flows of a frozen UDP server must move, but the TCP connections of its host may work.
-            BackendVerdict::Down if only_probe_fails && self.has_udp_probe => {
+            BackendVerdict::Down if only_probe_fails && (self.has_udp_probe || has_stalled) => {
                 BackendVerdict::NotReady(ServerState::Stalled)
             }
             // A lost probe or a filtered port must not end the flows of a host that responds to its L4 checks.

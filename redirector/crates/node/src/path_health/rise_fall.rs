@@ -13,7 +13,7 @@ use std::time::Duration;
 use redirector_config::ProbeConfig;
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_policy::backend::check_result::CheckResult;
-use redirector_policy::backend::verdict::BackendVerdict;
+use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
 use redirector_tables::desired::checks::Target;
 use redirector_types::time::Time;
 
@@ -65,6 +65,8 @@ pub struct ProbeStateMachine {
     pub failed: u64,
     /// Number of equal results in a row.
     streak: u32,
+    /// Number of probes in which the server has stalled, since its last response.
+    pub(super) stalls: u32,
     /// Whether the last probe succeeded.
     last: Option<bool>,
 }
@@ -87,6 +89,7 @@ impl ProbeStateMachine {
             succeeded: 0,
             failed: 0,
             streak: 0,
+            stalls: 0,
             last: None,
         }
     }
@@ -107,13 +110,10 @@ impl ProbeStateMachine {
                 self.took = took;
                 self.succeeded_at = now;
                 self.succeeded += 1;
+                self.stalls = 0;
             }
             Err(failure) if failure.verdict == BackendVerdict::Busy => return self.record_busy(now, failure),
-            Err(failure) => {
-                self.failure = Some(failure);
-                self.failed_at = now;
-                self.failed += 1;
-            }
+            Err(failure) => self.record_failure(now, failure),
         }
         self.busy_since = None;
         self.streak = if self.last == Some(is_good) { self.streak.saturating_add(1) } else { 1 };
@@ -124,6 +124,18 @@ impl ProbeStateMachine {
         if (self.streak >= needed || self.failure.is_none()) && self.check_result != check_result {
             self.check_result = check_result;
             self.since = now;
+        }
+    }
+
+    fn record_failure(&mut self, now: Time, failure: CheckFailure) {
+        self.failed_at = now;
+        self.failed += 1;
+        let has_stalled = failure.verdict == BackendVerdict::NotReady(ServerState::Stalled);
+        self.stalls = if failure.verdict.is_timeout() { self.stalls.saturating_add(has_stalled.into()) } else { 0 };
+        // One slow response must not raise an alert for a standby, or move the calls of a server that shuts down.
+        let has_responded = self.verdict() == Some(BackendVerdict::NotReady(ServerState::Unhealthy));
+        if !has_stalled || !has_responded || self.stalls >= self.rules.fall {
+            self.failure = Some(failure);
         }
     }
 
@@ -164,10 +176,11 @@ mod tests {
 
     const RULES: Rules = Rules { interval: Duration::from_secs(2), jitter: 10, rise: 2, fall: 3 };
 
-    /// Adds a success for each `+`, a failure for each `-` and "busy" for each `b`. Returns the result after each.
+    /// Adds a success for each `+`, a failure for `-`, a stall for `s` and "busy" for `b`. Returns the result after each.
     fn feed(machine: &mut ProbeStateMachine, tries: &str) -> Vec<CheckResult> {
         let ends = |c: char| match c {
             '+' => Ok(Some(Duration::from_millis(3))),
+            's' => Err(CheckFailure::new(BackendVerdict::NotReady(ServerState::Stalled), "late")),
             'b' => Err(CheckFailure::busy("too many connections")),
             _ => Err(CheckFailure::unhealthy("no")),
         };
@@ -211,6 +224,15 @@ mod tests {
             feed(&mut machine, to(from));
             assert_eq!(machine.check_result, from);
             assert_eq!(feed(&mut machine, tries).last(), Some(&expected), "{from:?} on {tries}");
+        }
+    }
+
+    #[test]
+    fn server_that_responds_with_errors_is_stalled_only_after_several_timeouts() {
+        for (tries, responds) in [("+sss", false), ("---ss-ss", true), ("---sss", false), ("sss-", true)] {
+            let mut machine = ProbeStateMachine::new(RULES, Time::ZERO, 0);
+            feed(&mut machine, tries);
+            assert_eq!(machine.verdict().map(BackendVerdict::does_server_respond), Some(responds), "{tries}");
         }
     }
 

@@ -29,9 +29,9 @@ pub enum BackendVerdict {
 /// What is known about the server of a backend that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ServerState {
-    /// It gives an unexpected response, or only a probe over TCP times out.
+    /// It gives an unexpected response, or only the port of its probe is filtered.
     Unhealthy,
-    /// Its heartbeats, ports or datagrams time out, but other packets on the same path do not.
+    /// Its heartbeats, ports or probes time out, but other packets on the same path do not.
     Stalled,
     /// Its ports are closed: the application has ended.
     Refusing,

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use redirector_policy::backend::check_failure::CheckFailure;
+use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
 use redirector_tables::desired::checks::Target;
 use redirector_types::net::fwmark;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -23,10 +24,10 @@ pub(super) struct StepTimeout {
 }
 
 impl From<StepTimeout> for CheckFailure {
-    /// A server that has responded and then stalls is unhealthy. For a server that never responds, use
+    /// A server that accepts a connection and then stalls may be frozen. For a host that never responds, use
     /// [`CheckFailure::timed_out`].
     fn from(late: StepTimeout) -> Self {
-        Self::unhealthy(late)
+        Self::new(BackendVerdict::NotReady(ServerState::Stalled), late)
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use redirector_base::net::reserved_port::mute;
 use redirector_policy::backend::verdict::BackendVerdict::{Down, NotReady};
-use redirector_policy::backend::verdict::ServerState::{Refusing, Unhealthy};
+use redirector_policy::backend::verdict::ServerState::{Refusing, Stalled, Unhealthy};
 use socket2::Type;
 
 use super::*;
@@ -30,14 +30,14 @@ async fn failure_has_a_verdict() {
         (udp(closed), NotReady(Refusing)),
         (http(closed, None), NotReady(Refusing)),
         (http(failing, None), NotReady(Unhealthy)),
-        (http(hanging, None), NotReady(Unhealthy)),
+        (http(hanging, None), NotReady(Stalled)),
     ];
     for (request, verdict) in expected {
         let is_late = request.port().is_some_and(|port| [unresponsive_tcp, unresponsive_udp, hanging].contains(&port));
         let timeout = if is_late { Duration::from_millis(300) } else { Duration::from_secs(10) };
         let mut failure = ask_once(&target(request.clone(), timeout)).await.unwrap_err();
         // On a busy machine, the time may be over before the connection is open.
-        if verdict == NotReady(Unhealthy) && failure.verdict == Down {
+        if verdict == NotReady(Stalled) && failure.verdict == Down {
             failure = ask_once(&target(request.clone(), 10 * timeout)).await.unwrap_err();
         }
         assert_eq!(failure.verdict, verdict, "{request:?}: {failure}");
