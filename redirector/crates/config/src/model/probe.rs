@@ -109,8 +109,8 @@ pub enum ProbeKind {
     Grpc { port: u16, service: String, headers: Vec<(String, String)> },
     /// MySQL or MariaDB responds to a login, and any query returns `receive`.
     Mysql { port: u16, query: Option<String>, receive: Option<String> },
-    /// The same for PostgreSQL.
-    Postgres { port: u16, query: Option<String>, receive: Option<String> },
+    /// The same for PostgreSQL, in the database `name`.
+    Postgres { port: u16, name: Option<String>, query: Option<String>, receive: Option<String> },
     /// Redis responds to `PING`, and the reply to any query has the line `receive`.
     Redis { port: u16, query: Option<String>, receive: Option<String> },
     /// An LDAP server responds to a bind.

@@ -137,7 +137,12 @@ fn request(r: &mut Reader<'_>, kind: Kind, login: &ProbeLogin) -> ProbeKind {
             ProbeKind::Grpc { port, service: r.parsed("service", plain).unwrap_or_default(), headers: headers(r) }
         }
         Kind::Mysql => ProbeKind::Mysql { port: port(r, Some(3306)), query: query(r), receive: query_result(r) },
-        Kind::Postgres => ProbeKind::Postgres { port: port(r, Some(5432)), query: query(r), receive: query_result(r) },
+        Kind::Postgres => ProbeKind::Postgres {
+            port: port(r, Some(5432)),
+            name: r.parsed("name", plain),
+            query: query(r),
+            receive: query_result(r),
+        },
         Kind::Redis => ProbeKind::Redis { port: port(r, Some(6379)), query: query(r), receive: query_result(r) },
         Kind::Ldap => ProbeKind::Ldap { port: port(r, Some(if login.tls { 636 } else { 389 })) },
         Kind::Icmp => ProbeKind::Icmp,

@@ -45,9 +45,9 @@ impl Attempt<'_> {
             }
             ProbeKind::Grpc { port, service, headers } => http::grpc(self, *port, service, headers).await,
             ProbeKind::Mysql { port, receive, .. } => mysql.send_probe(self, *port, receive.as_deref(), open).await,
-            ProbeKind::Postgres { port, receive, .. } => {
+            ProbeKind::Postgres { port, name, receive, .. } => {
                 let stream = connect::tcp(route, *port, deadline).await?;
-                dialogue::run(deadline, postgres::check(self, stream, receive.as_deref(), open)).await
+                dialogue::run(deadline, postgres::check(self, stream, name.as_deref(), receive.as_deref(), open)).await
             }
             ProbeKind::Redis { port, receive, .. } => {
                 let stream = connect::tcp(route, *port, deadline).await?;

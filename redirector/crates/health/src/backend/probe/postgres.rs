@@ -33,9 +33,21 @@ const MD5: u32 = 5;
 const SASL: u32 = 10;
 const SASL_FINAL: u32 = 12;
 
+/// PgBouncer has one SQLSTATE for all errors. These parts of its messages stand for the states of PostgreSQL.
+const PGBOUNCER_ERRORS: [(&str, &str); 7] = [
+    ("no more connections allowed", "53300"),
+    ("query_wait_timeout", "53300"),
+    ("no such database", "3D000"),
+    ("authentication failed", "28P01"),
+    ("cannot connect to server", "08006"),
+    ("server login has been failing", "08006"),
+    ("server down", "08006"),
+];
+
 pub(super) async fn check(
     attempt: &Attempt<'_>,
     mut stream: TcpStream,
+    database: Option<&str>,
     expected: Option<&str>,
     open: &mut OpenStream,
 ) -> Result<()> {
@@ -47,7 +59,8 @@ pub(super) async fn check(
     }
     let stream = open.insert(tls::start_if_configured(attempt, stream).await?);
 
-    match log_in(stream, attempt.login().user.as_deref().unwrap_or("postgres"), attempt.password()).await {
+    let user = attempt.login().user.as_deref().unwrap_or("postgres");
+    match log_in(stream, user, database.unwrap_or("postgres"), attempt.password()).await {
         Err(error) if error.kind() == ErrorKind::PermissionDenied && !attempt.needs_login() => return Ok(()),
         result => result?,
     }
@@ -58,8 +71,8 @@ pub(super) async fn check(
     result.and(send(stream, TERMINATE, &[]).await)
 }
 
-async fn log_in(stream: &mut dyn Stream, user: &str, password: Option<&str>) -> Result<()> {
-    let parameters = format!("user\0{user}\0database\0postgres\0\0");
+async fn log_in(stream: &mut dyn Stream, user: &str, database: &str, password: Option<&str>) -> Result<()> {
+    let parameters = format!("user\0{user}\0database\0{database}\0\0");
     stream.write_all(&with_length(&[&PROTOCOL_3.to_be_bytes(), parameters.as_bytes()].concat())).await?;
     loop {
         match receive(stream).await? {
@@ -137,14 +150,22 @@ async fn receive(stream: &mut dyn Stream) -> Result<(u8, Vec<u8>)> {
     if kind == ERROR_RESPONSE { Err(server_error(&String::from_utf8_lossy(&body))) } else { Ok((kind, body)) }
 }
 
-/// Classifies an error by its SQLSTATE.
+/// Classifies an error by its SQLSTATE. `PermissionDenied` means that the server may work for other clients.
 fn server_error(fields: &str) -> Error {
     tracing::debug!(reply = ?fields, "postgres probe got an error");
-    match fields.split('\0').find_map(|field| field.strip_prefix('C')).unwrap_or_default() {
-        "53300" => server_full(),
-        // PgBouncer has one SQLSTATE for all errors.
-        _ if fields.contains("no more connections allowed") => server_full(),
-        "57P03" => Error::other("the server is starting, recovering or stopping"),
-        state => Error::new(ErrorKind::PermissionDenied, format!("server returned SQLSTATE {state:.5}")),
-    }
+    let state = match fields.split('\0').find_map(|field| field.strip_prefix('C')).unwrap_or_default() {
+        "08P01" => PGBOUNCER_ERRORS.iter().find(|(text, _)| fields.contains(text)).map_or("08P01", |(_, state)| *state),
+        state => state,
+    };
+    let (kind, reason) = match (state, state.get(..2).unwrap_or_default()) {
+        ("53300", _) => return server_full(),
+        ("57P03", _) => (ErrorKind::Other, "the server is starting, recovering or stopping"),
+        ("08006", _) => (ErrorKind::Other, "the pooler cannot reach its server"),
+        ("3D000", _) => (ErrorKind::PermissionDenied, "the probe's database does not exist: set its `name`"),
+        (_, "28") => (ErrorKind::PermissionDenied, "the server denied the login"),
+        // A lack of resources, a shutdown, an I/O error or damaged data.
+        (_, "53" | "57" | "58" | "XX") => (ErrorKind::Other, "the server has failed"),
+        _ => (ErrorKind::PermissionDenied, "server returned an error"),
+    };
+    Error::new(kind, format!("{reason} (SQLSTATE {state:.5})"))
 }

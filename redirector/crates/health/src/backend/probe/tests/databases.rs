@@ -6,9 +6,24 @@ use super::*;
 async fn database_probes_reject_other_protocols() {
     for response in [b"".as_slice(), b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
         let port = server(response, b"", NOW, false).await;
-        assert!(probe(ProbeKind::Postgres { port, query: None, receive: None }).await.is_err());
+        assert!(probe(ProbeKind::Postgres { port, name: None, query: None, receive: None }).await.is_err());
         assert!(probe(ProbeKind::Redis { port, query: None, receive: None }).await.is_err());
         assert!(probe(ProbeKind::Ldap { port }).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn postgres_probe_tells_a_denied_login_from_a_broken_server() {
+    for (fields, is_denial, reason) in [
+        ("C08P01\0Mno such database: postgres\0\0", true, "set its `name`"),
+        ("C08P01\0Mpgbouncer cannot connect to server\0\0", false, "cannot reach its server"),
+        ("C53100\0Mcould not write init file\0\0", false, "53100"),
+    ] {
+        let response = [&[b'E', 0, 0, 0, 4 + fields.len() as u8], fields.as_bytes()].concat();
+        let port = server(response.leak(), b"", NOW, false).await;
+        let request = |query| ProbeKind::Postgres { port, name: None, query, receive: None };
+        assert_eq!(probe(request(None)).await.is_ok(), is_denial, "{fields:?}");
+        assert!(probe(request(Some("select 1".into()))).await.unwrap_err().contains(reason), "{fields:?}");
     }
 }
 
