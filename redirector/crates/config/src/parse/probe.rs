@@ -158,7 +158,7 @@ fn request(r: &mut Reader<'_>, kind: Kind, login: &ProbeLogin) -> ProbeKind {
             ProbeKind::Udp { port: port(r, None), send, receive: receive.unwrap_or(Bytes(Vec::new())) }
         }
         Kind::Dns => {
-            let name = r.parsed("name", domain);
+            let name = r.parsed("name", |text| if text == "." { Ok(text.to_owned()) } else { domain(text) });
             let name = r.require("name", name, String::new(), "add a name to resolve, as in name = \"example.org\"");
             let query_type = r.choice("query_type").unwrap_or(QueryType::A);
             let fix = "write a list of accepted codes, as in response_codes = [\"NOERROR\", \"REFUSED\"]";

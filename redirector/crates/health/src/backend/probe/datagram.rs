@@ -92,7 +92,7 @@ fn query(id: u16, name: &str, query_type: QueryType) -> Vec<u8> {
     let mut query = id.to_be_bytes().to_vec();
     // The flags, one question, and no records.
     query.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
-    for label in name.split('.') {
+    for label in name.split('.').filter(|label| !label.is_empty()) {
         query.push(label.len() as u8);
         query.extend(label.bytes());
     }

@@ -48,7 +48,12 @@ pub(super) async fn send_probe(
     let request = finish_request(attempt, request, probe.headers, Vec::new())?;
 
     let mut stream = EarlyReply::new(stream);
-    let handshake = http1::Builder::new().max_buf_size(MAX_HEADER_BYTES).handshake(TokioIo::new(&mut stream));
+    // Health checks are often scripts that write their headers by hand. Only the status and the body matter.
+    let handshake = http1::Builder::new()
+        .ignore_invalid_headers_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .max_buf_size(MAX_HEADER_BYTES)
+        .handshake(TokioIo::new(&mut stream));
     let (mut sender, connection) = deadline.within("HTTP", handshake).await?.map_err(http_error)?;
     let result = drive(connection, check_response(sender.send_request(request), probe, deadline)).await;
     if stream.is_http2() {

@@ -34,12 +34,13 @@ const LONG_PASSWORD: u32 = 1;
 const PROTOCOL_41: u32 = 1 << 9;
 const SSL: u32 = 1 << 11;
 const SECURE_CONNECTION: u32 = 1 << 15;
+const MULTI_RESULTS: u32 = 1 << 17;
 const PLUGIN_AUTH: u32 = 1 << 19;
 
 /// Errors for `max_connections`, a lack of threads, and the limits of a user.
 const FULL: [u16; 4] = [1040, 1135, 1203, 1226];
-/// Errors for a denied user or host, an unsupported plugin, a locked account, and a login without TLS.
-const DENIED: [u16; 7] = [1045, 1130, 1251, 1698, 3118, 3159, 4151];
+/// Errors for a denied user or host, an unsupported plugin, a locked or expired account, and a login without TLS.
+const DENIED: [u16; 12] = [1045, 1130, 1251, 1524, 1698, 1820, 1862, 3118, 3159, 3955, 4150, 4151];
 
 const UNSUPPORTED_PLUGIN: &str =
     "login failed: the account must exist, with mysql_native_password or caching_sha2_password";
@@ -86,7 +87,9 @@ impl Session {
     fn login_header(&self) -> Vec<u8> {
         const UTF8: u8 = 33;
         let tls = if self.uses_tls { SSL } else { 0 };
-        let mut header = (LONG_PASSWORD | PROTOCOL_41 | SECURE_CONNECTION | PLUGIN_AUTH | tls).to_le_bytes().to_vec();
+        // A stored procedure may return rows only with `MULTI_RESULTS`.
+        let capabilities = LONG_PASSWORD | PROTOCOL_41 | SECURE_CONNECTION | MULTI_RESULTS | PLUGIN_AUTH | tls;
+        let mut header = capabilities.to_le_bytes().to_vec();
         header.extend((MAX_MESSAGE_BYTES as u32).to_le_bytes());
         header.push(UTF8);
         header.extend([0; 23]);

@@ -170,6 +170,8 @@ async fn http_probe_checks_status_and_body() {
     assert_eq!(probe(http(sound, Some("healthy"))).await, Ok(()));
     let why = probe(http(sound, Some("ready"))).await.unwrap_err();
     assert_eq!(why, "the body (12 bytes) does not contain the expected text");
+    let script = server(b"HTTP/1.0 200 OK\nX-Role: a\n b\nNode is synced\n\n", b"", NOW, true).await;
+    assert_eq!(probe(http(script, None)).await, Ok(()));
     let failing = server(b"HTTP/1.1 503 no\r\nContent-Length: 0\r\n\r\n", b"", NOW, true).await;
     assert_eq!(probe(http(failing, None)).await.unwrap_err(), "status 503 is not 200-299");
 }
