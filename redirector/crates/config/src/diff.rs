@@ -9,7 +9,7 @@ use std::hash::Hash;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{Config, PoolConfig};
+use super::{Config, PoolConfig, Scheduler};
 
 /// One difference between two configurations.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -161,7 +161,13 @@ fn serialised_objects(config: &Config, other: &Config) -> Serialised {
             all.remove(&(Kind::Vip, source.to_string()));
         }
     }
-    all.extend(changed(Kind::Service, &config.services, &other.services, |service| &service.name));
+    for (key, mut service) in changed(Kind::Service, &config.services, &other.services, |service| &service.name) {
+        // The default is not serialised, and would be shown as `none`.
+        if service["scheduler"].is_null() {
+            service["scheduler"] = json(&Scheduler::Hash);
+        }
+        all.insert(key, service);
+    }
 
     let other_pools: HashMap<_, _> = other.pools.iter().map(|pool| (&pool.name, pool)).collect();
     for pool in config.pools.iter().filter(|pool| other_pools.get(&pool.name) != Some(pool)) {
@@ -218,6 +224,9 @@ fn compare(field: &str, old: &Value, new: &Value, found: &mut Vec<Difference>) {
                 compare(&format!("{field}[{index}]"), old, new, found);
             }
         }
+        // Many flags are serialised only if they are set.
+        (Value::Null, Value::Bool(true)) => compare(field, &Value::Bool(false), new, found),
+        (Value::Bool(true), Value::Null) => compare(field, old, &Value::Bool(false), found),
         _ if old == new => {}
         _ => found.push(Difference::Changed { field: field.to_owned(), old: old.clone(), new: new.clone() }),
     }

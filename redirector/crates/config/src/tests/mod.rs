@@ -305,6 +305,12 @@ fn differences(old: &str, new: &str) -> Vec<String> {
 }
 
 #[test]
+fn differences_show_the_default_scheduler() {
+    let found = differences(SOUND, &changed("name = \"web6\"", "name = \"web6\"\nscheduler = \"round-robin\""));
+    assert!(found.contains(&"~ service web6: scheduler hash -> round-robin".to_owned()), "{found:?}");
+}
+
+#[test]
 fn differences_name_object_and_field() {
     assert_eq!(differences(SOUND, SOUND), [""; 0]);
     let new = changed("weight = 5", "weight = 6")
