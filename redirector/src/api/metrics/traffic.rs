@@ -75,7 +75,14 @@ pub(super) fn canaries(out: &mut Encoder, canaries: &[Canary]) -> fmt::Result {
 
 pub(super) fn vips(out: &mut Encoder, vips: &[Vip]) -> fmt::Result {
     // A VIP without planned holders is routed to the nodes.
-    let mut rows = out.table(vips.iter().filter(|vip| !vip.holders.is_empty()), ["vip"], |vip| [vip.address.clone()]);
+    let held = vips.iter().filter(|vip| !vip.holders.is_empty());
+    let mut rows =
+        out.table(held.clone().filter(|vip| vip.source_of.is_some()), ["address"], |source| [source.address.clone()]);
+    rows.gauge("source_address_held", "Whether this node answers ARP or neighbour discovery for it.", |source| {
+        source.is_held
+    })?;
+
+    let mut rows = out.table(held.filter(|vip| vip.source_of.is_none()), ["vip"], |vip| [vip.address.clone()]);
     rows.gauge("vip_held", "Whether this node answers ARP or neighbour discovery for it.", |vip| vip.is_held)?;
     rows.gauges("vip_planned_holder", "The node that should hold it.", "node", |vip| {
         vip.holders.first().map(|node| (node, true))

@@ -112,8 +112,7 @@ impl HistoryRecorder {
     /// Handles a VIP that this node has acquired or released.
     pub(crate) fn handle_holder_change(&mut self, change: HolderChange, config: &Config, cluster: &Cluster) {
         // The VIP thread has logged it, with the exact time.
-        let vip = change.vip;
-        self.hooks.handle(&if change.is_held { Event::VipAcquired(vip) } else { Event::VipReleased(vip) });
+        self.hooks.handle(&change.event());
         if let Some(event) = self.takeovers.observe(change, moment::now(), config, cluster, &mut self.failover_times) {
             self.publish(event);
         }
@@ -249,7 +248,8 @@ impl HistoryRecorder {
             (if published.has_quorum == Some(true) { QuorumRestored } else { QuorumLost }, String::new()),
         ];
         if let Ok(held) = held_vips::held(maps) {
-            for vip in running.vips.iter().filter(|vip| vip.has_holder()).map(|vip| vip.address.address()) {
+            let vips = running.vips.iter().filter(|vip| running.member_with_source(vip.address).is_none());
+            for vip in vips.filter(|vip| vip.has_holder()).map(|vip| vip.address.address()) {
                 state.push((if held.contains(&vip) { VipAcquired } else { VipReleased }, vip.to_string()));
             }
         }

@@ -122,7 +122,14 @@ mod tests {
             let mut without_agent = NodeSet::default();
             inactive_agent.into_iter().for_each(|node| without_agent.set(node, true));
             let vip = IpAddr::from([192, 0, 2, 1]);
-            let change = HolderChange { vip, is_held: true, is_temporary_holder: false, without_agent, at_ms: 10_000 };
+            let change = HolderChange {
+                vip,
+                is_source: false,
+                is_held: true,
+                is_temporary_holder: false,
+                without_agent,
+                at_ms: 10_000,
+            };
             let contact_losses =
                 last_heartbeat_ms.map(|last_heartbeat_ms| ContactLoss { last_heartbeat_ms, suspected_at_ms: 10_000 });
             let last = last_contact_loss(&change, [NodeId(1), NodeId(2)].into_iter().zip(contact_losses), 300);

@@ -60,6 +60,8 @@ pub(crate) struct VipSettings {
     pub(crate) known_interfaces: BTreeSet<String>,
     /// The VIPs of a controller.
     pub(crate) managed: BTreeSet<IpAddr>,
+    /// The source addresses of all members.
+    sources: BTreeSet<IpAddr>,
     /// Interfaces that forward IPv6.
     pub(crate) routers: BTreeSet<String>,
 }
@@ -75,6 +77,7 @@ impl VipSettings {
             interfaces: held.map(|vip| (vip.address.address(), vip.interface_on(config).to_owned())).collect(),
             known_interfaces: foreign::known_interfaces(config),
             managed: config.vips.iter().filter(|vip| vip.is_managed).map(|vip| vip.address.address()).collect(),
+            sources: config.members.iter().flat_map(|member| &member.sources).copied().collect(),
             routers: names.filter(|name| net::interface::is_ipv6_router(name)).cloned().collect(),
         }
     }
@@ -85,6 +88,8 @@ impl VipSettings {
 pub(crate) struct HolderChange {
     /// The VIP.
     pub(crate) vip: IpAddr,
+    /// Whether it is a source address instead of a VIP.
+    pub(crate) is_source: bool,
     /// Whether the node holds it now.
     pub(crate) is_held: bool,
     /// Whether it is a temporary holder, in place of a holder that does not respond.
@@ -93,6 +98,17 @@ pub(crate) struct HolderChange {
     pub(crate) without_agent: NodeSet,
     /// When, by the monotonic clock.
     pub(crate) at_ms: u64,
+}
+
+impl HolderChange {
+    pub(crate) fn event(&self) -> Event {
+        match (self.is_source, self.is_held) {
+            (false, true) => Event::VipAcquired(self.vip),
+            (false, false) => Event::VipReleased(self.vip),
+            (true, true) => Event::SourceAcquired(self.vip),
+            (true, false) => Event::SourceReleased(self.vip),
+        }
+    }
 }
 
 /// The addresses for which other hosts answer.
@@ -183,6 +199,8 @@ pub(super) fn start(
 struct VipThread {
     holder: AddressHolder,
     settings: VipSettings,
+    /// The source addresses, also the removed ones: those are released after the settings have changed.
+    sources: BTreeSet<IpAddr>,
     floating: Vec<LocalGroup>,
     maps: Maps,
     segments: BTreeMap<String, Segment>,
@@ -204,6 +222,7 @@ impl VipThread {
         let held = held_vips::held_or_evicted(&maps)?;
         let mut vip_thread = Self {
             holder: AddressHolder::new(settings.addresses.clone(), &held, Time::now()),
+            sources: settings.sources.clone(),
             settings,
             floating: Vec::new(),
             maps,
@@ -269,6 +288,8 @@ impl VipThread {
             }
             VipInput::Settings(settings, floating) if settings == self.settings => self.configure_floating(floating),
             VipInput::Settings(settings, floating) => {
+                self.sources.retain(|source| !settings.interfaces.contains_key(source));
+                self.sources.extend(&settings.sources);
                 self.settings = settings;
                 self.open_segments();
                 self.configure_floating(floating);
@@ -297,14 +318,10 @@ impl VipThread {
             match output {
                 AddressOutput::SetUpHost => self.set_up_host(),
                 AddressOutput::Hold(vip) => {
-                    tracing::info!(%vip, "VIP acquired");
-                    self.event_log.record(Event::VipAcquired(vip));
                     self.hold(vip);
                     self.report(vip, true);
                 }
                 AddressOutput::Release(vip) => {
-                    tracing::info!(%vip, "VIP released");
-                    self.event_log.record(Event::VipReleased(vip));
                     if let Err(error) = held_vips::remove(&mut self.maps, vip) {
                         tracing::error!("cannot release VIP {vip}: {}", with_causes(&error));
                     }
@@ -356,7 +373,23 @@ impl VipThread {
     fn report(&self, vip: IpAddr, is_held: bool) {
         let is_temporary_holder = is_held && self.holder.is_temporary_holder(vip);
         let without_agent = self.holder.view().map(|view| view.without_agent).unwrap_or_default();
-        let change = HolderChange { vip, is_held, is_temporary_holder, without_agent, at_ms: Time::now().as_millis() };
+        let is_source = self.sources.contains(&vip);
+        let change = HolderChange {
+            vip,
+            is_source,
+            is_held,
+            is_temporary_holder,
+            without_agent,
+            at_ms: Time::now().as_millis(),
+        };
+
+        let verb = if is_held { "acquired" } else { "released" };
+        if is_source {
+            tracing::info!(address = %vip, "source address {verb}");
+        } else {
+            tracing::info!(%vip, "VIP {verb}");
+        }
+        self.event_log.record(change.event());
         // The agent may be stopping.
         let _ = self.changes.send(change);
     }

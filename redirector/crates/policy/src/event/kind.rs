@@ -119,6 +119,8 @@ impl Event {
             | Self::PeerRerouteEnded { .. } => EventKind::Peer,
             Self::VipAcquired(_)
             | Self::VipReleased(_)
+            | Self::SourceAcquired(_)
+            | Self::SourceReleased(_)
             | Self::VipUnreachable { .. }
             | Self::VipHandedBack(_)
             | Self::RouteWithdrawn(_)

@@ -158,6 +158,10 @@ pub enum Event {
     VipAcquired(IpAddr),
     #[error("VIP {0} released")]
     VipReleased(IpAddr),
+    #[error("source address {0} acquired")]
+    SourceAcquired(IpAddr),
+    #[error("source address {0} released")]
+    SourceReleased(IpAddr),
     #[error("the holder of {vip} does not answer for it")]
     VipUnreachable { vip: IpAddr, fault: Detection },
     #[error("this node is no longer the temporary holder of {0}")]

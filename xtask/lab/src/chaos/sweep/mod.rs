@@ -233,7 +233,7 @@ impl RunningSite {
 
     fn count_takeovers(&self) -> Result<usize> {
         let logs = self.site.lab.processes()?.into_iter().map(|process| process.output());
-        Ok(logs.map(|log| log.matches("VIP acquired").count()).sum())
+        Ok(logs.map(|log| log.matches("VIP acquired").chain(log.matches("source address acquired")).count()).sum())
     }
 }
 

@@ -79,7 +79,7 @@ fn transition(logged: &LoggedEvent, node: &str) -> Option<(Transition, Vec<Strin
         Event::NodeStopped(_) => (Transition::NodeStopped, peer),
         Event::NodeEjected { .. } => (Transition::NodeDown, peer),
         Event::NodeServing { .. } | Event::NodeRemoved(_) => (Transition::NodeBack, peer),
-        Event::VipAcquired(vip) => (Transition::VipAcquired, vec![vip.to_string()]),
+        Event::VipAcquired(vip) | Event::SourceAcquired(vip) => (Transition::VipAcquired, vec![vip.to_string()]),
         Event::VipUnreachable { vip, .. } => (Transition::VipUnreachable, vec![vip.to_string()]),
         Event::VipHandedBack(vip) => (Transition::VipBack, vec![vip.to_string()]),
         Event::BackendsSuspected { backends, .. } => (Transition::BackendSuspected, backends.clone()),

@@ -156,7 +156,7 @@ fn unreachable_vip_is_an_incident_unless_its_holder_has_died() {
     );
     assert_eq!(
         outline(&incidents),
-        [("VIP 192.0.2.1 became unreachable", 10_000, Some(20_000)), ("node n3 went down", 30_700, None)]
+        [("address 192.0.2.1 became unreachable", 10_000, Some(20_000)), ("node n3 went down", 30_700, None)]
     );
 }
 

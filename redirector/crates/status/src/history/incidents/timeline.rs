@@ -155,7 +155,7 @@ impl Step<'_> {
         let (stage, message) = match self.kind {
             Transition::NodeSuspected | Transition::NodeStopped => (Stage::Suspected, format!("no reply from {names}")),
             Transition::NodeDown => (Stage::Committed, format!("committed as down: {names}")),
-            Transition::VipAcquired => (Stage::Switched, format!("VIP acquired: {names}")),
+            Transition::VipAcquired => (Stage::Switched, format!("address acquired: {names}")),
             Transition::VipUnreachable => (Stage::Suspected, format!("no node answers for {names}")),
             Transition::VipBack => (Stage::Back, format!("the holder answers again for {names}")),
             Transition::BackendSuspected => (Stage::Suspected, format!("no path works to {names}")),
@@ -221,12 +221,13 @@ fn title(kind: FaultKind, names: &BTreeSet<&str>) -> String {
         FaultKind::Node => ("node", "went down"),
         FaultKind::Backend => ("backend", "went down"),
         FaultKind::Service => ("service", "went down"),
-        FaultKind::Vip => ("VIP", "became unreachable"),
+        FaultKind::Vip => ("address", "became unreachable"),
         FaultKind::Quorum => return "quorum was lost".to_owned(),
     };
     match names.len() {
         1 => format!("{noun} {} {verb}", list(names)),
         2 if kind == FaultKind::Node => format!("{noun}s {} {verb}", list(names)),
+        count if kind == FaultKind::Vip => format!("{count} addresses {verb}"),
         count => format!("{count} {noun}s {verb}"),
     }
 }
