@@ -6,7 +6,7 @@
 //! | active | stays | stays | stays | stays |
 //! | draining, removed | moves if idle for 3 s | stays | stays | stays |
 //! | down, unhealthy | moves if idle for 3 s | stays | stays | moves |
-//! | down, refusing; closed, paused | moves | stays | moves | moves |
+//! | down, refusing; orphaned, closed, paused | moves | stays | moves | moves |
 //! | down, unreachable; fenced | moves | reset | moves | moves |
 //! | down, rehashed | moves | moves | moves | moves |
 //!
@@ -72,13 +72,15 @@ impl PacketOf {
 /// `None` if the flow table does not have the flow.
 #[inline(always)]
 pub const fn rule(state: BackendState, packet: PacketOf, idle_s: Option<u64>) -> OldFlow {
-    use BackendState::{Active, Closed, Draining, Fenced, Paused, Refusing, Rehashed, Unhealthy, Unreachable};
+    use BackendState::{
+        Active, Closed, Draining, Fenced, Orphaned, Paused, Refusing, Rehashed, Unhealthy, Unreachable,
+    };
     let is_in_use = matches!(idle_s, Some(seconds) if seconds < MIN_IDLE_S);
     match (packet, state) {
         (_, Active) | (PacketOf::Error, _) => OldFlow::Stays,
         (PacketOf::Syn, Draining | Unhealthy) if is_in_use => OldFlow::Stays,
         (PacketOf::Syn, _) => OldFlow::Moves,
-        (PacketOf::Tcp, Draining | Unhealthy | Refusing | Closed | Paused) => OldFlow::Stays,
+        (PacketOf::Tcp, Draining | Orphaned | Unhealthy | Refusing | Closed | Paused) => OldFlow::Stays,
         (PacketOf::Tcp, Unreachable | Fenced) => OldFlow::Reset,
         (PacketOf::Datagram, Draining) => OldFlow::Stays,
         (PacketOf::Datagram, Unhealthy) if idle_s.is_some() => OldFlow::Stays,
@@ -134,10 +136,12 @@ mod tests {
     ];
 
     #[test]
-    fn closed_is_as_refusing_and_fenced_as_unreachable() {
-        for (state, like) in
-            [(BackendState::Closed, BackendState::Refusing), (BackendState::Fenced, BackendState::Unreachable)]
-        {
+    fn orphaned_and_closed_are_as_refusing_and_fenced_as_unreachable() {
+        for (state, like) in [
+            (BackendState::Orphaned, BackendState::Refusing),
+            (BackendState::Closed, BackendState::Refusing),
+            (BackendState::Fenced, BackendState::Unreachable),
+        ] {
             assert_eq!(BackendState::from_number(state as u32), state);
             assert!(may_leave(state as u32, false), "the fast path would serve a {state:?} backend");
             for (packet, idle_s, _) in TABLE {

@@ -39,7 +39,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         }
         // If the backend is down or its pool is in panic mode, most other nodes see the same fault. Rerouting would not
         // help.
-        if backend.state > BackendState::Draining as u32 || tables.pool(backend.pool)?.is_panic_mode != 0 {
+        if backend.state > BackendState::Orphaned as u32 || tables.pool(backend.pool)?.is_panic_mode != 0 {
             return None;
         }
     }

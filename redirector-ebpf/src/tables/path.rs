@@ -144,21 +144,23 @@ pub enum BackendState {
     Active = 0,
     /// It keeps its flows until they end. Also a removed backend.
     Draining = 1,
+    /// It is removed, and no L4 check watches it. It is not down, but keeps only its TCP connections.
+    Orphaned = 2,
     /// It is down, but its flows may still work: it responded to a check, though as unhealthy.
-    Unhealthy = 2,
+    Unhealthy = 3,
     /// It is down. Its host is alive and resets TCP flows itself.
-    Refusing = 3,
+    Refusing = 4,
     /// It is down and unreachable.
-    Unreachable = 4,
+    Unreachable = 5,
     /// It is down, and all its flows move to other backends.
-    Rehashed = 5,
+    Rehashed = 6,
     /// It keeps its TCP connections. No other backend can serve, so the clients of all other flows are rejected.
-    Closed = 6,
+    Closed = 7,
     /// It gets only the resets of its tracked connections. Clients whose Maglev entry names it are rejected.
-    Fenced = 7,
+    Fenced = 8,
     /// This node does not know whether it is fenced, so its packets are rerouted. Without another node, packets of TCP
     /// connections are dropped, and other clients are rejected.
-    Paused = 8,
+    Paused = 9,
 }
 
 impl BackendState {
@@ -173,13 +175,14 @@ impl BackendState {
     pub const fn from_number(number: u32) -> Self {
         match number {
             1 => Self::Draining,
-            2 => Self::Unhealthy,
-            3 => Self::Refusing,
-            4 => Self::Unreachable,
-            5 => Self::Rehashed,
-            6 => Self::Closed,
-            7 => Self::Fenced,
-            8 => Self::Paused,
+            2 => Self::Orphaned,
+            3 => Self::Unhealthy,
+            4 => Self::Refusing,
+            5 => Self::Unreachable,
+            6 => Self::Rehashed,
+            7 => Self::Closed,
+            8 => Self::Fenced,
+            9 => Self::Paused,
             _ => Self::Active,
         }
     }

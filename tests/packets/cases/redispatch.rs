@@ -7,8 +7,9 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_policy::backend::BackendId;
 
 use super::ranks;
 
@@ -254,6 +255,23 @@ fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
     assert_eq!(send(&tables, &packet.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
     tables.paths_off.clear();
     stays(&tables, "as node 2 has chosen", &packet, "l2/a", &[]);
+}
+
+#[test]
+fn connection_is_rerouted_unless_its_backend_is_down() {
+    for (state, expected) in [
+        (BackendState::Draining, Reason::ForwardedFinal),
+        (BackendState::Orphaned, Reason::ForwardedFinal),
+        (BackendState::Refusing, Reason::Served),
+    ] {
+        let mut tables = owner_without(&[]);
+        ranks([1, 2, 0, 0])(&mut tables);
+        let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
+        stays(&tables, "SYN", &packet.clone().syn(), "l2/a", &[Reason::FlowInserted]);
+        take_down(&mut tables, "l2/a");
+        tables.desired.overlay.states = [(BackendId(backend(&tables, "l2/a")), state)].into();
+        assert_eq!(send(&tables, &packet.bytes()).verdict.reason, expected, "{state:?}");
+    }
 }
 
 /// Node 2 would send an unknown connection to the previous backend of its Maglev entry.

@@ -12,6 +12,7 @@ pub fn in_maps(state: BackendState, has_usable_path: bool) -> BackendPhase {
         Active if has_usable_path => BackendPhase::Alive,
         Active => BackendPhase::Suspect,
         Draining => BackendPhase::Draining,
+        Orphaned => BackendPhase::Removed,
         Fenced | Paused if has_usable_path => BackendPhase::Standby,
         Fenced | Paused | Closed | Unhealthy | Refusing | Unreachable | Rehashed => BackendPhase::Down,
     }

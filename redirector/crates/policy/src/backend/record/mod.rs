@@ -168,7 +168,7 @@ impl BackendRecord {
             // The operator has set a time limit for these flows. It holds also if the backend is down.
             (_, Some(action), _) => self.state_for(action),
             // TCP connections stay, and time out if it dies. Other flows would never notice that, so they move.
-            (Rotation::Orphaned, ..) => BackendState::Refusing,
+            (Rotation::Orphaned, ..) => BackendState::Orphaned,
             // The Maglev table has no other backend to name, so XDP must reject the new flows.
             (.., PoolMode::Rejecting) if self.admin.is_active() && when_down.keeps_connections() => {
                 BackendState::Closed
