@@ -31,7 +31,7 @@ pub fn receive<F: Frame, T: Tables>(frame: &mut F, tables: &T, packet: &Packet, 
     if !has_valid_length(frame, packet) || !read(frame, usize::from(packet.l4) + 8, heartbeat) {
         return Reason::HeartbeatMalformed;
     }
-    match process(tables, heartbeat) {
+    match process(tables, heartbeat, packet) {
         Reason::HeartbeatReplied => send_back(frame, tables, packet, heartbeat),
         reason => reason,
     }
@@ -67,14 +67,14 @@ pub(crate) fn read<F: Frame>(frame: &F, payload: usize, heartbeat: &mut Heartbea
 ///
 /// Not inlined, like [`send_back`]: its stack must not be part of the whole program's.
 #[cfg_attr(target_arch = "bpf", inline(never))]
-fn process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat) -> Reason {
-    match try_process(tables, heartbeat) {
+fn process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat, packet: &Packet) -> Reason {
+    match try_process(tables, heartbeat, packet) {
         Ok(reason) | Err(reason) => reason,
     }
 }
 
 #[inline(always)]
-fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat) -> Result<Reason, Reason> {
+fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat, packet: &Packet) -> Result<Reason, Reason> {
     if heartbeat.is_path_reply() {
         return super::path_heartbeat::receive(tables, heartbeat);
     }
@@ -145,6 +145,7 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat) -> Result<Reaso
             return Ok(Reason::HeartbeatAccepted);
         }
     }
+    rx.source_mac.store(packet.source_mac);
     make_reply(tables, config, node.cluster, node.id, heartbeat, last_request, now).ok_or(Reason::TablesMissing)?;
     Ok(Reason::HeartbeatReplied)
 }

@@ -226,6 +226,8 @@ pub struct LinkRx {
     pub deferred: SharedU64,
     /// The last measured round trip. Lower half: nanoseconds; upper half: the request's number.
     pub round_trip: SharedU64,
+    /// Source MAC address of the last request that got a reply. The agent clears it when it has read it.
+    pub source_mac: SharedU64,
     /// Nodes that the peer sees alive, as [`super::NodeSet`].
     pub view: [SharedU64; 4],
     /// Times of the last responses, by number modulo [`REMEMBERED`].
@@ -406,7 +408,7 @@ macro_rules! words {
 }
 
 words! {
-    LocalStatus = 23, LinkTx = 4 + REMEMBERED, LinkRx = 16 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
+    LocalStatus = 23, LinkTx = 4 + REMEMBERED, LinkRx = 17 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
     TimerState = 36,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

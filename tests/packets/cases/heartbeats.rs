@@ -14,6 +14,7 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, NodeStatus, REMEMBERED, ROUND_TRIP_EVERY, answered_at, link, measures_round_trip, slot, state,
 };
+use redirector_tables::address::mac_word;
 
 /// Two nodes that send each other heartbeats.
 fn pair(family: Family) -> (MemoryTables, MemoryTables) {
@@ -391,6 +392,13 @@ fn reply_is_accepted_once_and_only_to_recent_request() {
         &frame(Family::V4, 2, 1, &last),
         Reason::HeartbeatReplayed,
     );
+}
+
+#[test]
+fn request_shows_the_mac_address_of_a_peer_that_has_never_replied() {
+    let (one, two) = pair(Family::V4);
+    deliver(&one, &next_request(&two, 1));
+    assert_eq!(link_rx(&one, 2).source_mac.load(), mac_word(mac(2, 0)));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use redirector_base::clock::TimeExt as _;
 use redirector_base::systemd;
+use redirector_dataplane::network::next_hops;
 use redirector_node::{Input, Timer};
 use redirector_policy::event::Event;
 use redirector_types::time::Time;
@@ -77,6 +78,7 @@ impl Agent {
         if self.host.link_watch.poll_host(&self.config.running, &self.data_plane.desired, &known_hosts).await {
             self.cluster.handle(Input::AddressesStale);
         }
+        next_hops::check_permanent_peers(&mut self.data_plane.maps, &self.data_plane.desired);
         self.data_plane.resets.update(&self.cluster.node.backends().checks);
         let DataPlane { desired, maps, .. } = &self.data_plane;
         self.host_watch.update(&self.config.running, desired, maps, self.data_plane.mode()).await;

@@ -361,9 +361,7 @@ pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) 
     let Some(node) = peer else { return Ok(()) };
     let old = before & !(RESOLVED | PERMANENT);
     let mac = word & !PERMANENT;
-    // The operator's entry may be wrong. The peer then still sends from the learnt address, and XDP would ignore its marks.
-    let overrides_learnt = word & PERMANENT != 0 && before & PERMANENT == 0;
-    if old != 0 && old != mac && !overrides_learnt {
+    if old != 0 && old != mac {
         maps.peer_macs.remove(&old).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
     }
     maps.peer_macs.insert(mac, ForwardedBy::forwarded(node.0).0, 0).map_err(written("PEER_MACS"))

@@ -8,9 +8,11 @@ use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_base::netlink::{Kept, Neighbour, NeighbourState};
+use redirector_ebpf::tables::ForwardedBy;
 use redirector_ebpf::tables::path::PERMANENT;
 use redirector_tables::address::mac_word;
 use redirector_tables::desired::{DesiredTables, NextHop};
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
 use tokio::sync::Mutex;
 
@@ -147,6 +149,25 @@ async fn kernel_table() -> Vec<Neighbour> {
 pub fn is_permanent(maps: &Maps, desired: &DesiredTables, index: u32, address: IpAddr) -> bool {
     let mut hops = desired.neighbours.iter().filter(|(_, hop)| hop.interface == index && hop.address == address);
     hops.any(|(id, _)| maps.neighbours.get(id, 0).is_ok_and(|word| word & PERMANENT != 0))
+}
+
+/// Lets XDP recognise a peer by the source of its heartbeats, if the operator's permanent entry for it is wrong. XDP would
+/// otherwise ignore the marks of its packets. This host still sends to the operator's address.
+pub fn check_permanent_peers(maps: &mut Maps, desired: &DesiredTables) {
+    for (&(node, interface), path) in &desired.peer_paths {
+        let Some(hop) = desired.neighbours.get(&path.neighbour).filter(|hop| hop.peer.is_some()) else { continue };
+        let source_mac = &maps.liveness.link_rx(node, interface).source_mac;
+        let mac = source_mac.load();
+        source_mac.store(0);
+
+        let is_unknown = mac != 0 && maps.peer_macs.get(&mac, 0).is_err();
+        if is_unknown && is_permanent(maps, desired, hop.interface, hop.address) {
+            tracing::warn!(peer = %hop.address, "the permanent neighbour entry of a peer is wrong: see `ip neighbour`");
+            if let Err(error) = maps.peer_macs.insert(mac, ForwardedBy::forwarded(node.0).0, 0) {
+                tracing::error!("cannot write the MAC address of {}: {}", hop.address, with_causes(&error));
+            }
+        }
+    }
 }
 
 /// Copies the MAC address of one neighbour entry to the maps.
