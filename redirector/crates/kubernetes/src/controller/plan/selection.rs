@@ -327,8 +327,8 @@ impl<'a> Selection<'a> {
                 format!("kube-proxy on {nodes} has not applied its address: check the way from there to the API server")
             }
             Health::ReachesNoPod => format!(
-                "no connection to a node port of {nodes} reaches a pod: check that the Node is up, its pod network \
-                 and its rules for Services, and that the pods accept connections"
+                "no connection to a node port of {nodes} reaches a pod: check that the Node is up and that all \
+                 other Nodes reach it, its pod network and its rules for Services, and that the pods accept connections"
             ),
             Health::NotReady => {
                 format!("its workers ({nodes}) are not ready, or have no network: see `kubectl get nodes`")
