@@ -124,10 +124,13 @@ impl CommittedBundle {
         self.tables.service.iter().any(|service| service.vip == address)
     }
 
+    pub(crate) fn has_backend(&self, name: &str) -> bool {
+        self.tables.pool.iter().flat_map(|pool| &pool.backend).any(|backend| backend.name == name)
+    }
+
     /// Returns whether the agents have a backend, and have found it healthy once.
     pub(crate) fn has_admitted(&self, name: &str) -> bool {
-        let mut backends = self.tables.pool.iter().flat_map(|pool| &pool.backend);
-        backends.any(|backend| backend.name == name) && !self.joining.iter().any(|joining| joining == name)
+        self.has_backend(name) && !self.joining.iter().any(|joining| joining == name)
     }
 
     pub(crate) fn ports(&self) -> BTreeSet<Port> {

@@ -155,7 +155,7 @@ impl Leader<'_> {
                 self.reporter.report(&plan, &committed).await?;
                 // A terminating pod waits for the first probe of its successor, and a new Service for its address.
                 let is_settled = committed.bundles.values().all(|bundle| bundle.joining.is_empty());
-                Ok(if is_settled && plan.new_addresses.is_empty() && !plan.awaits_agent {
+                Ok(if is_settled && plan.first_pods.is_empty() && plan.new_addresses.is_empty() && !plan.awaits_agent {
                     Pace::Settled
                 } else {
                     Pace::Waiting

@@ -71,6 +71,8 @@ pub(crate) struct Plan {
     pub(crate) skipped_nodes: Vec<(Arc<Node>, String)>,
     /// The addresses that clients do not know yet.
     pub(crate) new_addresses: BTreeSet<IpAddr>,
+    /// The workers that wait for kube-proxy after their first pod, as `POOL/BACKEND`.
+    pub(crate) first_pods: BTreeSet<String>,
     /// Whether a new address or port waits for a late node.
     pub(crate) awaits_agent: bool,
     /// The addresses that each Service may have in its status. One that waits for a new address is missing.
@@ -188,6 +190,7 @@ impl Plan {
         }
         self.checks
             .extend(selections.iter().filter_map(|selection| Some((selection.pool.to_owned(), selection.check()?))));
+        self.first_pods.extend(selections.iter().flat_map(Selection::with_first_pods));
         self.add_faults(service, &selections, inputs);
     }
 

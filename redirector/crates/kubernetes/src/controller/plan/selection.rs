@@ -15,7 +15,7 @@ use crate::agent::{CommittedBundle, shorten, stable_hash};
 use crate::controller::service::{
     assigned_at, families, family_of, full_name, has_affinity, is_local, node_ports, prefers_own_pods,
 };
-use crate::controller::survey::{Findings, NodePorts, Way, WayCheck, Ways};
+use crate::controller::survey::{Findings, NodePorts, SYNC_TIME, Way, WayCheck, Ways};
 use crate::events::Reason;
 use crate::node;
 
@@ -57,6 +57,8 @@ enum Role {
     ReadyPod,
     CordonedPod,
     TerminatingPod,
+    /// It has just got its first pod, and may have the rules of only one IP family.
+    FirstPod,
     /// It passes the traffic on to other Nodes, which needs policy `Cluster`.
     Transit,
     CordonedTransit,
@@ -164,14 +166,36 @@ impl<'a> Selection<'a> {
         }
         for (node, ready_pods) in pods {
             let Some(worker) = workers.usable.get(node) else { continue };
+            let health = self.health_of(worker);
             let role = match ready_pods.len() {
                 0 => Role::TerminatingPod,
+                _ if health == Health::Good && self.may_lack_a_family(worker) => Role::FirstPod,
                 _ if worker.is_cordoned => Role::CordonedPod,
                 _ => Role::ReadyPod,
             };
             let weight = if is_weighted { ready_pods.len().max(1) } else { 1 };
-            self.candidates.insert(&worker.name, Candidate { worker, health: self.health_of(worker), role, weight });
+            self.candidates.insert(&worker.name, Candidate { worker, health, role, weight });
         }
+    }
+
+    /// With policy `Local`, a worker drops the clients of an IP family until kube-proxy has written its rules. It does that
+    /// for each family on its own, and the probe passes after only one of them.
+    fn may_lack_a_family(&self, worker: &Worker<'_>) -> bool {
+        let is_new = match self.findings.first_pods.get(&self.backend_name(worker)) {
+            Some(seen_at) => seen_at.elapsed() < SYNC_TIME,
+            None => self.bundle.is_some_and(|bundle| !bundle.has_backend(&shorten(&worker.name))),
+        };
+        is_new && is_local(self.service) && families(self.service).len() > 1
+    }
+
+    /// Returns the workers that wait for kube-proxy after their first pod, as `POOL/BACKEND`.
+    pub(super) fn with_first_pods(&self) -> impl Iterator<Item = String> {
+        let waiting = self.candidates.values().filter(|candidate| candidate.role == Role::FirstPod);
+        waiting.map(|candidate| self.backend_name(candidate.worker))
+    }
+
+    fn backend_name(&self, worker: &Worker<'_>) -> String {
+        format!("{}/{}", self.pool, shorten(&worker.name))
     }
 
     /// Adds some further workers. They stay the same while they work, and differ between Services.
@@ -205,7 +229,6 @@ impl<'a> Selection<'a> {
     fn health_of(&self, worker: &Worker<'_>) -> Health {
         let fails_probe = self.probe == WorkerProbe::KubeProxy && worker.fails_health_port
             || self.bundle.is_some_and(|bundle| bundle.down.contains(&shorten(&worker.name)));
-        let backend = format!("{}/{}", self.pool, shorten(&worker.name));
         let fails_others =
             families(self.service).iter().any(|family| worker.failing_families.contains(&family.as_str()));
         match self.way_of(worker) {
@@ -216,7 +239,7 @@ impl<'a> Selection<'a> {
             _ if fails_others && !self.has_tcp_check(worker) => Health::FailsOtherServices,
             _ if fails_probe => Health::FailsProbe,
             Some(Way::Partial) => Health::ReachesSomePods,
-            _ if self.findings.failed_clients.contains_key(&backend) => Health::FailsClients,
+            _ if self.findings.failed_clients.contains_key(&self.backend_name(worker)) => Health::FailsClients,
             Some(Way::Open) | None => Health::Good,
         }
     }

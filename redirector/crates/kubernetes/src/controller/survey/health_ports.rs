@@ -30,7 +30,7 @@ const REQUESTS_MAX: usize = 128;
 const RESPONSE_BYTES_MAX: u64 = 4096;
 
 /// Time in which kube-proxy applies a change.
-const SYNC_TIME: Duration = Duration::from_secs(2);
+pub(crate) const SYNC_TIME: Duration = Duration::from_secs(2);
 
 /// A Node that is cut off is `NotReady` after this time. The limit ends the blame for a change that needed no new rule.
 const CUT_OFF_TIME: Duration = Duration::from_secs(60);

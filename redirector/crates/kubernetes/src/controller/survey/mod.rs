@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{sleep, timeout};
 
-pub(super) use self::health_ports::{HealthPorts, KUBE_PROXY_PORT};
+pub(super) use self::health_ports::{HealthPorts, KUBE_PROXY_PORT, SYNC_TIME};
 use self::new_addresses::NewAddresses;
 pub(super) use self::ways::{NodePorts, Way, WayCheck, Ways};
 use super::plan::Plan;
@@ -53,6 +53,8 @@ pub(super) struct Findings {
     pub(super) failed_clients: BTreeMap<String, Instant>,
     /// When the failed connections of each pool last had another explanation than its only worker's way to the clients.
     explained_at: BTreeMap<String, Instant>,
+    /// Since when each of [`Plan::first_pods`] has waited.
+    pub(super) first_pods: BTreeMap<String, Instant>,
     pub(super) addresses: NewAddresses,
 }
 
@@ -61,6 +63,13 @@ impl Findings {
     pub(super) fn record_status(&mut self, problems: Vec<ClusterProblem>, asked_at: Instant) {
         self.addresses.evaluate(&problems, asked_at);
         self.problems = problems;
+    }
+
+    pub(super) fn record_first_pods(&mut self, plan: &Plan, now: Instant) {
+        self.first_pods.retain(|backend, _| plan.first_pods.contains(backend));
+        for backend in &plan.first_pods {
+            self.first_pods.entry(backend.clone()).or_insert(now);
+        }
     }
 
     /// Returns whether a worker fails at least half of the Services that were checked there in an IP family. One faulty
@@ -128,6 +137,7 @@ impl Survey {
         let mut findings = self.findings.borrow_mut();
         findings.ways.retain(|service, _| plan.checks.contains_key(service));
         findings.record_failed_clients(committed, Instant::now());
+        findings.record_first_pods(plan, Instant::now());
         findings.addresses.track(&plan.new_addresses, committed, Instant::now());
     }
 

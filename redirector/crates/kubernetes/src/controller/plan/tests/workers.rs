@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::controller::service::assigned_at;
-use crate::controller::survey::Way;
+use crate::controller::survey::{SYNC_TIME, Way};
 use crate::node::EXCLUDE_LABEL;
 
 impl Site {
@@ -213,6 +213,19 @@ fn worker_with_only_terminating_pods_drains_once_another_one_is_admitted() {
         assert_eq!(site.backends(), expected);
     }
     assert!(site.text("web").contains("weight = 2"));
+}
+
+#[test]
+fn worker_with_its_first_pod_waits_for_both_families_while_another_one_serves() {
+    for (terminating, at_first, later) in [(&[1][..], "w1, (w3)", "(w1), w3"), (&[], "w3", "w3")] {
+        let mut site = Site::with_web("Local", &[1]);
+        site.apply("web", json!({ "externalTrafficPolicy": "Local", "ipFamilies": ["IPv4", "IPv6"] }));
+        site.set_pods(&[3], terminating);
+        assert_eq!(site.settled_backends(), at_first);
+        site.findings.first_pods.values_mut().for_each(|seen_at| *seen_at = Instant::now() - SYNC_TIME);
+        assert_eq!(site.settled_backends(), later);
+        assert!(site.findings.first_pods.is_empty());
+    }
 }
 
 #[test]
