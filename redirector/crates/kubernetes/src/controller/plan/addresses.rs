@@ -4,7 +4,7 @@
 //! 2. the committed one, or else the one in its status, unless the Service asks for another pool,
 //! 3. the one that it had before an uninstallation, if that is still free,
 //! 4. that of Services with the same sharing key, if its ports are free there,
-//! 5. the lowest free one.
+//! 5. the lowest free one. Those that end in .0 or .255 come last.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -164,10 +164,26 @@ impl<'a> Allocator<'a> {
         let preferred = last_addresses(service).into_iter().chain(self.claims.shared_with(service));
         let mut preferred = preferred.filter(|address| !self.avoided.contains(address));
         let is_possible = |address: &IpAddr| family_of(*address) == family && self.vip(service, *address).is_ok();
-        preferred.find(is_possible).or_else(|| {
-            let ranges = pools.iter().flat_map(|pool| pool.reachable_ranges(self.subnets));
-            ranges.filter(|range| family_of(range.first) == family).find_map(|range| self.lowest_free_in(range))
-        })
+        preferred.find(is_possible).or_else(|| self.lowest_free(pools, family))
+    }
+
+    fn lowest_free(&self, pools: &[&AddressPool], family: &str) -> Option<IpAddr> {
+        let mut last_resort = None;
+        let ranges = pools.iter().flat_map(|pool| pool.reachable_ranges(self.subnets));
+        for range in ranges.filter(|range| family_of(range.first) == family) {
+            let mut next = Some(range.first);
+            while let Some(address) = next.and_then(|first| self.lowest_free_in(AddressRange { first, ..range })) {
+                if !is_edge_of_subnet(address) {
+                    return Some(address);
+                }
+                // The real edges of the nodes' subnets are reserved. Elsewhere, only the operator knows them.
+                if range.first == range.last || self.subnets.iter().any(|subnet| subnet.contains(&address)) {
+                    last_resort.get_or_insert(address);
+                }
+                next = successor(address);
+            }
+        }
+        last_resort
     }
 
     fn lowest_free_in(&self, range: AddressRange) -> Option<IpAddr> {
@@ -176,12 +192,7 @@ impl<'a> Allocator<'a> {
             address = match self.reserved.iter().find(|reserved| reserved.contains(address)) {
                 // A prefix of IPv6 is too long to walk through.
                 Some(reserved) => successor(reserved.last)?,
-                None if self.claims.is_used(address)
-                    || self.avoided.contains(&address)
-                    || is_edge_of_subnet(address) =>
-                {
-                    successor(address)?
-                }
+                None if self.claims.is_used(address) || self.avoided.contains(&address) => successor(address)?,
                 None => return Some(address),
             };
         }

@@ -18,6 +18,17 @@ fn new_service_gets_an_address_that_nothing_else_has_or_wants() {
 }
 
 #[test]
+fn address_that_only_looks_like_the_edge_of_a_subnet_is_given_last() {
+    let mut site = Site::new(&["192.0.2.0", "192.0.2.255-192.0.3.1"]);
+    site.committed.subnets = vec!["192.0.2.0/23".parse().unwrap()];
+    for (name, expected) in [("a", "192.0.3.1"), ("b", "192.0.2.255"), ("c", "192.0.3.0"), ("d", "")] {
+        site.apply(name, json!({}));
+        site.commit();
+        assert_eq!(site.vips(name).concat(), expected);
+    }
+}
+
+#[test]
 fn committed_address_outlives_other_ranges_and_a_wrong_edit() {
     let mut site = Site::new(&["192.0.2.10"]);
     site.apply("web", json!({}));
