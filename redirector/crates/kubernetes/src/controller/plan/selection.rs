@@ -15,7 +15,7 @@ use crate::agent::{CommittedBundle, shorten, stable_hash};
 use crate::controller::service::{
     assigned_at, families, family_of, full_name, has_affinity, is_local, node_ports, prefers_own_pods,
 };
-use crate::controller::survey::{Findings, NodePorts, SYNC_TIME, Way, WayCheck, Ways};
+use crate::controller::survey::{Findings, NodePorts, SYNC_TIME, Way, WayCheck};
 use crate::events::Reason;
 use crate::node;
 
@@ -90,7 +90,6 @@ pub(super) struct Selection<'a> {
     pub(super) service: &'a Service,
     bundle: Option<&'a CommittedBundle>,
     findings: &'a Findings,
-    ways: Option<&'a Ways>,
     /// The ports at which the ways are checked. `None` without a ready pod.
     node_ports: Option<NodePorts>,
     pub(super) probe: WorkerProbe,
@@ -112,7 +111,6 @@ impl<'a> Selection<'a> {
             service,
             bundle,
             findings,
-            ways: findings.ways.get(pool),
             node_ports: ports_to_check(service).filter(|_| workers.endpoints.has_ready_pod(service)),
             probe: workers.probe_of(service),
             candidates: BTreeMap::new(),
@@ -254,7 +252,7 @@ impl<'a> Selection<'a> {
     }
 
     fn way_of(&self, worker: &Worker<'_>) -> Option<Way> {
-        self.ways?.by_node.get(&worker.name).copied()
+        self.findings.way(self.pool, &worker.name)
     }
 
     fn has_tcp_check(&self, worker: &Worker<'_>) -> bool {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use kube::ResourceExt as _;
 
 use super::endpoints::Endpoints;
+use super::port_group::PortGroup;
 use super::{Resources, list};
 use crate::agent::Committed;
 use crate::controller::service::{families, family_of, is_local, spec};
@@ -69,6 +70,9 @@ impl<'a> Workers<'a> {
         let endpoints = Endpoints::new(&resources.slices);
         let hosts = resources.nodes.iter().flat_map(|node| node::internal_addresses(node));
         let with_pod_network = endpoints.nodes_with_pod_network(&hosts.map(|address| address.to_string()).collect());
+        let local = resources.services.iter().filter(|service| is_local(service));
+        let local_pools =
+            local.flat_map(|service| PortGroup::all(service, &endpoints)).map(|group| group.name).collect();
         let mut workers = Self {
             usable: BTreeMap::new(),
             skipped: Vec::new(),
@@ -86,7 +90,7 @@ impl<'a> Workers<'a> {
             match claim_address(node, committed, &mut taken) {
                 Ok(address) => {
                     let mut failing_families = vec!["IPv4", "IPv6"];
-                    failing_families.retain(|family| findings.fails_most_services(&name, family));
+                    failing_families.retain(|family| findings.fails_most_services(&name, family, &local_pools));
                     let worker = Worker {
                         name: name.clone(),
                         node,

@@ -7,7 +7,7 @@ mod node_ports;
 mod ways;
 
 use std::cell::{Ref, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 
 pub(super) use self::health_ports::{HealthPorts, KUBE_PROXY_PORT, SYNC_TIME};
 use self::new_addresses::NewAddresses;
-pub(super) use self::ways::{NodePorts, Way, WayCheck, Ways};
+use self::ways::Ways;
+pub(super) use self::ways::{NodePorts, Way, WayCheck};
 use super::plan::Plan;
 use super::wait_until;
 use super::watch::Watches;
@@ -73,14 +74,22 @@ impl Findings {
     }
 
     /// Returns whether a worker fails at least half of the Services that were checked there in an IP family. One faulty
-    /// pod among many does not cause that.
-    pub(super) fn fails_most_services(&self, node: &str, family: &str) -> bool {
+    /// pod among many does not cause that. `local_pools` are those with policy `Local`.
+    pub(super) fn fails_most_services(&self, node: &str, family: &str, local_pools: &BTreeSet<String>) -> bool {
         let conclusive = self.ways.values().filter(|ways| !ways.have_all_failed && ways.families.contains(family));
         let ways: Vec<&Way> = conclusive.filter_map(|ways| ways.by_node.get(node)).collect();
         let broken = ways.iter().filter(|way| ***way == Way::Broken).count();
+
+        // With policy `Cluster`, clients also fail through a healthy worker if kube-proxy picks a pod on a faulty one.
         let suffix = format!("/{}", shorten(node));
-        let with_failed_clients = self.failed_clients.keys().filter(|backend| backend.ends_with(&suffix)).count();
-        2 * broken.max(with_failed_clients) >= ways.len().max(1)
+        let with_failed_clients = self.failed_clients.keys().filter_map(|backend| backend.strip_suffix(&suffix));
+        let own_failures =
+            with_failed_clients.filter(|pool| local_pools.contains(*pool) || self.way(pool, node) == Some(Way::Open));
+        2 * broken.max(own_failures.count()) >= ways.len().max(1)
+    }
+
+    pub(super) fn way(&self, pool: &str, node: &str) -> Option<Way> {
+        self.ways.get(pool)?.by_node.get(node).copied()
     }
 
     /// Records the workers whose clients fail, as without a route back to them. The agents would move only TCP, since they

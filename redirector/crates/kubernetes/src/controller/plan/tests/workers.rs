@@ -193,6 +193,24 @@ fn service_without_tcp_avoids_a_worker_that_fails_most_others() {
 }
 
 #[test]
+fn failed_clients_of_another_service_count_only_if_no_other_node_explains_them() {
+    for (policy, way, expected) in [
+        ("Local", None, "w2"),
+        ("Cluster", Some(Way::Open), "w2"),
+        ("Cluster", Some(Way::Partial), "w1, w2"),
+        ("Cluster", None, "w1, w2"),
+    ] {
+        let mut site = Site::with_web("Local", &[1, 2]);
+        site.apply("web", json!({ "externalTrafficPolicy": "Local" }));
+        site.apply("other", json!({ "externalTrafficPolicy": policy }));
+        let ways = site.findings.ways.entry("shop.other".to_owned()).or_default();
+        ways.by_node.extend(way.map(|way| ("w1".to_owned(), way)));
+        site.committed.ejected.push("shop.other/w1".to_owned());
+        assert_eq!(site.settled_backends(), expected, "{policy} {way:?}");
+    }
+}
+
+#[test]
 fn workers_of_a_service_with_affinity_do_not_follow_its_pods() {
     let mut site = Site::with_web("Cluster", &[1]);
     (4..=9).for_each(|number| site.add_node(number));
