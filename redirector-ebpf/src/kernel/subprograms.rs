@@ -7,8 +7,8 @@ use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, established, headless, mark, neighbour,
-    passive_check, path, redispatch, reroute, service, snat,
+    PacketContext, admission, backend_search, canary, client_sequence, established, hash_fallback, headless, mark,
+    neighbour, passive_check, path, redispatch, reroute, service, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::Service;
@@ -113,6 +113,22 @@ extern "C" fn record_redispatched_syn(backend: u32) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
     redispatch::record_redispatched_syn(&MapTables::new(&NO_PACKET), unsafe { &*context }, backend as u16).into()
+}
+
+/// Makes room for the current SYN. Not inlined, since it needs stack.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn evict_redundant_flow() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    hash_fallback::evict_redundant_flow(&MapTables::new(&NO_PACKET), context).is_some().into()
+}
+
+/// Checks the current packet's way to its owner. Not inlined, so that its branches end here.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn bypasses_owner() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    hash_fallback::bypasses_owner(&MapTables::new(&NO_PACKET), context).into()
 }
 
 /// Checks the current packet's client. Not inlined, since its key needs stack.
@@ -318,6 +334,16 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn is_served_here(&self, _: &PacketContext) -> bool {
         is_served_here() != 0
+    }
+
+    #[inline(always)]
+    fn bypasses_owner(&self, _: &PacketContext) -> bool {
+        bypasses_owner() != 0
+    }
+
+    #[inline(always)]
+    fn evict_redundant_flow(&self, _: &PacketContext) -> bool {
+        evict_redundant_flow() != 0
     }
 
     #[inline(always)]

@@ -90,7 +90,9 @@ pub(super) fn select_path<T: Subprograms>(
         let replacement = Redispatch::of(tables.find_redispatch(context));
         let is_moved = replacement != Redispatch::NONE
             && (tables.reassign_flow(context, replacement.backend())
-                || tables.record_redispatched_syn(context, replacement.backend()));
+                || tables.record_redispatched_syn(context, replacement.backend())
+                || tables.evict_redundant_flow(context)
+                    && tables.record_redispatched_syn(context, replacement.backend()));
         if !is_moved {
             if !choice.alive {
                 tables.count(Reason::NoPathAlive);

@@ -52,6 +52,12 @@ impl<'a> FlowLocation<'a> {
         tuple_index(self.index, found.way)
     }
 
+    /// Returns the flow in one way of the bucket.
+    #[inline(always)]
+    pub(super) fn flow_at(&self, way: usize) -> FoundFlow {
+        FoundFlow { way, entry: FlowEntry(self.bucket.word(way).load()) }
+    }
+
     /// Whether a new flow has no room here.
     #[inline(always)]
     pub fn is_full(&self) -> bool {
@@ -351,7 +357,7 @@ pub fn insert<T: Tables>(
 }
 
 /// Gives a SYN that [`insert`] had no room for the place of the oldest handshake without a request, however young that
-/// is. `None` if there is none. This is for a connection that would fail without an entry.
+/// is, or a way that has become empty. `None` if there is none. This is for a connection that would fail without an entry.
 #[inline(always)]
 pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> Option<()> {
     let location = locate(tables, &context.packet, context.hash).ok()?;
@@ -370,7 +376,8 @@ pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, 
     }
     let way = best as usize & (WAYS - 1);
     let old = FlowEntry(location.bucket.word(way).load());
-    if !old.is_handshake_only() || !is_within_insert_limit(tables, tables.node()?, context.service_id()) {
+    let is_available = old.is_empty() || old.is_handshake_only();
+    if !is_available || !is_within_insert_limit(tables, tables.node()?, context.service_id()) {
         return None;
     }
     // The clock is read again each time, since the stack has no room to keep its value.

@@ -16,6 +16,7 @@ pub mod established;
 pub mod fast_path;
 pub mod flow;
 pub mod fragment;
+pub mod hash_fallback;
 pub mod headless;
 pub mod heartbeat;
 pub mod link_echo;

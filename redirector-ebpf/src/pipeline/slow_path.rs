@@ -202,7 +202,7 @@ fn serve<T: Subprograms>(
         return forward_headless(tables, node, service, context, target);
     }
     context.follows_ended_connection = tables.follows_ended_connection(&context.packet);
-    context.is_served_here = tables.is_served_here(context);
+    context.is_served_here = tables.is_served_here(context) || tables.bypasses_owner(context);
     let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);

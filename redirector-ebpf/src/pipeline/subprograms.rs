@@ -59,6 +59,10 @@ pub trait Subprograms: Tables {
     fn track<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
     /// [`is_served_here`](super::established::is_served_here).
     fn is_served_here(&self, context: &PacketContext) -> bool;
+    /// [`bypasses_owner`](super::hash_fallback::bypasses_owner).
+    fn bypasses_owner(&self, context: &PacketContext) -> bool;
+    /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
+    fn evict_redundant_flow(&self, context: &PacketContext) -> bool;
     /// [`snat::translates`](super::snat::translates).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).

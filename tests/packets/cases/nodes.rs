@@ -56,7 +56,7 @@ fn first_alive_owner_serves() {
     ] {
         case(label, &https()).with(ranks(order)).with(with_down(off)).leaves(Reason::Served, 0, recorded, |_| {});
     }
-    case("owner without a next hop", &https())
+    case("owner without a next hop", &super::sip(40_000))
         .with(ranks([200, 0, 0, 0]))
         .with(|tables| {
             tables.desired.alive.set(200, true);

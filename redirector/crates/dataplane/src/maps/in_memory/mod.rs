@@ -16,8 +16,8 @@ use redirector_ebpf::packet::{Address, Frame, Tuple};
 use redirector_ebpf::pipeline::fast_path;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, established, headless, mark, nat, neighbour,
-    passive_check, path, process_packet, redispatch, reroute, schedule, service, snat, transmit_packet,
+    PacketContext, admission, backend_search, canary, client_sequence, established, hash_fallback, headless, mark, nat,
+    neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service, snat, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
@@ -561,6 +561,14 @@ impl Subprograms for MemoryTables {
 
     fn is_served_here(&self, context: &PacketContext) -> bool {
         established::is_served_here(self, context)
+    }
+
+    fn bypasses_owner(&self, context: &PacketContext) -> bool {
+        hash_fallback::bypasses_owner(self, context)
+    }
+
+    fn evict_redundant_flow(&self, context: &PacketContext) -> bool {
+        hash_fallback::evict_redundant_flow(self, context).is_some()
     }
 
     fn is_snat_backend(&self, backend: u16) -> bool {

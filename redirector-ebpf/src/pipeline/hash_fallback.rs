@@ -1,0 +1,88 @@
+//! Most tracked TCP connections are on the backend that their hash selects, so they work without their entry and without
+//! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
+
+use super::context::PacketContext;
+use super::owner::Owners;
+use super::transmit::Link;
+use super::{flow, maglev};
+use crate::flow_hash::{DestinationHash, FlowHash};
+use crate::packet::{PacketKind, protocol};
+use crate::reason::Reason;
+use crate::tables::flow::{FlowEntry, WAYS};
+use crate::tables::service::{option, tracking};
+use crate::tables::{Service, Tables, service_cache};
+use crate::verifier::barrier_index;
+
+/// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
+/// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
+#[inline(always)]
+pub fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+    can_reach_owner(tables, context) == Some(false) && follows_hash(tables, context) == Some(true)
+}
+
+#[inline(always)]
+fn can_reach_owner<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+    let node = tables.node()?;
+    let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
+    Some(owners.is_own() || Link::of(tables, &context.packet, tables.peer(owners.owner)?).is_ok())
+}
+
+/// Whether the packet is a segment that would need no owner with `stateful = false`.
+#[inline(always)]
+fn follows_hash<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+    let packet = &context.packet;
+    let service = context.service.as_ref()?;
+    let is_segment = packet.tuple.protocol == protocol::TCP && matches!(packet.kind, PacketKind::Unfragmented);
+    if !is_segment || service.tracking != tracking::STATEFUL || service.has(option::SCHEDULED) {
+        return Some(false);
+    }
+    let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
+    Some(!maglev::find(tables, service, hash).ok()?.maglev_entry.is_migrating())
+}
+
+/// Makes room in a full bucket for a SYN that would go to a failed backend without an entry. It evicts a connection that
+/// keeps its backend without one. `None` if it has evicted nothing.
+#[inline(always)]
+pub fn evict_redundant_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+    let location = flow::locate(tables, &context.packet, context.hash).ok()?;
+    if !context.packet.is_syn() || !location.is_full() {
+        return None;
+    }
+    let mut way = 0;
+    while way < WAYS {
+        let found = location.flow_at(way);
+        if is_redundant(tables, context.packet.v6, location.index_of(found), found.entry) == Some(true) {
+            flow::remove(&location, found);
+            // This counter shows drains and migrations that the table lacks an open connection.
+            tables.count(Reason::FlowBucketFull);
+            return Some(());
+        }
+        way = barrier_index(way + 1);
+    }
+    None
+}
+
+/// Whether the connection with the record at `index` would reach the same backend without its entry.
+#[inline(always)]
+fn is_redundant<T: Tables>(tables: &T, v6: bool, index: u32, entry: FlowEntry) -> Option<bool> {
+    let record = tables.record(v6, index)?;
+    if record.tuple.protocol != protocol::TCP || record.binding.is_bound() {
+        return Some(false);
+    }
+    let tuple = &record.tuple;
+    let key = &tables.node()?.hash_key;
+    let destination_hash = DestinationHash::of(key, tuple, v6);
+    let service = match tables.service_cache_set(service_cache::set_of(destination_hash))?.find(tuple, v6) {
+        Some(service) => service,
+        None => tables.service_cache_set(service_cache::set_of_range(key, tuple, v6))?.find_range(tuple, v6)?,
+    };
+    if service.has(option::SCHEDULED) {
+        return Some(false);
+    }
+
+    let hash = FlowHash::from(key, destination_hash, &tuple.src, tuple.sport, v6);
+    let hash = maglev::entry_hash(service, key, tuple, v6, hash);
+    let pool = if service.has_override() { tables.pool_override(service.id)?.previous_pool } else { service.pool };
+    let lookup = maglev::find(tables, &Service { pool, ..*service }, hash).ok()?;
+    Some(lookup.maglev_entry.previous_backend() == entry.backend())
+}
