@@ -106,6 +106,8 @@ pub struct Agent {
     pub(crate) unserved: BTreeSet<IpAddr>,
     /// When it last was part of a quorum.
     quorum_at: u64,
+    /// When the peers' agents were last active.
+    agent_activity: Vec<(NodeId, Time)>,
     scanned_at: Time,
     scheduler: HeartbeatScheduler,
     replication: FlowReplication,
@@ -216,6 +218,7 @@ impl Agent {
             lacks_carrier: false,
             unserved: BTreeSet::new(),
             quorum_at: now,
+            agent_activity: Vec::new(),
             scanned_at: Time::ZERO,
             config,
             desired,
@@ -285,6 +288,7 @@ impl Agent {
         let missed = (now.saturating_sub(self.due.tick) / TICK.as_nanos() as u64).saturating_sub(5);
         self.due.tick += missed * TICK.as_nanos() as u64;
         while now >= self.due.tick {
+            self.coordinator.set_agent_activity(&self.agent_activity, Time::from_nanos(self.due.tick) - TICK);
             self.due.tick += TICK.as_nanos() as u64;
             self.coordinator.tick();
         }

@@ -125,6 +125,7 @@ impl Agent {
                 self.coordinator.config = commands::planner(&self.config, self.node.reconciler().running_version());
             }
             Output::ConfigureAddresses => self.configure_addresses(plane, now),
+            Output::AgentActivity(activity) => self.agent_activity = activity,
             Output::Report(report) => self.coordinator.handle_report(*report, now),
             Output::Unserved(prefixes) => {
                 self.unserved = prefixes.iter().map(|prefix| prefix.address()).collect();

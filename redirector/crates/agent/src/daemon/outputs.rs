@@ -105,6 +105,7 @@ impl Agent {
             Output::FlowReport(report) => {
                 self.cluster.messaging.as_ref()?.send_flow_report(&self.config.running, &report)
             }
+            Output::AgentActivity(activity) => consensus?.handle().set_agent_activity(activity),
             Output::Resign => consensus?.resign(),
             Output::Refetch(from) => consensus?.handle().refetch(from),
             Output::Event(event) => self.publish(event),

@@ -10,6 +10,7 @@ use redirector_policy::planner::NodeReport;
 use redirector_policy::state::ClusterState;
 use redirector_tables::scan_result::ScanResult;
 use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::timers::Timer;
 use crate::addresses::liveness::ClusterLiveness;
@@ -55,6 +56,8 @@ pub enum Output {
     LossyLink(bool),
     /// Revert the running version, which was not confirmed in time.
     Revert(Revert),
+    /// Tell Raft when the peers' agents were last active.
+    AgentActivity(Vec<(NodeId, Time)>),
     /// Send this report to the leader.
     Report(Box<NodeReport>),
     /// Publish the states of peers and backends, which may have changed.

@@ -41,6 +41,7 @@ impl Node {
     pub(super) fn tick(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) {
         context.liveness.local_status().agent.store(now.as_nanos());
         self.controller.set_self_report(self.self_report(context.config, now));
+        self.outputs.push_back(Output::AgentActivity(self.controller.agent_activity(context.liveness)));
 
         let without_large_pings = self.links.hosts_without_large_frames().flat_map(|host| &host.backends);
         context.paths.step(self.measurement.result_changes, without_large_pings.copied().collect(), now);

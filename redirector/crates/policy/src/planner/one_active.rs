@@ -19,7 +19,7 @@ use super::{NodeReport, Planner};
 use crate::state::{ActiveStep, ClusterState, Command, LogIndex, OneActive, Pool};
 
 /// A switch waits this long for nodes that do not confirm the stop. A node without a quorum has fenced all backends
-/// after 2.75 s: 1 s to miss its leader, 0.75 s until consensus has stalled, and 1 s until it acts.
+/// after 3.05 s: 1.3 s to miss its leader, 0.75 s until consensus has stalled, and 1 s until it acts.
 const FENCE_TIME: Duration = Duration::from_secs(5);
 
 /// How long a healthy backend waits for the first check results of the backends that are preferred to it.

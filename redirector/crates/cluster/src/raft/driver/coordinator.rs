@@ -16,7 +16,7 @@ use redirector_policy::vip_plan::DesiredHolders;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::{CommitResult, ConsensusOverview, ProposeError};
+use super::{CommitResult, ConsensusOverview, ProposeError, TICK};
 use crate::raft::log::disk::Disk;
 use crate::raft::node::{Action, Event, ProposalId, RaftConfig, RaftNode};
 
@@ -132,6 +132,9 @@ impl<D: Disk, A> Coordinator<D, A> {
             self.raft.handle_message(from, payload);
         }
         self.collect_outputs();
+        if self.raft.rests_with(from) {
+            self.send_report(&self.raft.status(), now);
+        }
     }
 
     /// Passes the change of a standby group to the leader, which may be this node. There is no response.
@@ -217,6 +220,12 @@ impl<D: Disk, A> Coordinator<D, A> {
         result
     }
 
+    /// Sets when the peers' agents were last active, by their heartbeats. `ticked_at` is the time of the last tick.
+    pub fn set_agent_activity(&mut self, activity: &[(NodeId, Time)], ticked_at: Time) {
+        let ages = activity.iter().map(|&(peer, at)| (peer, (ticked_at - at).div_duration_f64(TICK).ceil() as u64));
+        self.raft.set_agent_ages(ages);
+    }
+
     /// Advances Raft by one tick.
     pub fn tick(&mut self) {
         self.with_node(RaftNode::tick);
@@ -230,7 +239,10 @@ impl<D: Disk, A> Coordinator<D, A> {
     /// Sends the report to the leader. If this node leads, also proposes the planner's steps. Call it periodically.
     pub fn round(&mut self, now: Time) {
         let status = self.raft.status();
-        self.send_report(&status, now);
+        // At rest, a repeated report leaves with the response to a Raft heartbeat, so both ends wake only once.
+        if !self.reported.is_some_and(|(to, _)| Some(to) == status.leader && self.raft.rests_with(to)) {
+            self.send_report(&status, now);
+        }
         self.yield_leadership(&status, now);
         let state = self.raft.state();
         let PlannerConfig {

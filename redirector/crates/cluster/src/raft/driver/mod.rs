@@ -108,6 +108,7 @@ pub struct Handle {
     overview: watch::Receiver<ConsensusOverview>,
     events: broadcast::Sender<Event>,
     last_progress: Arc<AtomicCell<Time>>,
+    agent_activity: Arc<Mutex<Vec<(NodeId, Time)>>>,
     /// Events since the start, for the first caller of [`Handle::events`].
     early_events: Arc<Mutex<Option<broadcast::Receiver<Event>>>>,
 }
@@ -140,12 +141,15 @@ pub fn start(
         overview: publish_overview,
         events: events.clone(),
         last_progress: Arc::clone(&last_progress),
+        agent_activity: Arc::default(),
         ended: None,
     };
+    let agent_activity = Arc::clone(&thread.agent_activity);
     let calls = WakingSender::new(calls, waker.clone());
     worker::spawn("consensus", move || thread.run(&waiting, &waker))?;
     let early_events = Arc::new(Mutex::new(Some(early_events)));
-    let handle = Handle { calls, transport, cluster, state, overview, events, last_progress, early_events };
+    let handle =
+        Handle { calls, transport, cluster, state, overview, events, last_progress, agent_activity, early_events };
     if let (Some(inbox), Some(transport)) = (inbox, &handle.transport) {
         transport.runtime().spawn(receive(inbox, handle.clone()));
     }
@@ -295,6 +299,11 @@ impl Handle {
         self.call(|thread| {
             thread.coordinator.handle_report(report, Time::now());
         })
+    }
+
+    /// Sets when the peers' agents were last active. It does not wake the thread, which reads them at its next tick.
+    pub fn set_agent_activity(&self, activity: Vec<(NodeId, Time)>) {
+        *self.agent_activity.lock() = activity;
     }
 
     /// Sets [`NodeReport::ca_step`] and [`NodeReport::next_key`] in all further reports. If the queue is full it does

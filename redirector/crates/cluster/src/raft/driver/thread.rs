@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use crossbeam::atomic::AtomicCell;
 use crossbeam::channel::{Receiver, TryRecvError};
+use parking_lot::Mutex;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::ThreadWaker;
 use redirector_policy::state::ClusterState;
 use redirector_transport::quic::{Channel, Transport};
+use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use tokio::sync::{broadcast, oneshot, watch};
 
@@ -32,6 +34,8 @@ pub(super) struct Thread {
     pub(super) events: broadcast::Sender<Event>,
     /// When this node last had a quorum, and applied an entry or had none waiting.
     pub(super) last_progress: Arc<AtomicCell<Time>>,
+    /// When the peers' agents were last active.
+    pub(super) agent_activity: Arc<Mutex<Vec<(NodeId, Time)>>>,
     /// Set to stop the thread. It is notified after the log is closed.
     pub(super) ended: Option<oneshot::Sender<()>>,
 }
@@ -49,6 +53,7 @@ impl Thread {
             let now = Time::now();
             next_tick = next_tick.max(now - MAX_CATCH_UP * TICK);
             while next_tick <= now {
+                self.coordinator.set_agent_activity(&self.agent_activity.lock(), next_tick - TICK);
                 next_tick += TICK;
                 self.coordinator.tick();
                 self.run_effects();
@@ -59,7 +64,9 @@ impl Thread {
                     self.run_effects();
                 }
                 Err(TryRecvError::Empty) => {
-                    waker.wait(next_round.min(next_tick + TICK * self.coordinator.idle_ticks()))
+                    // A round shares the wake-up of a tick that cannot be deferred.
+                    next_round = next_round.min(next_tick + TICK * self.coordinator.idle_ticks());
+                    waker.wait(next_round);
                 }
                 Err(TryRecvError::Disconnected) => return,
             }

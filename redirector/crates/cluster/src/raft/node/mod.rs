@@ -29,6 +29,7 @@ mod commit;
 mod common;
 pub(super) mod conf_change;
 mod repair;
+mod rest;
 mod rng;
 mod running;
 mod status;
@@ -47,6 +48,7 @@ use redirector_policy::state::{ClusterState, Command, LogIndex};
 use redirector_policy::version::SupportedVersions;
 use redirector_types::node::NodeId;
 use repair::{Repair, RepairProgress};
+use rest::Rest;
 use rng::SeededRng;
 use running::Running;
 pub use status::Counters;
@@ -95,6 +97,7 @@ struct NodeCommon {
     counters: Counters,
     proposals: u64,
     last_heard: BTreeMap<NodeId, u64>,
+    rest: Rest,
     join_candidates: BTreeMap<NodeId, JoinCandidate>,
     is_disk_failing: bool,
     /// Nodes that said that they are members of a cluster, when, and their disks.
@@ -338,6 +341,21 @@ impl<D: Disk> RaftNode<D> {
         if let Phase::Running(running) = &mut self.phase {
             running.replace_late_leader(&mut self.own, ticks);
         }
+    }
+
+    /// Sets how many ticks ago the peers' agents were last active, so that Raft can rest.
+    pub(crate) fn set_agent_ages(&mut self, ages: impl Iterator<Item = (NodeId, u64)>) {
+        let NodeCommon { rest, state, tick, .. } = &mut self.own;
+        rest.active_at.clear();
+        // The failover of a standby group replaces a leader that is late with a single Raft heartbeat.
+        if state.groups.is_empty() {
+            rest.active_at.extend(ages.map(|(peer, age)| (peer, tick.saturating_sub(age))));
+        }
+    }
+
+    /// Returns whether Raft may rest between this node and a peer.
+    pub(crate) fn rests_with(&self, peer: NodeId) -> bool {
+        self.own.rest.includes(peer, self.own.tick)
     }
 
     /// Advances time by one tick.

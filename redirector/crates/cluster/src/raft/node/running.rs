@@ -161,6 +161,7 @@ impl<D: Disk> Running<D> {
             Some(_) if self.unwritten.is_some() => own.counters.out_of_turn += 1,
             Some(message) => {
                 let has_lost_leader = message.get_msg_type() == MessageType::MsgRequestPreVote;
+                own.rest.record(&message, self.raft().term, own.tick);
                 // Raft rejects messages it has no use for, such as a response from a removed voter.
                 let _ = self.raw.step(message);
                 self.set_election_timeout(own);
@@ -188,6 +189,7 @@ impl<D: Disk> Running<D> {
             return;
         }
         self.raw.tick();
+        self.count_activity(own);
         self.set_election_timeout(own);
         self.resend_snapshots(own.tick);
         if own.tick.is_multiple_of(2 * RETRY_TICKS) {
@@ -204,9 +206,7 @@ impl<D: Disk> Running<D> {
         let raft = self.raft();
         match raft.state {
             StateRole::Leader => HEARTBEAT.saturating_sub(raft.heartbeat_elapsed() + 1),
-            StateRole::Follower if self.leader().is_some() => {
-                LEADER_LATE_TICKS.saturating_sub(raft.election_elapsed + 1)
-            }
+            StateRole::Follower if self.leader().is_some() => ELECTION.saturating_sub(raft.election_elapsed + 1),
             _ => 0,
         }
     }
@@ -401,13 +401,8 @@ impl<D: Disk> Running<D> {
 
     fn send(&mut self, own: &mut NodeCommon, messages: Vec<eraftpb::Message>) {
         let disk = self.log().identity.disk;
-        let is_second_heartbeat = own.tick / HEARTBEAT as u64 % 2 == 1;
         for message in messages {
-            // Learners start no elections, so every second heartbeat is enough for them.
-            if message.get_msg_type() == MessageType::MsgHeartbeat
-                && is_second_heartbeat
-                && self.learners.contains(&message.to)
-            {
+            if message.get_msg_type() == MessageType::MsgHeartbeat && self.skips_heartbeat(own, message.to) {
                 continue;
             }
             if message.get_msg_type() == MessageType::MsgSnapshot {

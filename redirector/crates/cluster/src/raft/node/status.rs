@@ -92,6 +92,7 @@ impl<D: Disk> RaftNode<D> {
 impl super::NodeCommon {
     /// Returns whether a node was heard within the shortest election timeout.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        node == self.config.node || self.last_heard.get(&node).is_some_and(|&at| self.tick - at <= ELECTION as u64)
+        let heard_at = self.last_heard.get(&node).copied().max(self.rest.heard_at(node));
+        node == self.config.node || heard_at.is_some_and(|at| self.tick - at <= ELECTION as u64)
     }
 }

@@ -4,5 +4,6 @@ mod cluster;
 mod driver;
 pub(crate) mod net;
 mod recovery;
+mod rest;
 mod versions;
 mod voters;

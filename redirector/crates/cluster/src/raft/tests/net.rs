@@ -34,7 +34,10 @@ pub(crate) struct Net {
     /// Message loss in per cent.
     pub(super) loss: u64,
     in_flight: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
-    sent: u64,
+    /// The nodes whose heartbeats show an active agent to all others.
+    pub(super) active: BTreeSet<NodeId>,
+    active_at: BTreeMap<NodeId, u64>,
+    pub(super) sent: u64,
     now: u64,
     chance: u64,
     starts: u128,
@@ -96,6 +99,8 @@ impl Net {
             is_divided: false,
             loss: 0,
             in_flight: BTreeMap::new(),
+            active: BTreeSet::new(),
+            active_at: BTreeMap::new(),
             sent: 0,
             now: 0,
             chance: seed,
@@ -175,8 +180,12 @@ impl Net {
 
     pub(crate) fn run(&mut self, ticks: u64) {
         for _ in 0..ticks {
+            self.active_at.extend(self.active.iter().map(|&id| (id, self.now)));
+            for machine in self.machines.values_mut() {
+                machine.set_agent_ages(self.active_at.iter().map(|(&id, at)| (id, self.now - at)));
+                machine.tick();
+            }
             self.now += 1;
-            self.machines.values_mut().for_each(RaftNode::tick);
             self.collect();
             while let Some(entry) = self.in_flight.first_entry().filter(|entry| entry.key().0 <= self.now) {
                 let (from, to, bytes) = entry.remove();

@@ -1,7 +1,6 @@
 //! Feeds the [rule of eligibility](crate::eligibility) from heartbeats.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use redirector_ebpf::tables::liveness::{NodeStatus, state};
 use redirector_tables::liveness::LivenessTables;
@@ -9,7 +8,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::readiness::is_up_as;
-use super::{CommittedView, LivenessController, SelfReport};
+use super::{CommittedView, LivenessController, SelfReport, agent_active_at};
 use crate::eligibility::{LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict, are_all_lossier};
 
 impl LivenessController {
@@ -33,17 +32,15 @@ impl LivenessController {
         let alive = maps.alive();
         let mut peers = Vec::new();
         let mut peer_links = Vec::new();
-        self.faulty_peers.clear();
-        for of_peer in self.links.chunk_by(|a, b| a.0 == b.0) {
-            let all = of_peer.iter().map(|&(node, interface)| (node, maps.link_rx(node, interface)));
-            let Some((node, rx)) = all.max_by_key(|(_, rx)| rx.at.load()) else { continue };
+        let mut faulty_peers = BTreeMap::new();
+        for (node, rx) in self.newest_heartbeats(maps) {
             let status = NodeStatus::of(rx.node_status.load());
             let links = LinkGrade::of(status.link_grade);
-            let reported_at = Time::from_nanos(rx.at.load()) - Duration::from_millis(status.agent_age.into());
+            let reported_at = agent_active_at(rx);
             let is_recent = time - reported_at <= REPORT_LIFETIME.max(self.timeout);
             peer_links.extend(is_recent.then_some(links));
             if links.is_out && is_recent {
-                self.faulty_peers.insert(node, links);
+                faulty_peers.insert(node, links);
             }
 
             let serves = match (status.state, committed) {
@@ -65,6 +62,7 @@ impl LivenessController {
         }
 
         let SelfReport { health, shed, share, links, .. } = self.self_report;
+        self.faulty_peers = faulty_peers;
         self.has_only_lossier_peers = are_all_lossier(&peer_links, links.gaps);
         let is_overloaded = shed > self.min_shed_level;
         let own = OwnCondition { node: self.me, health, is_critical: share == 0, is_overloaded, links };

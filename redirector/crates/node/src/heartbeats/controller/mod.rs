@@ -437,6 +437,19 @@ impl LivenessController {
         links.filter(move |(_, rx)| time - Time::from_nanos(rx.at.load()) <= self.timeout)
     }
 
+    /// Returns when each peer's agent was last active.
+    pub(crate) fn agent_activity(&self, maps: &impl LivenessTables) -> Vec<(NodeId, Time)> {
+        self.newest_heartbeats(maps).map(|(node, rx)| (node, agent_active_at(rx))).collect()
+    }
+
+    /// Returns each peer's newest heartbeat, from any of its links.
+    fn newest_heartbeats<'a>(&self, maps: &'a impl LivenessTables) -> impl Iterator<Item = (NodeId, &'a LinkRx)> {
+        self.links.chunk_by(|a, b| a.0 == b.0).filter_map(move |of_peer| {
+            let all = of_peer.iter().map(|&(node, interface)| (node, maps.link_rx(node, interface)));
+            all.max_by_key(|(_, rx)| rx.at.load())
+        })
+    }
+
     /// Returns the peers that have applied a newer state than this node knows. That state may say that this node is
     /// down.
     pub(crate) fn peers_ahead(&self, maps: &impl LivenessTables, known: Option<LogIndex>) -> BTreeSet<NodeId> {
@@ -532,6 +545,11 @@ pub fn peer_views(
         view.serving_apart.set(node.0, serves && !view.alive.is_alive(node.0));
     }
     view
+}
+
+/// Returns when the agent of a heartbeat's sender was last active. XDP replies without an agent too.
+fn agent_active_at(rx: &LinkRx) -> Time {
+    Time::from_nanos(rx.at.load()) - Duration::from_millis(NodeStatus::of(rx.node_status.load()).agent_age.into())
 }
 
 /// Returns the nodes that the sender of a heartbeat considers alive.
