@@ -44,10 +44,10 @@ impl Groups {
             polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 // The voter must see each change of the voters, also while no supervisor asks.
-                drop(own.voter());
+                let has_groups = own.voter().has_groups();
                 tokio::select! {
                     Ok(()) = commits.changed() => {}
-                    _ = polls.tick() => {
+                    _ = polls.tick(), if has_groups => {
                         let tasks = own.voter().poll();
                         tasks.into_iter().for_each(|task| own.execute(task));
                     }

@@ -108,6 +108,11 @@ impl GroupVoter {
         self.leader = status.leader;
     }
 
+    /// Returns whether the cluster has a standby group.
+    pub(super) fn has_groups(&self) -> bool {
+        !self.views.is_empty()
+    }
+
     /// Handles a supervisor's request. Returns `None` if the group is unknown and this member's state may be outdated.
     pub fn handle(&mut self, from: NodeId, request: Request, now: Time) -> Option<(Response, Option<ConsensusTask>)> {
         let Request { group, renewal, change, report } = request;
