@@ -151,7 +151,7 @@ impl Agent {
             | Output::StateApplied(_)
             | Output::PublishStates
             | Output::Event(_)
-            | Output::Timer(Timer::Tick) => {}
+            | Output::Timer(Timer::Tick | Timer::Verify | Timer::Refresh) => {}
         }
         None
     }

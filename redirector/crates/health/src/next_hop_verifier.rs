@@ -31,9 +31,6 @@ use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_types::time::Time;
 use socket2::{Socket, Type};
 
-/// Interval of the rounds. It is also the time that a next hop has for its reply.
-pub const INTERVAL: Duration = Duration::from_secs(1);
-
 /// How long a confirmed entry needs no request. A next hop that replies gets one in every second round.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_millis(1_500);
 

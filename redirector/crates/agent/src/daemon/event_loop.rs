@@ -5,20 +5,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
-use redirector_base::clock::TimeExt as _;
+use anyhow::{Context as _, Result};
 use redirector_base::netlink::Event as NetlinkEvent;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::{memory, netlink, systemd};
 use redirector_config::{Config, XdpMode};
-use redirector_health::next_hop_verifier;
 use redirector_node::Input;
 use redirector_policy::event::Event;
 use redirector_transport::quic::Incoming;
-use redirector_types::time::Time;
 use tokio::sync::mpsc;
-use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 
+use super::alarm::Alarm;
 use super::{Agent, respond};
 use crate::data_dir;
 use crate::member::connections::PeerMessaging;
@@ -29,9 +26,6 @@ use crate::vip::Vips;
 
 /// Time limit for closing the connections to peers at the end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Interval for refreshing next hops that the kernel does not refresh itself.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Runs the agent until it is asked to end, or an upgrade replaces it. `mode` overrides the configured XDP mode.
 /// `serve` gets the agent's handle as soon as it takes requests. Its result is dropped when the agent has stopped.
@@ -67,8 +61,7 @@ pub async fn run<S>(
     requests.peers = agent.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
     agent.start_signing(&requests);
     let _server = serve(&agent.config.running, requests.clone())?;
-    let mut refresh = timer(REFRESH_INTERVAL);
-    let mut verify = timer(next_hop_verifier::INTERVAL);
+    let alarm = Alarm::new().context("cannot create a timer")?;
     tracing::info!(node = agent.config.running.node.name, version = %agent.config.saved.version, "agent started");
     agent.event_log.record(Event::AgentStarted);
     systemd::ready();
@@ -100,9 +93,7 @@ pub async fn run<S>(
             Ok(()) = commits.changed() => agent.cluster.handle(Input::Committed),
             Ok(()) = liveness_changes.changed() => agent.cluster.handle(Input::PeersChanged),
             Some(finished) = agent.jobs.join_next() => agent.finish_job(finished).await,
-            () = sleep(agent.cluster.node.poll_timeout() - Time::now()) => {}
-            _ = refresh.tick() => agent.data_plane.refresh_next_hops().await,
-            _ = verify.tick() => agent.next_hop_verifier.verify(&agent.cluster.node, &agent.data_plane.desired).await,
+            slept = alarm.sleep_until(agent.cluster.node.poll_timeout()) => slept.context("cannot set a timer")?,
             signal = signals.next(), if is_settled => match signal {
                 ProcessSignal::Stop => {
                     systemd::stopping();
@@ -134,13 +125,6 @@ async fn stop(agent: &mut Agent) {
 /// Waits for a request of another agent. A node without peers gets none.
 async fn next_peer_request(peer_requests: &mut Option<mpsc::Receiver<Incoming>>) -> Option<Incoming> {
     peer_requests.as_mut()?.recv().await
-}
-
-/// Returns a timer that does not make up for missed ticks.
-fn timer(period: Duration) -> Interval {
-    let mut timer = interval(period);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    timer
 }
 
 /// Carries out all outputs, and waits for all slow work. Only for the start, when no tick is due yet.

@@ -7,6 +7,7 @@
 //! | `outputs.rs`, `install.rs`, `periodic.rs`, `flow_scan.rs` | carry out the node's outputs |
 //! | `respond.rs`, `snapshot.rs` | respond to clients and peers |
 
+mod alarm;
 mod event_loop;
 mod flow_scan;
 mod install;

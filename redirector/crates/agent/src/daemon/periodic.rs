@@ -27,6 +27,8 @@ impl Agent {
             }
             Timer::Check => self.run_checks().await,
             Timer::Repair => self.run_repairs(),
+            Timer::Verify => self.next_hop_verifier.verify(&self.cluster.node, &self.data_plane.desired).await,
+            Timer::Refresh => self.data_plane.refresh_next_hops().await,
         }
     }
 

@@ -248,6 +248,7 @@ impl Node {
                     self.steps.schedule(Step::Confirmation);
                 }
                 Timer::Repair => self.steps.schedule_repair(),
+                Timer::Verify | Timer::Refresh => {}
             }
         }
     }

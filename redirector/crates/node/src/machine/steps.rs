@@ -57,7 +57,8 @@ impl Step {
         let is_for_events = matches!(self, Self::Quorum | Self::Events);
         is_for_failover
             || is_for_events
-            || matches!(self, Self::FlowScan | Self::Drains | Self::Timer(Timer::Tick | Timer::Check))
+            || matches!(self, Self::FlowScan | Self::Drains)
+            || matches!(self, Self::Timer(timer) if timer != Timer::Repair)
     }
 }
 
