@@ -40,11 +40,19 @@ impl Worker {
         let thread = spawn(name, move || work(&flag))?;
         Ok(Self { stop, thread: Some(thread) })
     }
+
+    /// Ends the thread's current or next [`thread::park_timeout`]. Dropping the worker does so too.
+    pub fn wake(&self) {
+        if let Some(thread) = &self.thread {
+            thread.thread().unpark();
+        }
+    }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
         self.stop.0.store(true, Ordering::Relaxed);
+        self.wake();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }

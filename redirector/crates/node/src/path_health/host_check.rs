@@ -272,6 +272,13 @@ impl<P: SharedProbe> HostCheck<P> {
         }
     }
 
+    /// Returns whether no request is due by this time, and none awaits its result.
+    pub fn is_idle_until(&self, time: Time) -> bool {
+        self.schedule.first().is_none_or(|(due, _)| *due > time)
+            && self.control.is_none()
+            && self.services.iter().all(|service| !service.is_pending)
+    }
+
     /// Takes back a request that was not sent. It is due again at this time.
     pub fn postpone(&mut self, due_check: &DueCheck, due: Time) {
         if let Ok(index) = self.services.binary_search_by_key(&due_check.service, |service| service.checked) {

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::thread::park_timeout;
 use std::time::Duration;
 
 use aya::maps::{Array, MapData};
@@ -37,6 +38,9 @@ use crate::path_frame::octets;
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each response.
 const ROUND: Duration = Duration::from_millis(50);
 
+/// Longest time without a round. A late SYN-ACK must get its reset before the backend repeats it.
+const IDLE_MAX: Duration = Duration::from_millis(500);
+
 /// Most checks in one round, and most of them for one host. This leaves room for repeated checks.
 const ROUND_CHECKS_MAX: usize = 400;
 const HOST_CHECKS_MAX: usize = 64;
@@ -49,7 +53,7 @@ pub(crate) struct L4Checker {
 }
 
 struct Running {
-    _worker: Worker,
+    worker: Worker,
     shared: Arc<Shared>,
     secret: Secret,
 }
@@ -90,6 +94,7 @@ impl L4Checker {
                 running.shared.snat.get_or_init(|| snat);
             }
             *running.shared.plan.lock() = Some(self.checks.clone());
+            running.worker.wake();
         }
         Ok(paths)
     }
@@ -127,7 +132,7 @@ impl Running {
             dropped_at: None,
         };
         let worker = Worker::spawn("l4-checks", move |stop| thread.run(stop))?;
-        Ok(Self { _worker: worker, shared, secret })
+        Ok(Self { worker, shared, secret })
     }
 }
 
@@ -153,7 +158,9 @@ impl CheckThread {
     fn run(&mut self, stop: &StopFlag) {
         let mut due = Time::now();
         while !stop.is_set() {
-            sleep_until(due.as_nanos());
+            if Time::now() < due {
+                sleep_until(due.as_nanos());
+            }
             self.take_plan();
             // A round uses its planned time. With the actual time, jitter would often postpone a request by a whole
             // round.
@@ -161,8 +168,18 @@ impl CheckThread {
             // First the responses: if this thread was late, they have waited, and must not count as missing.
             self.read_responses(time);
             self.send_requests(time);
-            due = (time + ROUND).max(Time::now() + ROUND / 2);
+            due = self.skip_idle_rounds((time + ROUND).max(Time::now() + ROUND / 2));
         }
+    }
+
+    /// Sleeps until a round from `first` on has work, or until there is a new plan. Returns when the next round is due.
+    fn skip_idle_rounds(&self, first: Time) -> Time {
+        let mut due = first;
+        while due - first < IDLE_MAX && self.hosts.values().all(|host| host.state.is_idle_until(due)) {
+            due += ROUND;
+        }
+        park_timeout(due - Time::now());
+        due.min(first.max(Time::now()))
     }
 
     fn take_plan(&mut self) {
