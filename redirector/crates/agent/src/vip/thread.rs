@@ -473,6 +473,7 @@ impl VipThread {
         let xdp_interface = nic.and_then(|nic| self.maps.interfaces.get(&nic, 0).ok());
         let xdp_interface = xdp_interface.ok_or_else(|| io::Error::other("XDP is not attached to it"))?;
         let segment = Segment::open(name, mac_bytes(xdp_interface.mac))?;
+        segment.ignore_claims_except(&self.settings.interfaces.keys().copied().collect::<Vec<_>>())?;
         for (vip, _) in self.settings.interfaces.iter().filter(|(_, interface)| *interface == name) {
             if let IpAddr::V6(vip) = vip
                 && let Err(error) = segment.join(*vip)

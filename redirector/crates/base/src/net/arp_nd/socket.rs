@@ -20,14 +20,36 @@ const GROUP_BIT: u8 = 1;
 
 /// Socket filter that accepts neighbour advertisements without VLAN tags and extension headers; see `linux/filter.h`.
 const ADVERTISEMENTS: [SockFilter; 6] = [
-    // Load the next-header byte. If it is not ICMPv6, jump to the end.
+    // Load the next-header byte. If it is not ICMPv6, reject the frame.
     filter(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, 20),
-    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 3, libc::IPPROTO_ICMPV6 as u32),
+    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 2, libc::IPPROTO_ICMPV6 as u32),
     filter(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, 54),
-    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, TYPE_NEIGHBOR_ADVERTISEMENT as u32),
-    filter(libc::BPF_RET | libc::BPF_K, 0, 0, FRAME_MAX as u32),
+    filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, 0, TYPE_NEIGHBOR_ADVERTISEMENT as u32),
     filter(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
+    filter(libc::BPF_RET | libc::BPF_K, 0, 0, FRAME_MAX as u32),
 ];
+
+/// Where an ARP frame has its sender's address, and where a neighbour advertisement has the last word of its target.
+const ARP_SENDER_AT: u32 = 28;
+const TARGET_END_AT: u32 = 74;
+
+/// Most addresses in a socket filter. It compares them one by one.
+const FILTERED_MAX: usize = 64;
+
+/// Returns a socket filter that accepts a frame if it has the last word of one of the addresses at `offset`.
+fn address_filter(offset: u32, addresses: &[IpAddr]) -> Vec<SockFilter> {
+    let mut program = vec![filter(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, offset)];
+    for address in addresses {
+        let last_word = match address {
+            IpAddr::V4(address) => address.to_bits(),
+            IpAddr::V6(address) => address.to_bits() as u32,
+        };
+        program.push(filter(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, last_word));
+        program.push(filter(libc::BPF_RET | libc::BPF_K, 0, 0, FRAME_MAX as u32));
+    }
+    program.push(filter(libc::BPF_RET | libc::BPF_K, 0, 0, 0));
+    program
+}
 
 const fn filter(code: u32, jt: u8, jf: u8, k: u32) -> SockFilter {
     SockFilter::new(code as u16, jt, jf, k)
@@ -77,6 +99,21 @@ impl Segment {
             probes: 0,
             is_router: interface::is_ipv6_router(name),
         })
+    }
+
+    /// Lets the kernel drop most frames that claim none of these addresses, so that they wake no reader. It does nothing
+    /// if the addresses are many.
+    ///
+    /// # Errors
+    /// The kernel has no memory for the filter.
+    pub fn ignore_claims_except(&self, addresses: &[IpAddr]) -> io::Result<()> {
+        if addresses.len() > FILTERED_MAX {
+            return Ok(());
+        }
+        let [is_advertisement @ .., _accept] = ADVERTISEMENTS;
+        let for_ip6: Vec<_> = is_advertisement.into_iter().chain(address_filter(TARGET_END_AT, addresses)).collect();
+        self.ip6.attach_filter(&for_ip6)?;
+        self.arp.attach_filter(&address_filter(ARP_SENDER_AT, addresses))
     }
 
     /// Returns the sockets to poll for reading.
