@@ -10,6 +10,12 @@ use super::table::{Member, build};
 /// Greatest number of entries in all tables together: enough for all backends that the maps can hold. They take 16 MiB.
 const ENTRIES_MAX: usize = 1 << 23;
 
+/// The cache may always have this many entries. They take 1 MiB.
+const ENTRIES_MIN: usize = 1 << 19;
+
+/// Room for each pool. A migration needs a table for each of its changes, until they are folded.
+const TABLES_PER_POOL: usize = 16;
+
 /// Tables by their members and size.
 #[derive(Debug, Default)]
 pub struct TableCache(Mutex<Tables>);
@@ -18,9 +24,17 @@ pub struct TableCache(Mutex<Tables>);
 struct Tables {
     tables: HashMap<(Vec<Member>, usize), Arc<[u16]>>,
     entries: usize,
+    /// Entries in one table of each pool.
+    entries_in_use: usize,
 }
 
 impl TableCache {
+    /// Sizes the cache for pools whose tables have this many entries in all. Otherwise, a small site would fill it with
+    /// the tables of past changes.
+    pub fn set_entries_in_use(&self, entries: usize) {
+        self.0.lock().entries_in_use = entries;
+    }
+
     /// Returns the table that [`build`] returns.
     pub fn get(&self, mut members: Vec<Member>, size: usize) -> Arc<[u16]> {
         // Neither members without weight nor the order of the others change the table.
@@ -33,8 +47,9 @@ impl TableCache {
         }
         let table: Arc<[u16]> = build(&key.0, size).into();
         // Start again when the cache is full. Tables that are still needed are built once more.
-        if cache.entries + size > ENTRIES_MAX {
-            *cache = Tables::default();
+        if cache.entries + size > (cache.entries_in_use * TABLES_PER_POOL).clamp(ENTRIES_MIN, ENTRIES_MAX) {
+            cache.tables.clear();
+            cache.entries = 0;
         }
         cache.entries += size;
         cache.tables.insert(key, table.clone());
@@ -54,7 +69,12 @@ mod tests {
         assert_eq!(*first, build(&members(1), 1024)[..]);
         assert!(Arc::ptr_eq(&first, &cache.get(members(1), 1024)));
         assert_eq!(*cache.get(members(3), 1024), build(&members(3), 1024)[..]);
-        (0..17).for_each(|id| drop(cache.get(members(id), 1 << 19)));
+
+        cache.set_entries_in_use(ENTRIES_MIN);
+        cache.get(members(5), ENTRIES_MIN);
+        assert!(Arc::ptr_eq(&first, &cache.get(members(1), 1024)));
+        cache.set_entries_in_use(1024);
+        cache.get(members(7), 1024);
         assert!(!Arc::ptr_eq(&first, &cache.get(members(1), 1024)));
     }
 }

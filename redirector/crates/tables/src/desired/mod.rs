@@ -253,6 +253,7 @@ pub fn compile_after(
     if before.passes_managed_vips {
         desired.pass_managed_vips();
     }
+    desired.maglev_tables.set_entries_in_use(desired.pools.values().map(|pool| pool.maglev_entries).sum());
     Ok(desired)
 }
 
