@@ -31,6 +31,9 @@ use super::message::{Entry, Snapshot};
 /// Entries kept before a snapshot. So a peer that is slightly behind needs no snapshot.
 const RETAINED_ENTRIES: u64 = 256;
 
+/// Most bytes in those entries, and in the entries after the snapshot. All are in memory, and one may have megabytes.
+const ENTRY_BYTES_MAX: usize = 4 << 20;
+
 /// The owner of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
@@ -109,8 +112,10 @@ pub struct Log<D> {
     sealed: Vec<u8>,
     snapshot: Option<Snapshot>,
     entries: BTreeMap<u64, eraftpb::Entry>,
+    /// Bytes of the entries that were added since the last compaction.
+    added_bytes: usize,
     /// Whether Raft needs a newer snapshot, for example for a peer that is not in the present one.
-    pub(super) needs_newer_snapshot: Cell<bool>,
+    needs_newer_snapshot: Cell<bool>,
 }
 
 impl<D: Disk> Log<D> {
@@ -123,6 +128,7 @@ impl<D: Disk> Log<D> {
             sealed: Vec::new(),
             snapshot: None,
             entries: BTreeMap::new(),
+            added_bytes: 0,
             needs_newer_snapshot: Cell::new(false),
         }
     }
@@ -191,6 +197,7 @@ impl<D: Disk> Log<D> {
         if let Some(first) = entries.first() {
             self.entries.split_off(&first.index);
             self.entries.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
+            self.added_bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         }
         Ok(())
     }
@@ -200,10 +207,27 @@ impl<D: Disk> Log<D> {
         self.position.commit = self.position.commit.max(commit);
     }
 
-    /// Stores a snapshot and drops the entries before it, except the last `RETAINED_ENTRIES`. After an error nothing has changed.
+    /// Returns whether a snapshot is due, however few entries it replaces.
+    pub(crate) fn needs_compaction(&self) -> bool {
+        self.needs_newer_snapshot.get() || self.added_bytes > ENTRY_BYTES_MAX
+    }
+
+    /// Returns the index of the last entry to drop for a snapshot at `index`.
+    fn base_for(&self, index: u64) -> u64 {
+        let mut bytes = 0;
+        for (&at, entry) in self.entries.range(..=index).rev() {
+            bytes += entry.data.len();
+            if index - at >= RETAINED_ENTRIES || bytes > ENTRY_BYTES_MAX {
+                return at;
+            }
+        }
+        self.position.base.index
+    }
+
+    /// Stores a snapshot and drops the entries before it, except the last ones. After an error nothing has changed.
     pub(crate) fn compact(&mut self, snapshot: Snapshot) -> io::Result<()> {
         let mut position = self.position;
-        let base = snapshot.index().saturating_sub(RETAINED_ENTRIES).max(position.base.index);
+        let base = self.base_for(snapshot.index());
         position.base =
             EntryId { index: base, term: self.entries.get(&base).map_or(position.base.term, |entry| entry.term) };
         position.snapshot = EntryId { index: snapshot.index(), term: snapshot.term };
@@ -218,6 +242,7 @@ impl<D: Disk> Log<D> {
         self.sealed = sealed;
         self.snapshot = Some(snapshot);
         self.needs_newer_snapshot.set(false);
+        self.added_bytes = 0;
         Ok(())
     }
 

@@ -303,3 +303,18 @@ fn mount_small(directory: &std::path::Path) -> bool {
         && mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).is_ok()
         && mount("tmpfs", directory, "tmpfs", MountFlags::empty(), c"size=16m").is_ok()
 }
+
+#[test]
+fn few_large_entries_are_compacted() {
+    let mut log = written(Memory::default());
+    for index in 13..=15 {
+        assert!(!log.needs_compaction());
+        let large = eraftpb::Entry { data: vec![0; ENTRY_BYTES_MAX * 2 / 5].into(), ..entry(index, 2) };
+        log.persist(None, &[large], None).unwrap();
+    }
+    assert!(log.needs_compaction());
+
+    log.compact(snapshot(15)).unwrap();
+    assert_eq!(log.first_index().unwrap(), 14);
+    assert!(!log.needs_compaction());
+}
