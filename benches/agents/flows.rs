@@ -45,6 +45,8 @@ pub(crate) struct Node {
     run: Array<MapData, Run>,
     template: [[u64; TEMPLATE / 8]; 2],
     config: Config,
+    /// Number of connections that earlier calls have opened.
+    opened: u64,
     /// The process id of its agent.
     pub(crate) pid: i32,
 }
@@ -74,16 +76,16 @@ impl Node {
         std::mem::forget(measured);
         let template = [Kind::Opening, Kind::Established].map(|kind| template(number, kind));
         let pid = lab.process(&format!("{name}-agent"))?.pid;
-        Ok(Self { ebpf, run, template, config, pid })
+        Ok(Self { ebpf, run, template, config, opened: 0, pid })
     }
 
-    /// Runs the program on one packet of each connection from `first` to `first + count`.
+    /// Runs the program on one packet of each new connection from `first` to `first + count`.
     fn send(&mut self, kind: Kind, first: u64, count: u32) -> Result<()> {
         let run = Run {
             template: self.template[kind as usize],
             flows: SOURCES,
             first_source: FIRST_CLIENT,
-            base: first,
+            base: self.opened + first,
             packets: u64::from(count),
             source_at: 14 + 12,
             len: TEMPLATE as u32,
@@ -142,6 +144,7 @@ pub(crate) fn open_connections(nodes: &mut [Node], flows: u64, per_second: u64) 
             }
         }
     }
+    nodes.iter_mut().for_each(|node| node.opened += flows);
     let first = first.context("there are steps")?;
     // The last step counts with its full duration.
     let elapsed = first.elapsed().max(STEP * steps as u32);

@@ -1,5 +1,5 @@
 //! Benchmarks of agents in a real cluster: `replicate` measures flow replication, `cpu` CPU time and memory, `sites`
-//! how one node copes with many services, and with the death of their backends.
+//! how one node copes with many services, and with the death of their backends, `soak` the growth of the heap.
 //!
 //! Agents run in the network namespaces of a lab, as users run them. The benchmark creates flows with
 //! `BPF_PROG_TEST_RUN` on the node's loaded program. So flow entries, flow events and replication are real, and no time
@@ -10,6 +10,7 @@ mod flows;
 mod process;
 mod replicate;
 mod sites;
+mod soak;
 
 use std::path::PathBuf;
 
@@ -20,7 +21,7 @@ use lab::bench::rows::Rows;
 /// Measure agents. `cargo xtask bench` runs this.
 #[derive(Parser)]
 struct Options {
-    #[arg(value_parser = ["replicate", "cpu", "sites"])]
+    #[arg(value_parser = ["replicate", "cpu", "sites", "soak"])]
     name: String,
     /// Run fewer and shorter steps
     #[arg(long)]
@@ -39,6 +40,7 @@ fn main() -> Result<()> {
     match name.as_str() {
         "replicate" => replicate::run(short, &mut rows),
         "cpu" => cpu::run(short, &mut rows),
+        "soak" => soak::run(short, &mut rows),
         _ => sites::run(short, &mut rows),
     }
 }

@@ -89,6 +89,8 @@ enum Name {
     Sites,
     /// CPU and memory of agents, idle and during replication.
     Cpu,
+    /// Memory of agents during 5,000 changes and a million connections.
+    Soak,
     /// Interruption of a stream by each kind of fault.
     Failover,
     /// Source NAT: the youngest connections that the death of a node breaks.
@@ -115,7 +117,7 @@ impl Name {
     fn bench(self) -> Option<&'static str> {
         match self {
             Self::Packet | Self::Forward | Self::Scale => Some("packet"),
-            Self::Replicate | Self::Sites | Self::Cpu => Some("agents"),
+            Self::Replicate | Self::Sites | Self::Cpu | Self::Soak => Some("agents"),
             Self::Failover | Self::Compare | Self::HostDeath | Self::SnatDeath | Self::Standby => None,
         }
     }

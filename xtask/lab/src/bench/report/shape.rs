@@ -241,6 +241,14 @@ pub(crate) const ALL: &[Shape] = &[
         ],
     },
     Shape {
+        name: "soak",
+        title: "Memory over many changes",
+        how: "Runs three real agents. Each change sets a new weight, and 200 connections follow it. Shows the peak of \
+              an agent's own memory. It grows until the Raft log and the caches are full.",
+        keys: &["changes", "connections"],
+        figures: &[less("own_mib", "own MiB", 0.15, 5.0)],
+    },
+    Shape {
         name: "cpu",
         title: "CPU and memory of agents",
         how: "Runs five real agents on one machine, connected by veth. Shows each agent's share of one core and its \
