@@ -39,6 +39,8 @@ pub(super) struct FlowReplication {
     pub(super) connected: Vec<NodeId>,
     pub(super) in_flight: BTreeMap<(NodeId, u64), u64>,
     flow_reports: PeerFlowReports,
+    /// Whether copies leave as late as those of an agent without time to spare. It holds for half of the agents.
+    is_busy: bool,
     pub(super) bug: InjectedBug,
 }
 
@@ -69,6 +71,7 @@ impl FlowReplication {
             connected: Vec::new(),
             in_flight: BTreeMap::new(),
             flow_reports: PeerFlowReports::default(),
+            is_busy: own.incarnation & 2 != 0,
             bug,
         }
     }
@@ -144,12 +147,11 @@ impl Agent {
         let memory = &plane.tables.memory;
         for event in memory.flow_events.take() {
             let Some(flow) = memory.flows.of_event(&memory.desired.node.hash_key, &event) else { continue };
-            sender.handle_event(
-                FlowKey::new(&flow.record.tuple, flow.v6),
-                event.entry.backend(),
-                Time::from_nanos(event.time),
-                Time::from_nanos(now),
-            );
+            let key = FlowKey::new(&flow.record.tuple, flow.v6);
+            sender.handle_event(key, event.entry.backend(), Time::from_nanos(event.time), Time::from_nanos(now));
+            if flow.entry.is_open() && !self.replication.is_busy {
+                sender.flush();
+            }
         }
         if now >= self.due.look {
             self.due.look = now + LOOK;

@@ -12,12 +12,13 @@ use redirector_dataplane::flows::{FlowTables, read_event};
 use redirector_dataplane::maps;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_tables::error::MapsError;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::key::FlowKey;
 
-const EVENTS_PER_WAKEUP: u64 = 1024;
+const EVENTS_PER_WAKEUP: u32 = 1024;
 
 /// Most events that wait for the sender.
 pub(super) const EVENTS_MAX: usize = 1 << 16;
@@ -26,7 +27,8 @@ pub(super) const EVENTS_MAX: usize = 1 << 16;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlowChange {
     pub(super) key: FlowKey,
-    pub(super) backend: u16,
+    /// Its entry after the change.
+    pub(super) entry: FlowEntry,
     /// Time of the change, monotonic, in ns.
     pub(super) time: u64,
 }
@@ -78,7 +80,7 @@ impl Ring {
         let _ = poll(&mut [PollFd::new(&self.ring, PollFlags::IN), PollFd::new(stop, PollFlags::IN)], None);
     }
 
-    /// Moves all waiting events into the queue. Returns whether there were any.
+    /// Moves all waiting events into the queue. Returns their number.
     pub(super) fn drain(
         &mut self,
         queue: &Sender<FlowChange>,
@@ -86,13 +88,13 @@ impl Ring {
         event_counts: &EventCounts,
         tables: &FlowTables,
         hash_key: &HashKey,
-    ) -> bool {
-        let mut events = 0;
+    ) -> u32 {
+        let mut events = 0_u32;
         let mut lost = 0;
         while let Some(bytes) = self.ring.next() {
-            events += 1;
+            events = events.saturating_add(1);
             // A wake-up costs more than an event. But the ring may not become empty for a long time.
-            if events % EVENTS_PER_WAKEUP == 0 {
+            if events.is_multiple_of(EVENTS_PER_WAKEUP) {
                 waker.wake();
             }
             // Another program version may emit events that we cannot read. A scan of the flow table finds these flows.
@@ -103,19 +105,19 @@ impl Ring {
             // A flow that is gone needs no copy.
             let Some(flow) = tables.of_event(hash_key, &event) else { continue };
             let key = FlowKey::new(&flow.record.tuple, flow.v6);
-            let changed = FlowChange { key, backend: event.entry.backend(), time: event.time };
+            let changed = FlowChange { key, entry: event.entry, time: event.time };
             lost += u64::from(queue.len() >= EVENTS_MAX || queue.try_send(changed).is_err());
         }
         if events == 0 {
             // XDP loses events only if the ring is full, so an empty ring needs no check.
-            return false;
+            return 0;
         }
         waker.wake();
-        event_counts.events.fetch_add(events, Relaxed);
+        event_counts.events.fetch_add(events.into(), Relaxed);
         lost += self.newly_lost();
         if lost > 0 {
             event_counts.count_lost(lost);
         }
-        true
+        events
     }
 }

@@ -13,6 +13,7 @@
 //! Until the scan is done, the sender does not report the peer as in sync.
 //!
 //! - [`placement`] decides which node needs a copy, and which of two conflicting claims on a flow wins.
+//! - `pace` decides how long events gather in the ring.
 //! - [`sender`] sends and [`receiver`] receives, both without I/O.
 //! - `threads` connects them with the maps and the transport.
 //!
@@ -30,6 +31,7 @@ mod counters;
 mod events;
 pub mod identity;
 pub mod key;
+mod pace;
 mod peer;
 mod placement;
 pub mod receiver;

@@ -133,6 +133,8 @@ pub(super) struct Peer {
     pub(super) generation: u16,
     pub(super) pending: VecDeque<Pending>,
     pending_max: usize,
+    /// Whether the pending flows must not wait for others.
+    pub(super) is_urgent: bool,
     /// Flows queued so far. Those that are neither pending nor in flight count as delivered.
     queued: u64,
     /// Flows that wait for a retry, and when that is due.
@@ -162,6 +164,7 @@ impl Peer {
             generation: 0,
             pending: VecDeque::new(),
             pending_max,
+            is_urgent: false,
             queued: 0,
             missed: Vec::new(),
             retry_at: Time::ZERO,
@@ -274,6 +277,11 @@ impl Peer {
         }
     }
 
+    /// Returns whether any flow waits for its acknowledgement or for a retry.
+    pub(super) fn has_undelivered_flows(&self) -> bool {
+        self.in_flight() > 0 || !self.missed.is_empty()
+    }
+
     fn retry(&mut self, now: Time) {
         for flow in std::mem::take(&mut self.missed) {
             // The wait for a retry must not count as a backlog.
@@ -327,10 +335,10 @@ impl Peer {
         self.last_status.is_none_or(|(at, last_status)| last_status != sync_status || now >= at + keepalive)
     }
 
-    /// Returns whether a batch is due: the first flow has waited long enough, or there are enough flows to fill a
-    /// batch.
+    /// Returns whether a batch is due: it is urgent, the first flow has waited long enough, or there are enough flows
+    /// to fill a batch.
     pub(super) fn is_batch_due(&self, now: Time, flush: Duration, full: usize) -> bool {
-        let is_due = |first: &Pending| self.full_sync.is_some() || now >= first.since() + flush;
+        let is_due = |first: &Pending| self.is_urgent || self.full_sync.is_some() || now >= first.since() + flush;
         self.pending.len() >= full || self.pending.front().is_some_and(is_due)
     }
 

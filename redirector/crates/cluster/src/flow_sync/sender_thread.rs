@@ -26,16 +26,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSES: usize = 256;
 /// Interval for checking connections and publishing counters.
 const SLOW_TICK: Duration = Duration::from_millis(50);
-/// Tick interval while no flow waits.
+/// Tick interval while no flow waits to be sent.
 const IDLE_TICK: Duration = Duration::from_millis(25);
-/// Tick interval once the thread has been idle for this long. Any change wakes it earlier.
-const DORMANT_TICK: Duration = Duration::from_millis(500);
+/// The thread becomes dormant once it has been idle for this long. It has published its counters by then.
+const DORMANT_AFTER: Duration = Duration::from_millis(100);
+/// Longest tick interval of a dormant thread. Any change wakes it earlier.
+const DORMANT_TICK: Duration = Duration::from_secs(1);
 
-/// With more flows, the thread keeps its full tick rate: its part of the refresh round would delay new flows.
-const DORMANT_FLOWS_MAX: usize = 10_000;
+/// A dormant thread ticks once more for each so many flows. Otherwise its part of the refresh round would delay new ones.
+const FLOWS_PER_DORMANT_TICK: usize = 20_000;
 
 /// Most events to handle before other work.
-const EVENTS_AT_ONCE: usize = 255;
+const EVENTS_AT_ONCE: usize = 4_096;
 /// Interval for reading the connections again without a change: a peer's last batch may arrive after its connection has
 /// ended.
 const CONNECTIONS_INTERVAL: Duration = Duration::from_secs(1);
@@ -107,22 +109,21 @@ impl SenderThread {
         let mut active_at = next;
         self.waker.register();
         while !self.shared.is_stopping() {
-            let event = self.changed.try_recv();
-            let result = self.results.try_recv();
-            let is_idle = event.is_err() && result.is_err();
-            if let Ok(event) = event {
-                self.handle(event);
-                next = next.min(Time::now() + TICK);
+            let has_events = !self.changed.is_empty();
+            if has_events {
+                self.handle_events();
+                active_at = Time::now();
             }
+            let result = self.results.try_recv();
+            let has_input = has_events || result.is_ok();
             if let Ok(BatchResult { from, sequence, response }) = result {
                 self.sender.handle_response(from, sequence, response, Time::now());
-                self.send();
-                // The response may have started a full sync.
-                if !self.sender.is_idle() {
-                    next = next.min(Time::now() + TICK);
-                }
             }
-            if is_idle {
+            if has_input {
+                self.send();
+                // Flows may wait now, or the response may have started a full sync.
+                next = next.min(Time::now() + self.tick_interval(active_at));
+            } else {
                 self.waker.wait(next);
             }
             if self.shared.has_work.swap(false, Relaxed) {
@@ -131,7 +132,7 @@ impl SenderThread {
             }
             if Time::now() >= next {
                 self.tick();
-                if !self.sender.is_idle() {
+                if !self.sender.is_idle() || self.sender.has_undelivered_flows() {
                     active_at = Time::now();
                 }
                 next = Time::now() + self.tick_interval(active_at);
@@ -142,20 +143,23 @@ impl SenderThread {
     fn tick_interval(&self, active_at: Time) -> Duration {
         if !self.sender.is_idle() {
             TICK
-        } else if active_at.elapsed() < DORMANT_TICK || self.sender.refreshed_flows() > DORMANT_FLOWS_MAX {
+        } else if active_at.elapsed() < DORMANT_AFTER {
             IDLE_TICK
         } else {
-            DORMANT_TICK
+            let ticks = 1 + self.sender.refreshed_flows() / FLOWS_PER_DORMANT_TICK;
+            (DORMANT_TICK / ticks as u32).max(IDLE_TICK)
         }
     }
 
-    /// Handles an event and those that wait behind it. With many events, selecting between queues costs more than
-    /// handling them.
-    fn handle(&mut self, event: FlowChange) {
+    fn handle_events(&mut self) {
         let now = Time::now();
-        let behind = self.changed.try_iter().take(EVENTS_AT_ONCE);
-        for FlowChange { key, backend, time } in std::iter::once(event).chain(behind) {
-            self.sender.handle_event(key, backend, Time::from_nanos(time), now);
+        let mut has_open_flow = false;
+        for FlowChange { key, entry, time } in self.changed.try_iter().take(EVENTS_AT_ONCE) {
+            self.sender.handle_event(key, entry.backend(), Time::from_nanos(time), now);
+            has_open_flow |= entry.is_open();
+        }
+        if has_open_flow {
+            self.sender.flush();
         }
     }
 

@@ -26,13 +26,13 @@ use super::replicated_flows::ReplicatedFlows;
 use super::store::Mapped;
 
 /// Longest time that a change waits to be sent. Peers lag at most twice that, which is less than TCP's first
-/// retransmission. Shorter times cost more CPU, and gain little under load.
+/// retransmission. An open connection waits so long only while the agent is busy.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Flows per second that a full sync sends to a peer: a million in 20 s, with a quarter of what replication can carry.
 pub const RESYNC_RATE: u32 = 50_000;
 
-/// Interval of the threads while flows change: a tenth of [`FLUSH_INTERVAL`].
+/// Interval of the sender while flows wait: a tenth of [`FLUSH_INTERVAL`].
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
 /// Settings from the maps: names, the backends' addresses, and idle timeouts.

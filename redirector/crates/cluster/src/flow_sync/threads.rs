@@ -25,12 +25,13 @@ use tokio::sync::{mpsc, oneshot};
 use super::counters::{Counters, FlowBytes, PeerCounters, Received, outdate};
 use super::events::{EVENTS_MAX, EventCounts, FlowChange, Ring};
 use super::identity::Identity;
+use super::pace::Pace;
 use super::placement::View;
 use super::receiver::{FlowReceiver, ResolvedConflict};
 use super::replicated_flows::ReplicatedFlows;
 use super::sender::SendLimits;
 use super::sender_thread::SenderThread;
-use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, TICK, read_settings};
+use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, read_settings};
 
 /// Most resolved conflicts that wait for the sender. An overflow starts a full sync.
 const CONFLICTS_MAX: usize = 1 << 12;
@@ -127,10 +128,12 @@ pub fn start(
 
 /// Moves flow events from the ring buffer to the sender's queue, until replication stops.
 fn read_events(shared: &Shared, mut ring: Ring, events: &Sender<FlowChange>, stop: &OwnedFd) {
+    let mut pace = Pace::default();
     while !shared.is_stopping() {
-        let had_events = ring.drain(events, &shared.waker, &shared.event_counts, &shared.tables, &shared.own.hash_key);
-        // Under load, polling costs less than a wake-up for each event.
-        if had_events { thread::sleep(TICK) } else { ring.wait(stop) }
+        ring.wait(stop);
+        thread::sleep(pace.delay(Time::now()));
+        let count = ring.drain(events, &shared.waker, &shared.event_counts, &shared.tables, &shared.own.hash_key);
+        pace.record(count, shared.counters.lock().peers.len() as u32, Time::now());
     }
 }
 

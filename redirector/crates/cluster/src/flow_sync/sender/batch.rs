@@ -43,6 +43,7 @@ impl FlowSender {
             Header { cluster, sender, incarnation, sequence, receiver, complete: false, as_of: self.view_version };
         let mut writer = BatchWriter::new(header, self.limits.batch_bytes);
         let sent = self.fill(to, peer, &mut writer, flows, names, now);
+        peer.is_urgent &= !peer.pending.is_empty();
         // The batch may have emptied the peer's queue, which changes the status.
         let sync_status = self.sync_status(peer);
         if sent.is_empty() && !peer.needs_status(sync_status, self.keepalive, now) {

@@ -162,6 +162,13 @@ impl FlowSender {
         }
     }
 
+    /// Makes the waiting flows due now. Call it after the event of an open connection, which needs its copy to survive.
+    pub fn flush(&mut self) {
+        for peer in self.peers.values_mut() {
+            peer.is_urgent = !peer.pending.is_empty();
+        }
+    }
+
     /// Sends the result of a conflict: two nodes had chosen different backends for a flow. All peers with a copy get
     /// it. So does the peer that sent the other choice, because it would keep using it.
     pub fn handle_decided(&mut self, conflict: ResolvedConflict, now: Time) {
@@ -177,6 +184,11 @@ impl FlowSender {
     /// Returns whether no flow waits and no full sync runs.
     pub(crate) fn is_idle(&self) -> bool {
         self.peers.values().all(|peer| peer.pending.is_empty() && peer.full_sync.is_none())
+    }
+
+    /// Returns whether any flow waits for its acknowledgement or for a retry.
+    pub(crate) fn has_undelivered_flows(&self) -> bool {
+        self.peers.values().any(Peer::has_undelivered_flows)
     }
 
     /// Returns the number of flows at the end of the last refresh round.

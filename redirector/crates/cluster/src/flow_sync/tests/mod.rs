@@ -27,6 +27,19 @@ fn change_reaches_the_other_owner_within_100_ms() {
 }
 
 #[test]
+fn flush_sends_the_waiting_flows_at_once_and_no_later_ones() {
+    let mut world = World::new(2);
+    world.run(SECOND);
+    world.record(NodeId(1), 1, 1, FlowState::Established);
+    world.node_mut(NodeId(1)).machine.flush();
+    world.run(MILLISECOND);
+    assert_eq!(world.counters(NodeId(1), NodeId(2)).sent, 1);
+    world.close(NodeId(1), 1);
+    world.run(40 * MILLISECOND);
+    assert_eq!(world.counters(NodeId(1), NodeId(2)).sent, 1);
+}
+
+#[test]
 fn reconnected_peer_is_in_sync_only_after_full_sync() {
     let mut world = World::new(2);
     world.connect(NodeId(1), NodeId(2), false);
