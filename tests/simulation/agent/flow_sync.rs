@@ -148,6 +148,9 @@ impl Agent {
         for event in memory.flow_events.take() {
             let Some(flow) = memory.flows.of_event(&memory.desired.node.hash_key, &event) else { continue };
             let key = FlowKey::new(&flow.record.tuple, flow.v6);
+            if sender.needs_no_copy(&key, &Self::flows(plane), &memory.desired.registry, Time::from_nanos(now)) {
+                continue;
+            }
             sender.handle_event(key, event.entry.backend(), Time::from_nanos(event.time), Time::from_nanos(now));
             if flow.entry.is_open() && !self.replication.is_busy {
                 sender.flush();

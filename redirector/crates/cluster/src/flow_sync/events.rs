@@ -104,6 +104,10 @@ impl Ring {
             };
             // A flow that is gone needs no copy.
             let Some(flow) = tables.of_event(hash_key, &event) else { continue };
+            // The event of its end follows, and one copy reports both.
+            if flow.entry.is_closed() && !event.entry.is_closed() {
+                continue;
+            }
             let key = FlowKey::new(&flow.record.tuple, flow.v6);
             let changed = FlowChange { key, entry: event.entry, time: event.time };
             lost += u64::from(queue.len() >= EVENTS_MAX || queue.try_send(changed).is_err());

@@ -153,6 +153,11 @@ impl ReplicatedFlows {
         self.parts.iter().all(DashMap::is_empty)
     }
 
+    /// Returns whether the flow is recorded.
+    pub(crate) fn contains(&self, key: &FlowKey) -> bool {
+        self.part(key).contains_key(key)
+    }
+
     fn part(&self, key: &FlowKey) -> &DashMap<FlowKey, Flow, RandomState> {
         &self.parts[self.hash.hash_one(key) as usize % Self::PARTS]
     }

@@ -153,8 +153,13 @@ impl SenderThread {
 
     fn handle_events(&mut self) {
         let now = Time::now();
+        let settings = self.shared.settings();
+        let flows = self.shared.flows(&settings);
         let mut has_open_flow = false;
         for FlowChange { key, entry, time } in self.changed.try_iter().take(EVENTS_AT_ONCE) {
+            if entry.is_closed() && self.sender.needs_no_copy(&key, &flows, &settings.names, now) {
+                continue;
+            }
             self.sender.handle_event(key, entry.backend(), Time::from_nanos(time), now);
             has_open_flow |= entry.is_open();
         }

@@ -89,7 +89,9 @@ impl FlowSender {
     /// Continues the refresh round up to this position.
     fn refresh_until(&mut self, end: u64, flows: &impl Flows, now: Time) {
         while self.scan_cursor < end {
-            if let Some((key, flow)) = find_assured(flows, self.scan_cursor, now) {
+            if let Some((key, flow)) = find_assured(flows, self.scan_cursor, now)
+                && !self.was_ignored(&key, &flow)
+            {
                 self.refresh_flow(flows, key, &flow, now);
                 if self.has_own_finished_binding(&flow) {
                     self.finished.push(key);

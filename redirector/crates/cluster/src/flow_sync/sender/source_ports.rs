@@ -17,6 +17,19 @@ impl FlowSender {
         flow.binding().member() == self.own.node.0 && flow.binding().is_finished()
     }
 
+    /// Returns whether the events of a flow can be ignored: it has ended, and no peer knows of it or of an earlier
+    /// connection from its port. That holds for most short connections.
+    pub fn needs_no_copy(&self, key: &FlowKey, flows: &impl Flows, names: &Registry, now: Time) -> bool {
+        !self.view.snat_sources.is_empty()
+            && !self.replicas.contains(key)
+            && flows.find(key).is_some_and(|flow| self.has_ended_unreplicated(&flow, flows, names, now))
+    }
+
+    /// Returns whether the events of a flow were [ignored](Self::needs_no_copy). An abort may have no event.
+    pub(super) fn was_ignored(&self, key: &FlowKey, flow: &Flow) -> bool {
+        self.has_own_finished_binding(flow) && !flow.binding().has(Binding::ABORTED) && !self.replicas.contains(key)
+    }
+
     /// Returns whether a connection has ended before any peer got it, so that none needs it. Only source NAT sees both FINs:
     /// any other closed flow may be half-closed.
     pub(super) fn has_ended_unreplicated(&self, flow: &Flow, flows: &impl Flows, names: &Registry, now: Time) -> bool {
