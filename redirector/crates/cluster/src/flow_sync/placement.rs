@@ -120,6 +120,8 @@ pub(super) struct FlowClaim {
     pub is_copy: bool,
     /// Whether the connection was closed.
     pub is_closed: bool,
+    /// Whether the client has sent nothing after its handshake.
+    pub is_handshake_only: bool,
 }
 
 /// What to do with another node's claim on a flow.
@@ -165,25 +167,37 @@ pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
         return if is_later_choice(mine, theirs) { MergeDecision::Keep } else { MergeDecision::Update };
     }
     if mine.backend == theirs.backend {
-        return match (mine.is_closed, theirs.is_closed) {
-            // A connection closes only once. Later packets belong to a new one.
-            (false, true) if theirs.idle <= mine.idle + CLOCK_SKEW_S => MergeDecision::Update,
-            (true, false) if theirs.idle + CLOCK_SKEW_S >= mine.idle => MergeDecision::Unclear,
-            _ if theirs.idle <= mine.idle => MergeDecision::Update,
-            _ => MergeDecision::Keep,
-        };
+        return merge_states(mine, theirs);
     }
     let decides = |claim: &FlowClaim| !claim.is_copy || claim.idle <= IN_USE_WITHIN_S;
     match (decides(mine), decides(theirs)) {
         (false, _) if theirs.node == mine.origin => return MergeDecision::Update,
         // If our copy's choice is in use too, the node that made it learns about the conflict and sends the flow again.
         (false, true) if theirs.idle <= IN_USE_WITHIN_S => return MergeDecision::ConflictLost,
+        // This node may serve the flow from its copy. The owner then takes it for idle, and may have yielded.
+        (true, false) if mine.idle <= IN_USE_WITHIN_S => return MergeDecision::ConflictWon,
         (true, true) => {}
         _ => return MergeDecision::Keep,
     }
     let strength =
         |claim: &FlowClaim| (claim.idle <= IN_USE_WITHIN_S, claim.version, !claim.is_closed, Reverse(claim.origin));
     if strength(theirs) > strength(mine) { MergeDecision::ConflictLost } else { MergeDecision::ConflictWon }
+}
+
+/// Chooses the newer of two claims with the same backend.
+fn merge_states(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
+    let is_simultaneous = mine.idle.abs_diff(theirs.idle) <= CLOCK_SKEW_S;
+    match (mine.is_closed, theirs.is_closed) {
+        // A connection closes only once. Later packets belong to a new one.
+        (false, true) if is_simultaneous => MergeDecision::Update,
+        (true, false) if theirs.idle + CLOCK_SKEW_S >= mine.idle => MergeDecision::Unclear,
+        // A late copy of the handshake must not make the flow easy to evict: the owner may see no packet that corrects it.
+        (false, false) if is_simultaneous && mine.is_handshake_only != theirs.is_handshake_only => {
+            if mine.is_handshake_only { MergeDecision::Update } else { MergeDecision::Keep }
+        }
+        _ if theirs.idle <= mine.idle => MergeDecision::Update,
+        _ => MergeDecision::Keep,
+    }
 }
 
 /// Returns whether `one` is the later of two choices that a third node has made. The FIN of a connection may pass
@@ -247,7 +261,16 @@ mod tests {
     }
 
     fn claim(backend: u16, idle: u64, version: u32, origin: NodeId) -> FlowClaim {
-        FlowClaim { backend, idle, version, node: origin, origin, is_copy: false, is_closed: false }
+        FlowClaim {
+            backend,
+            idle,
+            version,
+            node: origin,
+            origin,
+            is_copy: false,
+            is_closed: false,
+            is_handshake_only: false,
+        }
     }
 
     #[test]
@@ -269,10 +292,14 @@ mod tests {
     }
 
     #[test]
-    fn closed_flow_is_not_reopened_by_older_claim() {
+    fn older_claim_does_not_undo_a_request_or_a_close() {
+        let handshake = |claim| FlowClaim { is_handshake_only: true, ..claim };
         let over = |claim| FlowClaim { is_closed: true, ..claim };
         let at = |idle| claim(1, idle, 1, NodeId(2));
         for (mine, theirs, becomes) in [
+            (at(2), handshake(at(1)), MergeDecision::Keep),
+            (handshake(at(1)), at(2), MergeDecision::Update),
+            (at(9), handshake(at(1)), MergeDecision::Update),
             (at(1), over(at(3)), MergeDecision::Update),
             (at(1), over(at(5)), MergeDecision::Keep),
             (over(at(1)), at(1), MergeDecision::Unclear),
@@ -323,7 +350,7 @@ mod tests {
             (copy(mine), claim(2, 1, 0, NodeId(9)), 9, MergeDecision::ConflictLost),
             (copy(mine), copy(claim(2, 1, 0, NodeId(9))), 8, MergeDecision::ConflictLost),
             (copy(claim(1, 1, 0, NodeId(2))), theirs, 9, MergeDecision::ConflictWon),
-            (copy(claim(1, 1, 0, NodeId(2))), copy(theirs), 2, MergeDecision::Keep),
+            (copy(claim(1, 1, 0, NodeId(2))), copy(theirs), 2, MergeDecision::ConflictWon),
         ] {
             let theirs = FlowClaim { node: NodeId(from), ..theirs };
             assert_eq!(merge(&mine, &theirs), becomes, "{mine:?}, {theirs:?}");

@@ -283,6 +283,7 @@ impl FlowReceiver {
             origin: copy.origin,
             is_copy: self.is_copy_of_present_origin(copy.origin, from, self.own.node, copy),
             is_closed: copy.state == FlowState::Closing,
+            is_handshake_only: copy.state == FlowState::HANDSHAKE_ONLY,
         };
         let my_origin = self.replicas.origin(&copy.key);
         let is_my_copy = self.is_copy_of_present_origin(my_origin.node, self.own.node, from, copy);
@@ -297,6 +298,7 @@ impl FlowReceiver {
                 backend: flow.entry.backend(),
                 idle: flow.entry.idle_s(now.as_nanos()),
                 is_closed: flow.entry.state() == FlowState::Closing,
+                is_handshake_only: flow.entry.is_handshake_only(),
             };
             let by_binding = merge_bindings(self.own.node, flow, &peer_binding(from, copy), now);
             merged.set(by_binding.unwrap_or_else(|| merge_claims(&mine, flow, &theirs)));

@@ -35,6 +35,10 @@ use super::wire::{BatchStatus, Response};
 /// An active flow is sent again this many times per idle timeout, so that its replicas do not expire.
 const REFRESHES_PER_TIMEOUT: u64 = 4;
 
+/// Peers learn the time of a flow's last packet once it has been idle for this many seconds. The owner may not have seen
+/// that packet, and must know it in time to tickle the client after five minutes.
+const PAUSE_S: u64 = 240;
+
 /// Bounds on the sender's delay, rate and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SendLimits {
@@ -307,9 +311,10 @@ fn is_replicated(flows: &impl Flows, flow: &Flow, now: Time) -> bool {
 fn needs_update(flows: &impl Flows, flow: &Flow, replica: Option<PeerCopy>, now: Time) -> bool {
     let Some(replica) = replica else { return true };
     let limit = u64::from(flows.idle()[usize::from(flow.entry.state_bits() & 7)]);
-    let behind = replica.idle(now).saturating_sub(flow.entry.idle(now.as_nanos()));
+    let idle = flow.entry.idle(now.as_nanos());
+    let behind = replica.idle(now).saturating_sub(idle);
     // The replica of a flow that has become idle falls no further behind, but would expire before the flow does.
-    let expires_early = behind > CLOCK_SKEW_S && replica.idle(now) >= limit / 2;
+    let expires_early = behind > CLOCK_SKEW_S && (idle >= PAUSE_S || replica.idle(now) >= limit / 2);
     replica.digest != PeerCopy::digest(flow.entry.backend(), flow.binding())
         || replica.state != flow.entry.state_bits()
         || behind >= (limit / REFRESHES_PER_TIMEOUT).max(1)

@@ -135,7 +135,7 @@ impl FlowSender {
         }
     }
 
-    /// Returns whether this node owns the flow's VIP as a whole. It is then the only node that sees the flow's packets.
+    /// Returns whether this node owns the flow's VIP as a whole. It may then be the only node that sees the flow's packets.
     fn owns_scheduled_vip(&self, key: &FlowKey, flow: &Flow) -> bool {
         self.view.extra_replica_services.contains(&flow.record.service)
             && self.view.owner(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask())) == self.own.node

@@ -174,6 +174,20 @@ fn active_flows_are_refreshed_and_ended_flows_expire() {
 }
 
 #[test]
+fn all_nodes_learn_of_the_last_packet_that_a_replica_has_served() {
+    let mut world = World::new(3);
+    world.copy_to_all();
+    (0..20).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
+    world.run(30 * SECOND);
+    (0..20).for_each(|port| world.touch(NodeId(3), port));
+    world.run(270 * SECOND);
+    for (id, port) in NodeId::up_to(3).flat_map(|id| (0..20).map(move |port| (id, port))) {
+        let idle_s = world.node(id).flow(port).unwrap().entry.idle(world.now);
+        assert!((270..280).contains(&idle_s), "flow {port} is idle for {idle_s} s at node {id}");
+    }
+}
+
+#[test]
 fn isolated_nodes_agree_on_one_backend_after_reconnect() {
     let mut world = World::new(2);
     world.connect(NodeId(1), NodeId(2), false);
