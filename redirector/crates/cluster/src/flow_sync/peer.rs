@@ -38,6 +38,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const RETRIES: u8 = 16;
 /// Most flows that wait for a retry. A peer with a full table misses all flows, and must not get each of them many times.
 const MISSED_MAX: usize = 1024;
+/// An empty queue keeps the memory for this many flows. After a burst it would otherwise keep megabytes.
+const PENDING_KEPT: usize = 1024;
 /// Most credit that a full sync can save up while it cannot continue.
 const CREDIT_MAX: Duration = Duration::from_millis(100);
 /// Longest lag that the histogram records, in µs.
@@ -348,6 +350,9 @@ impl Peer {
 
     /// Records that the batch reached the peer.
     pub(super) fn batch_delivered(&mut self, sync_status: SyncStatus, now: Time) {
+        if self.pending.is_empty() {
+            self.pending.shrink_to(PENDING_KEPT);
+        }
         self.last_status = Some((now, sync_status));
         self.failures = 0;
         self.paused_until = Time::ZERO;
