@@ -87,12 +87,15 @@ impl Node {
         let state = context.committed();
         let node = &context.desired.node;
         self.controller.update_port_sync(maps.local_status(), node, delivered.as_ref(), state.as_deref(), now);
+        // After isolation, flow sync already has the slot table that XDP is still waiting for.
+        let for_lease = delivered.clone().filter(|_| self.reconciler.awaited().is_none());
         if let Some(delivered) = &mut delivered {
             let ahead = self.controller.peers_ahead(maps, self.reconciler.known());
             delivered.to.retain(|peer| !self.reconciler.blocks_new_peers() && !ahead.contains(peer));
         }
         self.controller.update_headless_peers(maps, context.desired, delivered.as_ref(), committed, now);
         self.controller.step(maps, delivered.as_ref(), committed, now);
+        self.controller.update_replica_lease(maps.local_status(), for_lease.as_ref(), committed, now);
         delivered
     }
 

@@ -6,6 +6,7 @@ mod events;
 mod headless;
 mod port_sync;
 mod readiness;
+mod replica_lease;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
