@@ -257,6 +257,9 @@ fn owner_reason(tables: &MemoryTables, slot: &Slot, context: &PacketContext, loo
     if first == 0 {
         return format!("{needed}; no owner of the slot is alive, so this node serves it");
     }
+    if context.owner != first && context.is_served_here && slot.previous != me {
+        return format!("{needed}; the flow is established, so this node serves it from its copy");
+    }
     if context.owner != first {
         let role = if slot.previous == me { ", when it was the owner" } else { "" };
         return format!("{needed}; this node tracks the flow since an earlier version of the slot{role}");

@@ -16,6 +16,7 @@ use redirector_ebpf::tables::{LocalNode, Path};
 use redirector_policy::backend::ServiceId;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::error::MapsError;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
 use super::query::Query;
@@ -26,6 +27,7 @@ use crate::api::view::{LocalMaps, ranges, vips_in_maps};
 pub(super) fn read(LocalMaps { maps, names, node, .. }: &LocalMaps, query: &Query) -> Result<MemoryTables, MapsError> {
     let mut tables = MemoryTables::new(desired(maps, names, *node)?, 1);
     tables.now.set(now());
+    tables.local_status.replica_lease_until.store(maps.liveness.local_status().replica_lease_until.load());
     tables.ingress = tables.desired.interfaces.iter().position(|interface| interface.ifindex != 0).unwrap_or(0) as u8;
     for (id, _) in names.registry.of(kind::NEIGHBOUR) {
         let word = maps.neighbours.get(&id, 0).map_err(reading("NEIGHBOURS"))?;

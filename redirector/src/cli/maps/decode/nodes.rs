@@ -1,6 +1,7 @@
 //! Decodes the maps of this node, of ownership, and of heartbeats. Secret keys are left out.
 
 use anyhow::Result;
+use redirector_base::clock::now;
 use redirector_ebpf::abi::{INTERFACES_MAX, NODES};
 use redirector_ebpf::peer_liveness::ROUND;
 use redirector_ebpf::pipeline::owner::first_alive;
@@ -95,6 +96,7 @@ pub(in crate::cli::maps) fn local_status(decoder: &Decoder) -> Result<Contents<'
         link_grade: status.link_grade, requests_headless: status.requests_headless,
         agent_age_us: age_us(&local.agent), sent_ago_us: age_us(&local.sender),
         synced_ago_us: age_us(&local.synced_at), applied_index: local.applied.load(),
+        has_replica_lease: local.replica_lease_until.load() > now(),
         slots_digest: digest(local.slots.load()), pools_digest: digest(local.pools.load()))]))
 }
 
