@@ -11,8 +11,10 @@ use redirector_config::Config;
 use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::flow_hash::HashKey;
+use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::peer_liveness::{PeerLivenessTables, round, shed_level};
+use redirector_ebpf::pipeline::owner::Owners;
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::liveness::{
@@ -28,6 +30,7 @@ use redirector_tables::committed;
 use redirector_tables::committed::MaglevChange;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::error::MapsError;
+use redirector_tables::flows::Flow;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 
@@ -132,6 +135,8 @@ pub struct Plane {
     pub(crate) hardware: Hardware,
     /// Packets that it has sent to backends.
     pub(crate) served_packets: u64,
+    /// The first replica from which it has served a packet.
+    pub(crate) serving_replica: Option<Flow>,
     /// Whether the timer has woken the heartbeat sender.
     pub(crate) has_peer_event: bool,
     /// Whether the pipeline has counted each reason.
@@ -200,6 +205,7 @@ impl Plane {
             board,
             hardware: Hardware::default(),
             served_packets: 0,
+            serving_replica: None,
             has_peer_event: false,
             counted: [false; Reason::ALL.len()],
             next_round: 0,
@@ -219,6 +225,23 @@ impl Plane {
             self.counted[reason as usize] = true;
         }
         Done { reason: verdict.reason, backend: tables.last_backend.take(), bytes: frame.bytes().to_vec() }
+    }
+
+    /// Records that it has served a packet that came straight from this client.
+    pub(crate) fn note_packet_without_hop(&mut self, tuple: &Tuple, v6: bool) {
+        self.serving_replica = self.serving_replica.or_else(|| self.replica_of(tuple, v6));
+    }
+
+    /// Returns a flow of a stateful service, unless this node is its owner or its previous owner.
+    fn replica_of(&self, tuple: &Tuple, v6: bool) -> Option<Flow> {
+        let MemoryTables { desired, flows, .. } = &self.tables.memory;
+        let key = &desired.node.hash_key;
+        let flow = flows.find(key, tuple, v6)?;
+        let service = desired.services.values().find(|service| service.id == flow.record.service)?;
+        let hash = service.slot_hash(FlowHash::of(key, tuple, v6), key, tuple, v6);
+        let slot = desired.slots.get(hash.slot(desired.node.slot_mask) as usize)?;
+        let is_own = Owners::of(slot, &desired.alive, self.me.0).is_own() || slot.previous == self.me.0;
+        (service.is_stateful() && !is_own).then_some(flow)
     }
 
     pub(crate) fn has_counted(&self, reason: Reason) -> bool {

@@ -118,6 +118,35 @@ fn previous_owners_of_all_moves_that_are_due_are_cleared_at_once() -> Result {
     Ok(())
 }
 
+/// Sends a segment of each connection to n1, and returns how many of them it has forwarded.
+fn hops_from_first_node(site: &mut Site) -> usize {
+    let mut hops = 0;
+    for connection in site.connections.clone() {
+        assert_eq!(site.send_by(1, connection.flow, Segment::Request), Outcome::Reached(connection.server));
+        hops += usize::from(site.last_node() != NodeId(1));
+    }
+    hops
+}
+
+#[test]
+fn replicas_serve_only_while_all_agents_replicate() -> Result {
+    let mut site = stateful_tier(3)?;
+    // The first node of a new cluster is the previous owner of the others' slots, and needs no lease until that ends.
+    site.settle()?;
+    site.wait(120)?;
+    assert!(!site.is_previous_owner(1));
+    site.connect(0, 50, Habit::Busy);
+    for node in [1, 2] {
+        site.run_for(3)?;
+        assert_eq!(hops_from_first_node(&mut site), 0);
+        site.kill_agent(node);
+        site.run_for(2)?;
+        assert!(hops_from_first_node(&mut site) > 0, "n{node} has no agent");
+        site.repair_nodes()?;
+    }
+    finish(site)
+}
+
 /// With five nodes, a node that gives a slot up is no longer in its list.
 #[test]
 fn last_keepalive_at_a_previous_owner_is_replicated() -> Result {

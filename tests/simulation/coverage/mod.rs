@@ -33,6 +33,8 @@ pub enum Dimension {
     PathState,
     Problem,
     Reason,
+    /// The kinds of flows that a node has served from their replicas.
+    ServingReplica,
 }
 
 /// Lists the variants of an enum with their numbers. It does not compile if one is missing.
@@ -44,7 +46,7 @@ macro_rules! variants {
 }
 
 impl Dimension {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::ShedLevel,
         Self::SlotShare,
         Self::OwnState,
@@ -55,6 +57,7 @@ impl Dimension {
         Self::PathState,
         Self::Problem,
         Self::Reason,
+        Self::ServingReplica,
     ];
 
     /// Returns the number and the name of each value.
@@ -71,6 +74,7 @@ impl Dimension {
                 Out, Suspect, NotReady, Down, Panic, Removed
             ),
             Self::PathState => variants!(PathState: Unchecked, Alive, Suspect, Recovering),
+            Self::ServingReplica => vec![(0, "Unbound".to_owned()), (1, "SourceNat".to_owned())],
             Self::Problem => ProblemKind::ALL.iter().map(|kind| (*kind as u8, format!("{kind:?}"))).collect(),
             Self::Reason => Reason::ALL.iter().map(|reason| (*reason as u8, format!("{reason:?}"))).collect(),
         }
@@ -115,6 +119,9 @@ impl Coverage {
         self.reach(Dimension::ShedLevel, plane.tables.memory.desired.node.shed_level);
         for reason in Reason::ALL.iter().filter(|reason| plane.has_counted(**reason)) {
             self.reach(Dimension::Reason, *reason as u8);
+        }
+        if let Some(replica) = plane.serving_replica {
+            self.reach(Dimension::ServingReplica, replica.binding().is_bound().into());
         }
 
         let Some(agent) = &host.agent else { return };

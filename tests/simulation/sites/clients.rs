@@ -382,6 +382,12 @@ impl Site {
                 let tuple = self.tuple(flow);
                 let at = usize::from(self.last_node()) - 1;
                 self.world.hosts[at].record_assured_flow(&tuple, self.layout.is_ipv6, self.world.now);
+                if self.route.len() == 1
+                    && done.reason != Reason::NatReply
+                    && let Some(plane) = &mut self.world.hosts[at].plane
+                {
+                    plane.note_packet_without_hop(&tuple, self.layout.is_ipv6);
+                }
                 Ok(done)
             }
             Reason::TcpResetSent | Reason::IcmpUnreachableSent | Reason::ReplyViaKernel => Err(Outcome::Rejected),
@@ -415,7 +421,7 @@ impl Site {
     }
 
     /// Returns the node at which the last packet has ended.
-    pub(super) fn last_node(&self) -> NodeId {
+    pub fn last_node(&self) -> NodeId {
         *self.route.last().expect("a packet was sent")
     }
 

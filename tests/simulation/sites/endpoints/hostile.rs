@@ -102,7 +102,11 @@ impl Endpoints {
                 sequence += control.len();
             }
         }
+        // They may enter at another node than the clients' own segments, whose replicas then stay in use.
+        let other_route = random.below(2);
+        self.ecmp_seed += other_route;
         self.exchange(forged);
+        self.ecmp_seed -= other_route;
     }
 
     /// Floods a node while honest clients go on.

@@ -39,6 +39,9 @@ const FLOODED_UDP: usize = 3;
 /// A further client makes a random one vanish.
 const CLIENTS_MAX: usize = 150;
 
+/// The router changes its hash once in this many steps, on average.
+const STEPS_PER_REHASH: usize = 50;
+
 /// The longest time between two retransmissions.
 const RETRANSMIT_TIMEOUT_MAX: u64 = 60 * SECOND;
 
@@ -48,6 +51,8 @@ struct Endpoints {
     clients: BTreeMap<SocketAddrV4, Client>,
     backends: Backends,
     scanner: Scanner,
+    /// Part of the router's hash. A new value moves most clients to another node, whose replicas may be outdated.
+    ecmp_seed: usize,
     /// Whether a fault is active. New connections may then get no replica, or have a backend that is about to go.
     has_fault: bool,
     /// Until then, a flood may leave no room for new flows.
@@ -66,6 +71,7 @@ impl Endpoints {
             clients: BTreeMap::new(),
             backends: Backends::default(),
             scanner: Scanner::default(),
+            ecmp_seed: 0,
             has_fault: false,
             crowded_until: 0,
             traced_ports: BTreeSet::new(),
@@ -94,6 +100,7 @@ impl Endpoints {
         self.site.world.checks.guaranteed_clients = lasting.map(|client| client.address().into()).collect();
         self.site.advance_cluster(STEP)?;
         self.draw_client();
+        self.ecmp_seed += usize::from(self.site.world.random.once_in(STEPS_PER_REHASH));
 
         let now = self.site.world.now;
         let mut packets = Vec::new();

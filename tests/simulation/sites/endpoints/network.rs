@@ -79,7 +79,7 @@ impl Endpoints {
             return is_open.then_some(holder);
         }
         let mut serving = world.hosts.iter().filter(|host| host.forwards() && host.is_serving);
-        let place = (packet.source.ip().to_bits() as usize).checked_rem(serving.clone().count())?;
+        let place = (packet.source.ip().to_bits() as usize + self.ecmp_seed).checked_rem(serving.clone().count())?;
         serving.nth(place).map(|host| host.id)
     }
 
