@@ -5,6 +5,7 @@ mod canaries;
 mod connections;
 mod decapsulation;
 mod drills;
+mod established;
 mod fragments;
 mod heartbeats;
 mod icmp;

@@ -1,5 +1,5 @@
 //! Random conversations with source NAT, through the slow path, the fast path and the kernel's programs. All three have
-//! the same clock, and flow tables that overflow and grow.
+//! the same clock, and flow tables that overflow and grow. At times a peer owns the slots, so that the flows are replicas.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,14 +14,19 @@ use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::pipeline::fast_path;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_tables::address::ip;
+use redirector_tables::committed::ClusterTables as _;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::flows::Flow;
+use redirector_tables::liveness::LivenessTables as _;
 
+use crate::kernel::Kernel;
 use crate::sites::{ENDS, Site, socket};
 
 const SEEDS: u64 = 3;
 const PACKETS: u32 = 16_000;
 const PACKETS_PER_GROWTH: u32 = 4_000;
+/// The ranks rotate after this many packets. A peer comes first in one of four turns.
+const PACKETS_PER_TURN: u32 = 500;
 const CLIENTS: u16 = 64;
 const INITIAL_FLOWS: u32 = 8;
 
@@ -116,6 +121,17 @@ fn try_fast_path(tables: &MemoryTables, bytes: &[u8]) -> Option<(Reason, Vec<u8>
     verdict.map(|verdict| (verdict.reason, frame.bytes().to_vec()))
 }
 
+/// Rotates the ranks on all three, with a lease for most of the turn.
+fn rotate_ranks(hosts: [&mut MemoryTables; 2], kernel: &mut Kernel) {
+    for host in hosts {
+        node::rotate_ranks(host);
+        kernel.maps.set_slots(&host.desired.slots).unwrap();
+        for status in [&*host.local_status, kernel.liveness.local_status()] {
+            status.replica_lease_until.store(host.now.get() + 7_000_000_000);
+        }
+    }
+}
+
 fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
     let random = &mut Random::new(seed);
     let mut config = node::snat_configuration(1);
@@ -126,8 +142,8 @@ fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
         service.one_reply = seed == 1 && service.name.starts_with("udp");
         service.scheduler = if seed == 2 { Scheduler::LeastConnections } else { Scheduler::Hash };
     }
-    let Site { host: slow, kernel } = Site::of(&config);
-    let fast = Site::tables(&config);
+    let Site { host: mut slow, mut kernel } = Site::of(&config);
+    let mut fast = Site::tables(&config);
     let mut conversations: Vec<_> = (0..CLIENTS).map(Conversation::new).collect();
     for at in 0..PACKETS {
         let pause_ms = if random.once_in(1_000) { 40_000 } else { random.pick(&[0, 1, 50]) };
@@ -141,6 +157,9 @@ fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
         if at % 500 == 250 {
             [&*fast.flows, &kernel.maps.flows].iter().for_each(|tables| tables.update_filters(tables.layouts()));
         }
+        if at % PACKETS_PER_TURN == 0 {
+            rotate_ranks([&mut slow, &mut fast], &mut kernel);
+        }
 
         let conversation = &mut conversations[random.below(CLIENTS.into())];
         let packet = conversation.packet(random).tags(random.pick(&[&[][..], &[], &[7]]));
@@ -152,7 +171,8 @@ fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
         }
         if let Some(result) = try_fast_path(&fast, &packet.bytes()) {
             assert_eq!(result, (reason, expected.bytes.clone()), "seed {seed}, packet {at}");
-            *taken.entry(reason.name()).or_default() += 1;
+            let is_from_replica = reason == Reason::Served && slow.desired.slots[0].ranks[0] == 2;
+            *taken.entry(if is_from_replica { "replica" } else { reason.name() }).or_default() += 1;
         }
         let counted = kernel.counted(reason);
         let (_, bytes) = kernel.run(&packet.bytes());
@@ -173,7 +193,7 @@ fn snat_fast_path_equals_the_slow_path_while_the_tables_grow() {
     let mut taken = BTreeMap::new();
     // Each thread gets a network namespace of its own.
     (0..SEEDS).for_each(|seed| in_new_thread(|| compare(seed, &mut taken)));
-    for reason in [Reason::Served, Reason::NatReply] {
-        assert!(taken[reason.name()] > PACKETS / 4, "the fast path took too few packets: {taken:?}");
+    for (kind, least) in [(Reason::Served.name(), 2_000), (Reason::NatReply.name(), 2_000), ("replica", 100)] {
+        assert!(taken[kind] > least, "the fast path took too few packets: {taken:?}");
     }
 }

@@ -199,3 +199,30 @@ fn replica_survives_the_new_flow_that_it_evicts() {
         }
     });
 }
+
+#[test]
+fn replica_that_is_refreshed_during_a_syn_serves_no_more() {
+    let client = Client::tcp(1);
+    let (replica, source) = flow_of_peer(client);
+    let node = Node::with_replica(&replica);
+    assert!(node.0.has_flow(client, source));
+    explore(node, move |Node(a, agent)| {
+        race(|| a.request(&client.first()), || agent.insert_replica(&replica));
+        assert_eq!(a.request(&client.next()), Request::Refused(Reason::Forwarded));
+    });
+}
+
+#[test]
+fn outdated_replica_loses_its_port_although_its_client_sends() {
+    let (outdated, successor) = (Client::tcp(1), Client::tcp(2));
+    let (old, source) = flow_of_peer(outdated);
+    let (mut new, _) = flow_of_peer(successor);
+    new.record.binding = old.record.binding;
+    explore(Node::with_replica(&old), move |Node(a, agent)| {
+        let (_, is_stored) = race(|| a.request(&outdated.next()), || agent.insert_replica(&new));
+        // The peer sends a missed flow again.
+        assert!(is_stored || agent.insert_replica(&new));
+        assert_eq!(a.request(&outdated.next()).source(), None);
+        assert!(a.has_flow(successor, source));
+    });
+}

@@ -1,20 +1,22 @@
 //! A node with two CPUs and an agent, whose flow table has a single bucket.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard};
 
+use fixtures::decode::{Body, decode};
 use fixtures::node;
-use fixtures::packet::{Packet, tcp_between, udp_between};
+use fixtures::packet::{Packet, ROUTER, tcp_between, udp_between};
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector_dataplane::flows::{FlowInsert, InsertResult};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::reason::{Reason, XdpAction};
-use redirector_ebpf::tables::Tables as _;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
+use redirector_ebpf::tables::liveness::{NodeStatus, link, state};
 use redirector_ebpf::tables::snat::{Claim, ClaimState, Phase, Places, PortRange, ReplyKey, SequenceNumbers};
-use redirector_tables::address::{address, ip};
+use redirector_ebpf::tables::{Route, Tables as _};
+use redirector_tables::address::{address, mac_word};
 use redirector_tables::flows::Flow;
 use redirector_tables::scan_result::ScanResult;
 
@@ -120,10 +122,9 @@ impl Cpu {
     }
 
     pub(crate) fn request(&self, packet: &Packet) -> Request {
-        let done = node::send(&self.tables(), &packet.bytes());
-        let tuple = done.context.translated;
-        match done.verdict.reason {
-            Reason::Served => Request::Served(socket(ip(&tuple.src, packet.src.is_ipv6()), tuple.sport)),
+        let (reason, frame) = node::send_fast(&self.tables(), &packet.bytes());
+        match reason {
+            Reason::Served => Request::Served(ends_of(&frame)[0]),
             reason if reason.action() == XdpAction::Drop => Request::Dropped(reason),
             reason => Request::Refused(reason),
         }
@@ -132,12 +133,16 @@ impl Cpu {
     /// Sends a backend's packet, and returns whether it has reached the client. Panics if it has reached another one.
     #[track_caller]
     pub(crate) fn reply(&self, client: Client, packet: &Packet) -> bool {
-        let done = node::send(&self.tables(), &packet.bytes());
-        if !matches!(done.verdict.reason, Reason::NatReply | Reason::NatReplyUnresolved | Reason::NatReplyViaKernel) {
+        let tables = &mut *self.tables();
+        // The fast path needs a route. Each client has one, so that a leak would not be left to the slow path.
+        for other in [Client::tcp(1), Client::tcp(2), Client::tcp(1).v6(), Client::tcp(2).v6(), client] {
+            tables.routes.insert(address(other.address.ip()), Route::new(0, 0, mac_word(ROUTER)));
+        }
+        let (reason, frame) = node::send_fast(tables, &packet.bytes());
+        if !matches!(reason, Reason::NatReply | Reason::NatReplyUnresolved | Reason::NatReplyViaKernel) {
             return false;
         }
-        let tuple = done.context.translated;
-        assert_eq!(socket(ip(&tuple.dst, packet.src.is_ipv6()), tuple.dport), client.address, "a reply has leaked");
+        assert_eq!(ends_of(&frame)[1], client.address, "a reply has leaked");
         true
     }
 
@@ -204,8 +209,16 @@ impl Cpu {
     }
 }
 
-fn socket(address: IpAddr, network_port: u16) -> SocketAddr {
-    SocketAddr::new(address, u16::from_be(network_port))
+/// Returns the source and the destination of a frame.
+fn ends_of(frame: &[u8]) -> [SocketAddr; 2] {
+    let seen = decode(frame);
+    let ip = seen.inner();
+    let (source, destination) = match &ip.body {
+        Body::Tcp(tcp, _) => (tcp.source_port, tcp.destination_port),
+        Body::Udp(udp, _) => (udp.source_port, udp.destination_port),
+        other => panic!("{other:?} has no ports"),
+    };
+    [SocketAddr::new(ip.src, source), SocketAddr::new(ip.dst, destination)]
 }
 
 fn places(tables: &MemoryTables, client: Client) -> Places {
@@ -249,6 +262,20 @@ impl Node {
             let record = tables.record(v6, index).expect("each entry has a record");
             tables.set_tuple(v6, index, FlowRecord { service: 100 + way as u16, ..record });
         }
+        node
+    }
+
+    /// Creates a node that serves from this replica of node 2, which owns all slots. Node 2 drains, so replies come here.
+    pub(crate) fn with_replica(replica: &Flow) -> Self {
+        let node = Self::new();
+        assert!(node.0.insert_replica(replica));
+        for mut tables in [node.0.tables(), node.1.tables()] {
+            tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [2, 1, 0, 0]);
+            tables.local_status.replica_lease_until.store(u64::MAX);
+            let status = NodeStatus { state: state::DRAINING, ..NodeStatus::default() };
+            tables.link_rx[link(2, 0) as usize].node_status.store(status.word());
+        }
+        node.advance_s(2);
         node
     }
 

@@ -15,6 +15,8 @@ use redirector_policy::backend::{BackendId, ServiceId};
 
 const SEEDS: u64 = 36;
 const PACKETS: usize = 3_000;
+/// The lease for serving from replicas begins after half of the packets, and ends before the last ones.
+const LEASE_NS: u64 = 1_200_000_000;
 
 /// Random tables. The same seed gives the same tables.
 fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
@@ -124,8 +126,8 @@ fn fast_path_gives_same_result_as_slow_path() {
     let mut taken = 0;
     for seed in 0..SEEDS {
         let (family, me) = [(Family::V4, 1), (Family::V4, 3), (Family::V6, 4)][seed as usize % 3];
-        let fast = tables(seed, family, me);
-        let slow = tables(seed, family, me);
+        let mut fast = tables(seed, family, me);
+        let mut slow = tables(seed, family, me);
         let mut source = Source::new(seed, family, me);
         let random = &mut Random::new(!seed);
         for at in 0..PACKETS {
@@ -143,8 +145,12 @@ fn fast_path_gives_same_result_as_slow_path() {
                     *reasons.entry(reason.name()).or_insert(0) += 1;
                 }
             }
-            for tables in [&fast, &slow] {
+            for tables in [&mut fast, &mut slow] {
                 tables.now.set(tables.now.get() + 1_000_000);
+                if at == PACKETS / 2 {
+                    node::rotate_ranks(tables);
+                    tables.local_status.replica_lease_until.store(tables.now.get() + LEASE_NS);
+                }
             }
         }
         for v6 in [false, true] {

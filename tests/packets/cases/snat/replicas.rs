@@ -1,5 +1,6 @@
 //! Which node translates a flow, and how its replicas keep its port.
 
+use fixtures::packet::ROUTER;
 use redirector_ebpf::tables::liveness::{NodeStatus, link, state};
 
 use super::*;
@@ -37,6 +38,42 @@ fn peer_translates_a_replica_unless_its_member_serves() {
     assert_eq!(second.source_of(request(client(1))), Some(source));
     second.close(client(1), source);
     assert_eq!(second.connect(client(1)).unwrap().ip().to_string(), "10.0.0.102");
+}
+
+#[test]
+fn replica_serves_requests_except_a_response_to_a_tickle() {
+    let first = Node::new(1);
+    let second = Node::new(2);
+    let source = first.connect(client(1)).unwrap();
+    second.store_replica(&first.flow(client(1)).unwrap());
+    second.0.local_status.replica_lease_until.store(u64::MAX);
+    second.wait_s(1);
+    assert_eq!(second.source_of(request(client(1))), Some(source));
+    second.wait_s(130);
+    assert_eq!(second.reason(request(client(1)).flags(|tcp| tcp.psh = false)), Reason::Forwarded);
+    assert_eq!(second.source_of(request(client(1)).flags(|tcp| tcp.psh = true)), Some(source));
+}
+
+#[test]
+fn fin_after_unseen_data_counts_if_a_peer_forwards_it_with_the_exact_ack() {
+    for (sender, ack, counts) in
+        [(mac(2, 0), BACKEND_NEXT, true), (mac(2, 0), BACKEND_NEXT - 1, false), (ROUTER, BACKEND_NEXT, false)]
+    {
+        let node = Node::new(1);
+        let source = node.connect(client(1)).unwrap();
+        node.send(fin(numbered(request(client(1)), CLIENT_NEXT + 500, ack)).from(sender));
+        node.send(fin(numbered(reply(source), BACKEND_NEXT, CLIENT_NEXT + 501)));
+        assert_eq!(node.is_finished(client(1)), counts);
+    }
+}
+
+#[test]
+fn reset_after_unseen_data_ends_nothing_but_has_the_client_tickled() {
+    let node = Node::new(1);
+    node.connect(client(1)).unwrap();
+    node.send(rst(numbered(request(client(1)), CLIENT_NEXT + 500, 0)).from(mac(2, 0)));
+    let flow = node.flow(client(1)).unwrap();
+    assert!(node.ports().state_of(&flow, node.place(&flow)).unwrap().phase().is_unanswered());
 }
 
 #[test]

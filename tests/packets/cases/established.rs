@@ -1,0 +1,84 @@
+//! The short rule: when a node serves an established flow from its replica, and when it leaves the packet to the owner.
+
+use redirector_ebpf::tables::BackendState;
+use redirector_ebpf::tables::path::alive;
+use redirector_policy::backend::BackendId;
+
+use super::*;
+
+const SECOND: u64 = 1_000_000_000;
+
+/// Returns node 1, with a lease and with replicas of a connection and a stream of node 2. Both are one second old.
+fn with_replicas() -> MemoryTables {
+    let mut tables = node::node(1);
+    only("l2/a")(&mut tables);
+    ranks([1, 2, 0, 0])(&mut tables);
+    for packet in [https(1).syn(), https(1), https(1), sip(1), sip(1)] {
+        tables.now.update(|now| now + SECOND / 100);
+        node::send(&tables, &packet.bytes());
+    }
+    only("l2/b")(&mut tables);
+    node::rotate_ranks(&mut tables);
+    tables.now.update(|now| now + SECOND);
+    tables.local_status.replica_lease_until.store(u64::MAX);
+    tables
+}
+
+/// Asserts the reason for a packet of each flow, on the slow and on the fast path.
+#[track_caller]
+fn assert_reason_after(change: impl Fn(&mut MemoryTables), reason: Reason) {
+    for packet in [https(1), sip(1)] {
+        let [slow, fast] = [with_replicas(), with_replicas()].map(|mut tables| {
+            change(&mut tables);
+            tables
+        });
+        let done = node::send(&slow, &packet.bytes());
+        assert_eq!(done.verdict.reason, reason);
+        assert!(reason != Reason::Served || done.context.backend == node::backend(&slow, "l2/a"));
+        assert_eq!(node::send_fast(&fast, &packet.bytes()), (reason, done.bytes));
+    }
+}
+
+#[test]
+fn replica_serves_with_a_lease_and_a_rank_once_it_is_a_second_old() {
+    assert_reason_after(|_| {}, Reason::Served);
+    assert_reason_after(|tables| tables.local_status.replica_lease_until.store(tables.now.get()), Reason::Forwarded);
+    assert_reason_after(ranks([2, 3, 4, 5]), Reason::Forwarded);
+    assert_reason_after(|tables| tables.now.update(|now| now - now % SECOND), Reason::Forwarded);
+}
+
+#[test]
+fn replica_serves_only_an_active_backend_with_a_live_path() {
+    use BackendState::{Closed, Draining, Fenced, Paused, Refusing, Rehashed, Unhealthy, Unreachable};
+    let backend = BackendId(node::backend(&node::node(1), "l2/a"));
+    for state in [Draining, Unhealthy, Refusing, Unreachable, Rehashed, Closed, Paused, Fenced] {
+        assert_reason_after(|tables| _ = tables.desired.overlay.states.insert(backend, state), Reason::Forwarded);
+    }
+    assert_reason_after(
+        |tables| tables.paths_off.extend(tables.desired.backends[&backend.0].paths.map(|path| (path, alive::OFF))),
+        Reason::Forwarded,
+    );
+}
+
+#[test]
+fn replica_serves_only_a_failover_after_a_segment_that_may_open_or_close() {
+    for packet in [https(1).syn(), https(1).flags(|tcp| tcp.fin = true), https(1).flags(|tcp| tcp.rst = true)] {
+        let mut tables = with_replicas();
+        let reasons = [https(1), packet, https(1)].map(|packet| node::send_fast(&tables, &packet.bytes()).0);
+        assert_eq!(reasons, [Reason::Served, Reason::Forwarded, Reason::Forwarded]);
+
+        tables.desired.alive.set(2, false);
+        assert_eq!(node::send(&tables, &https(1).bytes()).context.backend, node::backend(&tables, "l2/a"));
+    }
+}
+
+#[test]
+fn replica_reports_a_packet_whose_flow_is_about_to_expire_on_its_owner() {
+    let tables = with_replicas();
+    tables.flow_events.take();
+    for (pause_s, events) in [(1_000, 0), (7_000, 1)] {
+        tables.now.update(|now| now + pause_s * SECOND);
+        assert_eq!(node::send_fast(&tables, &https(1).bytes()).0, Reason::Served);
+        assert_eq!(tables.flow_events.take().len(), events);
+    }
+}
