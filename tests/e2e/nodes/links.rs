@@ -10,6 +10,7 @@ use redirector::api::view::{Node, NodeState};
 use redirector_ebpf::reason::Reason;
 
 use crate::harness::flows::wait_until_in_sync;
+use crate::harness::requests::check_datagrams;
 use crate::harness::traffic::{finish_lossless, finish_unbroken};
 use crate::harness::views::{ensure_no_suspicion_was_counted, holds_on_all, nodes, wait_for_event};
 use crate::harness::{Cluster, RECOVERY_TIMEOUT, all_service_kinds, wait_at_most, wait_until};
@@ -106,6 +107,8 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
     let forwarded = cluster.count("n1", Reason::Forwarded)?;
     let traffic = cluster.start_workload()?;
     wait_until("packets are forwarded over the second link", || {
+        // Only new flows take the hop.
+        check_datagrams(cluster, b"new flow", 32)?;
         Ok(traffic.all_flows_get_replies() && cluster.count("n1", Reason::Forwarded)? > forwarded + 500)
     })?;
     ensure_no_suspicion_was_counted(cluster, &NODES)?;
