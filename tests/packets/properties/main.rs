@@ -11,3 +11,4 @@ mod hash;
 mod liveness;
 mod migration;
 mod paths;
+mod tracking;

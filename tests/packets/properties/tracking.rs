@@ -1,0 +1,113 @@
+//! Tracking does no harm: under each hardship, a tracked TCP service treats every segment as a stateless one does.
+
+use std::ops::Range;
+
+use fixtures::cluster::{Cluster, ForwardMode, configuration};
+use fixtures::node;
+use fixtures::packet::{Packet, tcp};
+use fixtures::random::Random;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_policy::backend::BackendId;
+
+/// Ports of the clients that connect before and after the hardship.
+const OLD_CLIENTS: Range<u16> = 1_000..1_080;
+const NEW_CLIENTS: Range<u16> = 2_000..2_080;
+/// More than twice as many flows as the tables of all nodes hold.
+const ATTACKERS: Range<u16> = 10_000..13_000;
+
+type Segment = fn(Packet) -> Packet;
+const SYN: Segment = Packet::syn;
+const ACK: Segment = |packet| packet;
+/// It fills the MTU, and leaves no room for a forward header.
+const DATA: Segment = |packet| packet.sized(1_460);
+const FIN: Segment = |packet| packet.flags(|tcp| tcp.fin = true);
+
+/// Sends the segments of each client to node 1 or 2. Returns client, verdict and backend of each.
+fn send(cluster: &Cluster, clients: Range<u16>, segments: &[Segment]) -> Vec<(u16, Reason, u16)> {
+    let mut random = Random::new(1);
+    let mut outcomes = Vec::new();
+    for client in clients {
+        for segment in segments {
+            let packet = segment(tcp(&format!("192.0.2.1:{client}"), "198.51.100.1:80"));
+            let done = cluster.send(random.pick(&[1, 2]), &packet.bytes()).done;
+            outcomes.push((client, done.verdict.reason, done.context.backend));
+        }
+    }
+    outcomes
+}
+
+/// Returns three nodes with small flow tables. They have no agents, so no flow has a copy.
+fn cluster(mode: ForwardMode, is_stateful: bool) -> Cluster {
+    let mut cluster = Cluster::new(3, mode);
+    for (me, tables) in (1..).zip(&mut cluster.nodes) {
+        let mut config = configuration(me, 3, mode);
+        config.services[0].stateful = is_stateful;
+        config.map_sizes.flows4 = 256;
+        *tables = node::tables(&config);
+    }
+    cluster
+}
+
+fn compare_after(hardship: impl Fn(&mut Cluster)) {
+    for mode in [ForwardMode::Mac, ForwardMode::Udp] {
+        let [stateless, tracked] = [false, true].map(|is_stateful| {
+            let mut cluster = cluster(mode, is_stateful);
+            let mut outcomes = send(&cluster, OLD_CLIENTS, &[SYN, ACK, ACK, DATA]);
+            assert!(outcomes.iter().all(|(_, reason, _)| *reason == Reason::Served), "{mode:?}: {outcomes:?}");
+            hardship(&mut cluster);
+            outcomes.extend(send(&cluster, NEW_CLIENTS, &[SYN, ACK, ACK]));
+            for clients in [OLD_CLIENTS, NEW_CLIENTS] {
+                outcomes.extend(send(&cluster, clients, &[DATA, ACK, FIN, ACK]));
+            }
+            outcomes
+        });
+        for (tracked, stateless) in tracked.iter().zip(&stateless) {
+            assert_eq!(tracked, stateless, "{mode:?}");
+        }
+    }
+}
+
+#[test]
+fn floods_change_no_backend() {
+    for segments in [&[SYN][..], &[ACK], &[SYN, ACK], &[SYN, ACK, ACK], &[SYN, ACK, FIN]] {
+        compare_after(|cluster| _ = send(cluster, ATTACKERS, segments));
+    }
+}
+
+#[test]
+fn insert_limit_denies_no_connection() {
+    compare_after(|cluster| cluster.nodes.iter_mut().for_each(|tables| tables.desired.node.flow_inserts_per_s = 1));
+}
+
+#[test]
+fn connections_without_copies_survive_their_owner() {
+    compare_after(|cluster| cluster.nodes.iter_mut().for_each(|tables| tables.desired.alive.set(3, false)));
+}
+
+/// After `load`, all members count as alive, even those that have not booted.
+#[test]
+fn node_serves_for_owners_that_it_has_not_resolved() {
+    compare_after(|cluster| {
+        for tables in &cluster.nodes {
+            let paths = &tables.desired.paths;
+            tables.neighbours.borrow_mut().retain(|id, _| paths.values().any(|path| path.neighbour == *id));
+        }
+    });
+}
+
+#[test]
+fn new_connections_avoid_a_failed_backend_although_the_table_is_full() {
+    compare_after(|cluster| {
+        send(cluster, ATTACKERS, &[SYN, ACK, ACK]);
+        for tables in &mut cluster.nodes {
+            let [failed, other] = ["pool/a", "pool/b"].map(|name| node::backend(tables, name));
+            tables.paths_off.insert(tables.desired.backends[&failed].paths[0], alive::OFF);
+            tables.desired.overlay.states.insert(BackendId(failed), BackendState::Refusing);
+            for entry in tables.tables.values_mut().flatten().filter(|entry| entry.backend() == failed) {
+                *entry = MaglevEntry::new(other, failed, true);
+            }
+        }
+    });
+}
