@@ -31,7 +31,7 @@ fn configuration(backend: &str, path: &str) -> String {
         "[node]\nname = \"n1\"\n\
          [cluster]\nkey = \"000102030405060708090a0b0c0d0e0f\"\nca = \"a\"\ncertificate = \"b\"\nprivate_key = \"c\"\n\
          [[interface]]\nname = \"eth0.12\"\n[[vip]]\naddress = \"{VIP4}\"\n\
-         [[service]]\nname = \"web\"\nvip = \"{VIP4}\"\nprotocol = \"tcp\"\nports = 80\npool = \"web\"\n\
+         [[service]]\nname = \"web\"\nvip = \"{VIP4}\"\nprotocol = \"tcp\"\nports = 80\nstateful = false\npool = \"web\"\n\
          [[pool]]\nname = \"web\"\nprobe = {{ kind = \"neighbour\" }}\n\
          backend = [{{ name = \"b\", address = \"{backend}\", path = [{{ {path} }}] }}]\n"
     )

@@ -102,7 +102,7 @@ mod tests {
             format!(
                 "[[member]]\nname = 'n1'\naddress = '192.0.2.2'\ninterface = 'eth0'\nsource = '192.0.2.102'\n\
                  [[vip]]\naddress = '192.0.2.1'\n\
-                 [[service]]\nname = 'web'\nvip = '192.0.2.1'\nprotocol = 'tcp'\nports = {port}\npool = 'web'\n\
+                 [[service]]\nname = 'web'\nvip = '192.0.2.1'\nprotocol = 'udp'\nports = {port}\npool = 'web'\n\
                  [[pool]]\nname = 'web'\nmode = '{mode}'\n[[pool.backend]]\nname = 'b'\naddress = '192.0.2.3'\n"
             )
         };

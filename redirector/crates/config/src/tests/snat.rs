@@ -14,7 +14,7 @@ const SERVICES: &str = "vip = [{ address = '192.0.2.10' }, { address = '2001:db8
 service = [
     { name = 'write', vip = '192.0.2.10', protocol = 'tcp', ports = 5000, pool = 'db' },
     { name = 'read', vip = '192.0.2.10', protocol = 'tcp', ports = 5001, pool = 'db' },
-    { name = 'other', vip = '2001:db8::10', protocol = 'tcp', ports = 80, pool = 'plain' },
+    { name = 'other', vip = '2001:db8::10', protocol = 'tcp', ports = 80, stateful = false, pool = 'plain' },
 ]
 pool = [
     { name = 'db', mode = 'snat', backend = [{ name = 'b1', address = '10.0.0.21', port = 5432 }] },
