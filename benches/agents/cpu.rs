@@ -66,12 +66,13 @@ pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     Ok(())
 }
 
-/// Measures three idle nodes with one stateless IPv4 service, and default settings.
+/// Measures three idle nodes with one IPv4 service, and default settings.
 fn measure_small_site(time: Duration) -> Result<Measurement> {
     let topology = Topology { nodes: 3, backends: 2, ..Topology::for_test("cpu") };
     let mut config = Config { flows4: Some(1 << 20), ..Config::standard(&topology).with_holders() };
     config.vip.truncate(1);
     config.service.truncate(1);
+    config.service[0].stateful = true;
     config.pool.truncate(1);
     let (lab, mut nodes) = start_cluster(&topology, &config)?;
     wait_until_stable(&nodes)?;

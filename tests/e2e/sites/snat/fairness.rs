@@ -80,8 +80,7 @@ fn one_client_cannot_take_a_service_from_the_others() -> Result<()> {
 fn service_that_fills_the_flow_table_is_named_and_denies_no_other() -> Result<()> {
     let innocent = Service::new("tcp", Role::Backend(1).v4().into(), OTHER_PORT);
     let flooded = Service { mode: "l2", ..Service::new("tcp", Role::Backend(2).v4().into(), FLOODED_PORT) };
-    let mut text = ipv4_member(1) + &advertised(vip4(1), "arp") + &innocent.tables();
-    text += &flooded.tables().replace("[[service]]\n", "[[service]]\nstateful = true\n");
+    let text = ipv4_member(1) + &advertised(vip4(1), "arp") + &innocent.tables() + &flooded.tables();
     let cluster = &site::build_with("snatfull", 1, text, SMALL_TABLE, &[vip4(1).into()])?;
     let lab = &cluster.lab;
     let _innocent = start_greeter(&lab.host("b1")?, OTHER_PORT, 0)?;

@@ -350,7 +350,7 @@ impl Vip {
 }
 
 impl Service {
-    /// Returns a stateless service whose pool has the same name.
+    /// Returns a service with default settings, whose pool has the same name.
     pub fn new(name: &str, vip: IpAddr, protocol: &str, port: u16) -> Self {
         Self {
             name: name.into(),
@@ -358,7 +358,7 @@ impl Service {
             protocol: protocol.into(),
             ports: Ports::One(port),
             priority: "normal".into(),
-            stateful: false,
+            stateful: protocol == "tcp",
             pool: name.into(),
         }
     }

@@ -17,7 +17,8 @@ pub(super) fn service(mut r: Reader<'_>) -> ServiceConfig {
         ports: ports_of(&mut r, protocol),
         priority: r.choice("priority").unwrap_or(Priority::Normal),
         priority_from_dscp: r.flag("priority_from_dscp").unwrap_or(false),
-        stateful: r.flag("stateful").unwrap_or(false),
+        // A drain must see idle connections. Most UDP flows are a single request, and would only fill the flow table.
+        stateful: r.flag("stateful").unwrap_or(protocol == Some(Protocol::Tcp)),
         hash: r.choice("hash").unwrap_or(HashBy::Flow),
         scheduler: r.choice("scheduler").unwrap_or_default(),
         one_reply: false,

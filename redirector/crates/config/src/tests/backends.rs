@@ -12,11 +12,12 @@ fn site(service: &str, pool: &str, backend: &str) -> Result<Config, Diagnostics>
 }
 
 #[test]
-fn scheduler_and_limit_imply_a_stateful_service() {
+fn tcp_is_stateful_by_default_and_always_with_a_scheduler_or_limit() {
     for (service, backend, is_stateful) in [
-        ("", "address = '10.0.0.1'", false),
-        ("", "address = '10.0.0.1', max_connections = 9", true),
-        ("scheduler = 'round-robin'", "address = '10.0.0.1'", true),
+        ("", "address = '10.0.0.1'", true),
+        ("stateful = false", "address = '10.0.0.1'", false),
+        ("stateful = false", "address = '10.0.0.1', max_connections = 9", true),
+        ("stateful = false\nscheduler = 'round-robin'", "address = '10.0.0.1'", true),
     ] {
         assert_eq!(site(service, "", backend).unwrap().services[0].stateful, is_stateful, "{service} {backend}");
     }

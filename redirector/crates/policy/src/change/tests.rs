@@ -30,7 +30,7 @@ const SITE: &str = "member = [
     service = [
         { name = 'web', vip = '192.0.2.10', protocol = 'tcp', ports = [80, 81], pool = 'web', stateful = false },
         { name = 'db', vip = '192.0.2.10', protocol = 'tcp', ports = 90, pool = 'db' },
-        { name = 'range', vip = '198.51.100.4/30', protocol = 'tcp', ports = 95, pool = 'range', stateful = true },
+        { name = 'range', vip = '198.51.100.4/30', protocol = 'tcp', ports = 95, pool = 'range' },
     ]
     pool = [
         { name = 'web', backend = [{ name = 'a', address = '192.0.2.21' }, { name = 'b', address = '192.0.2.22' }] },

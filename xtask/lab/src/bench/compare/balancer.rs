@@ -151,10 +151,9 @@ impl Balancer {
     /// Starts its nodes with the default kind of service for the mode, and L4 checks.
     fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
         let vip = self.address();
-        let service = Vec::from(SERVICES.map(|(protocol, port)| Service {
-            stateful: mode == "snat",
-            ..Service::new(&format!("{protocol}{port}"), vip.into(), protocol, port)
-        }));
+        let service = Vec::from(
+            SERVICES.map(|(protocol, port)| Service::new(&format!("{protocol}{port}"), vip.into(), protocol, port)),
+        );
         let mut pool: Vec<Pool> =
             service.iter().map(|one| Pool::of_all(lab.topology(), &one.pool, mode, false)).collect();
         for one in pool.iter_mut().flat_map(|pool| &mut pool.backend) {

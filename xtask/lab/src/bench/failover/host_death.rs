@@ -210,7 +210,7 @@ fn change_pool(site: &impl Site) -> Result<()> {
     })
 }
 
-/// A cluster with the default kind of service: stateless, with DSR by MAC address.
+/// A cluster with the default kind of service: tracked TCP and stateless UDP, with DSR by MAC address.
 struct Redirector {
     lab: Lab,
     pool: String,
@@ -225,11 +225,13 @@ impl Redirector {
         config.pool.truncate(1);
         config.pool[0].backend.truncate(usize::from(NEW_BACKEND) - 1);
         let pool = config.pool[0].name.clone();
+        config = config.with_echo().with_holders();
+        config.service[0].stateful = true;
 
         let mut lab = Lab::up(&topology)?;
         lab.serve_realtime()?;
         lab.route_vips_on_link()?;
-        lab.configure(&config.with_echo().with_holders())?;
+        lab.configure(&config)?;
         lab.start_agents()?;
         lab.wait_for_paths()?;
         Ok(Self { lab, pool })

@@ -67,8 +67,6 @@ fn services_at(vip: IpAddr, ports: &BTreeSet<Port>, workers: &Selection<'_>, sou
             "protocol": protocol,
             "ports": ports,
             "pool": name,
-            // A change of `sessionAffinity` changes the hash, which would reset untracked connections.
-            "stateful": protocol == "tcp",
         });
         if has_affinity(workers.service) {
             table["hash"] = "client".into();
