@@ -450,6 +450,23 @@ fn site_with_connections_of_a_node_without_agent(kind: Kind) -> Result<Site> {
 }
 
 #[test]
+fn tracked_service_works_although_a_node_without_agent_lacks_it() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |_| ())?;
+    site.kill_agent(3);
+    site.run_for(5)?;
+    site.begin_change(|layout| {
+        let added = layout.add_service(0, Protocol::Tcp);
+        layout.services[added].is_stateful = true;
+    })?;
+    site.run_for(5)?;
+    for _ in 0..60 {
+        let flow = site.new_flow(1);
+        assert!(matches!(site.send_by(1, flow, Segment::Syn), Outcome::Reached(_)));
+    }
+    Ok(())
+}
+
+#[test]
 fn connections_of_a_node_without_agent_survive_the_failure_of_another_backend() -> Result {
     for kind in [Kind::Tier, Kind::Snat] {
         let mut site = site_with_connections_of_a_node_without_agent(kind)?;

@@ -70,7 +70,7 @@ pub struct PlannerTimeouts {
     pub down: Duration,
     /// A node's agent must be unreachable for this long before its slots move away.
     pub agent_down: Duration,
-    /// The same while the node may still send new flows to a failed backend.
+    /// The same while the node may still send new flows to a failed backend, or lacks a new service.
     pub agent_down_at_failure: Duration,
     /// A node that is down must report for this long, suspected by no node, before it is marked syncing.
     pub back: Duration,
@@ -235,6 +235,7 @@ pub struct Planner {
     in_progress: BTreeSet<ProposalKind>,
     target: slots::Target,
     forwarding: slots::Forwarding,
+    added_services: slots::AddedServices,
     voters: voters::Voters,
     one_active: one_active::OneActivePools,
     settled_at: BTreeMap<String, Time>,
@@ -298,6 +299,7 @@ impl Planner {
     /// Returns the commands to propose now. Call [`Planner::finished`] after each.
     pub fn plan(&mut self, input: &PlannerInput<'_>, now: Time) -> Vec<(ProposalKind, Command)> {
         self.watch(input.state, now);
+        self.added_services.watch(input, now);
         if input.status.role != Role::Leader {
             self.in_progress.clear();
             // Another node leads and measures these times. They start again if this node becomes the leader.

@@ -9,13 +9,16 @@ use std::time::Duration;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::{NodeReport, Planner, rollout};
+use super::{NodeReport, Planner, PlannerInput, rollout};
 use crate::slots;
 use crate::slots::{FULL_SHARE, Ranks};
 use crate::state::{ClusterState, Command, LogIndex, Slot};
 
 /// One command moves at most this fraction of all slots.
 const MAX_FRACTION: usize = 16;
+
+/// A leader learns within this time that an agent has stopped, even if it had to be elected first.
+const AGENT_DETECTION_TIME: Duration = Duration::from_secs(5);
 
 /// The target ranks of all slots. Cached, since they take a while to compute.
 #[derive(Default)]
@@ -30,6 +33,23 @@ pub(super) struct Forwarding {
     changed: VecDeque<(LogIndex, Time)>,
     /// The nodes that stay previous owners.
     kept: BTreeSet<NodeId>,
+}
+
+/// Notices when the configuration gets more services.
+#[derive(Default)]
+pub(super) struct AddedServices {
+    count: Option<usize>,
+    /// Log index and time of the last addition.
+    last: Option<(LogIndex, Time)>,
+}
+
+impl AddedServices {
+    pub(super) fn watch(&mut self, input: &PlannerInput<'_>, now: Time) {
+        let Some(services) = input.service_pools else { return };
+        if self.count.replace(services.len()).is_some_and(|before| before < services.len()) {
+            self.last = Some((input.state.index, now));
+        }
+    }
 }
 
 impl Planner {
@@ -83,11 +103,21 @@ impl Planner {
 
     /// Returns how long a node without an agent keeps its slots.
     fn agent_down_timeout(&self, state: &ClusterState, id: NodeId) -> Duration {
-        if self.uses_failed_backend(state, id) {
+        if self.lacks_service(id) || self.uses_failed_backend(state, id) {
             self.timeouts.agent_down.min(self.timeouts.agent_down_at_failure)
         } else {
             self.timeouts.agent_down
         }
+    }
+
+    /// Returns whether a node without an agent has missed a new service. As an owner, it drops that service's packets.
+    fn lacks_service(&self, id: NodeId) -> bool {
+        let (Some((index, added_at)), Some(&noticed_at)) = (self.added_services.last, self.unreachable_since.get(&id))
+        else {
+            return false;
+        };
+        // A new leader has no report of the node, so the log index alone would also count old services.
+        self.installed_by(id) < index && noticed_at < added_at + AGENT_DETECTION_TIME
     }
 
     /// Returns whether a node's tables may still send new flows to a failed backend.
