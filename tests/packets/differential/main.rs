@@ -5,6 +5,7 @@
 
 mod decapsulation;
 mod flow_events;
+mod full_table;
 mod garbage_collection;
 mod heartbeats;
 mod jumbo;
