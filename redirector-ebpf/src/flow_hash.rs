@@ -9,6 +9,7 @@
 //! costs 20.
 
 use crate::packet::{Address, Tuple};
+use crate::verifier::computed_here;
 
 /// The secret words: one for each word of the addresses, one for each port, one for the protocol, and the initial value
 /// of all sums. They are the same on every node of a cluster, so that the nodes' tables agree.
@@ -159,6 +160,7 @@ impl FlowHash {
 
     #[inline(always)]
     fn of_sum(sum: u64) -> Self {
+        let sum = computed_here(sum);
         Self { sum, position: mix(sum, POSITION.0, POSITION.1) }
     }
 

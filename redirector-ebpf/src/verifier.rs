@@ -64,3 +64,10 @@ pub fn barrier_index(index: usize) -> usize {
     #[cfg(not(target_arch = "bpf"))]
     index
 }
+
+/// Returns the same value, and makes the compiler compute it at this point. It would otherwise keep all operands on the stack
+/// until the first use.
+#[inline(always)]
+pub(crate) fn computed_here(value: u64) -> u64 {
+    if cfg!(target_arch = "bpf") { barrier_index(value as usize) as u64 } else { value }
+}

@@ -201,6 +201,16 @@ pub struct Tuple {
 }
 
 impl Tuple {
+    /// As `==`, which would be a call to `memcmp`.
+    #[inline(always)]
+    pub fn same(&self, other: &Self) -> bool {
+        self.src.same(&other.src)
+            && self.dst.same(&other.dst)
+            && self.sport == other.sport
+            && self.dport == other.dport
+            && self.protocol == other.protocol
+    }
+
     /// Returns the tuple of the other direction.
     #[inline(always)]
     pub fn reversed(&self) -> Self {

@@ -13,13 +13,13 @@
 //! The serving node stamps its own entry, and its agent refreshes the other copies. A stamp of the current second thus
 //! shows that these checks have just passed, so most packets skip them.
 
+use super::connection_count::entry_word;
 use super::context::PacketContext;
 use super::flow;
 use super::owner::Owners;
 use super::path::{self, Target};
 use super::transmit::Link;
-use super::{admission, connection_count, old_flow};
-use crate::atomic::SharedU64;
+use super::{admission, old_flow};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::tables::flow::{FlowEntry, Timestamp};
@@ -32,39 +32,38 @@ pub const TICKLE_IDLE_MIN_S: u64 = 120;
 
 /// The entry of an established flow.
 #[derive(Clone, Copy)]
-pub(super) struct EstablishedFlow<'a> {
-    word: &'a SharedU64,
+pub(super) struct EstablishedFlow {
     /// Index of its record.
     pub(super) index: u32,
     pub(super) entry: FlowEntry,
+    /// When the entry was read.
+    pub(super) now: Timestamp,
 }
 
-impl<'a> EstablishedFlow<'a> {
+impl EstablishedFlow {
     /// Looks up the flow of a packet. `None` unless it is established before and after that packet.
     #[inline(always)]
-    pub(super) fn find<T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> Option<Self> {
+    pub(super) fn find<T: Tables>(tables: &T, packet: &Packet, hash: FlowHash) -> Option<Self> {
         if opens_or_closes(packet) {
             return None;
         }
-        // Without flags, the compiler drops the branches for SYNs.
-        let packet = &Packet { tcp_flags: 0, ..*packet };
+        let now = tables.timestamp();
         let location = flow::locate(tables, packet, hash).ok()?;
         let found = flow::find(tables, &location, packet)?;
-        let flow = Self { word: location.word_of(found), index: location.index_of(found), entry: found.entry };
-        flow.entry.is_established().then_some(flow)
+        found.entry.is_established().then_some(Self { index: location.index_of(found), entry: found.entry, now })
     }
 
     /// Reads the entry of a record. `None` unless it is established.
     #[inline(always)]
-    pub(super) fn at<T: Tables>(tables: &'a T, v6: bool, index: u32) -> Option<Self> {
-        let word = connection_count::entry_word(tables, v6, index)?;
-        let entry = FlowEntry(word.load());
-        entry.is_established().then_some(Self { word, index, entry })
+    pub(super) fn at<T: Tables>(tables: &T, v6: bool, index: u32) -> Option<Self> {
+        let now = tables.timestamp();
+        let entry = FlowEntry(entry_word(tables, v6, index)?.load());
+        entry.is_established().then_some(Self { index, entry, now })
     }
 
     /// Returns where this node sends a packet of the flow. `None`: the owner's rules apply.
     #[inline(always)]
-    pub(super) fn target<T: Tables>(
+    pub(super) fn target<'a, T: Tables>(
         &self,
         tables: &'a T,
         node: &LocalNode,
@@ -76,9 +75,8 @@ impl<'a> EstablishedFlow<'a> {
         let stays = |pool| old_flow::stays_in_pool(tables, service, packet, pool);
         let target = path::select_target(tables, service, packet, self.entry.backend(), stays)?;
 
-        let now = tables.timestamp();
-        let is_trusted = now.now < tables.local_status()?.replica_lease_until.load() && !self.entry.ambiguous();
-        let is_served_here = is_trusted && self.entry.has_stamp_of(now)
+        let is_trusted = self.now.now < tables.local_status()?.replica_lease_until.load() && !self.entry.ambiguous();
+        let is_served_here = is_trusted && self.entry.has_stamp_of(self.now)
             || is_owner(tables, node, service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6))?
             || is_trusted
                 && self.is_current_replica(tables, node, packet.v6, hash)?
@@ -92,7 +90,7 @@ impl<'a> EstablishedFlow<'a> {
         let [first, second, third, fourth] = tables.slot(hash.slot(node.slot_mask))?.ranks;
         let has_rank = first == node.id || second == node.id || third == node.id || fourth == node.id;
         let since = tables.shared_record(v6, self.index)?.since.load();
-        Some(has_rank && tables.timestamp().now >= since + REPLICA_DELAY_NS)
+        Some(has_rank && self.now.now >= since + REPLICA_DELAY_NS)
     }
 
     /// Whether the owner would misjudge the flow or its backend without this packet.
@@ -108,13 +106,14 @@ impl<'a> EstablishedFlow<'a> {
 
     /// Records that the flow is alive. This writes once a second.
     #[inline(always)]
-    pub(super) fn stamp<T: Tables>(&self, tables: &T, node: &LocalNode, v6: bool, now: Timestamp) {
-        if self.entry.has_stamp_of(now) {
+    pub(super) fn stamp<T: Tables>(&self, tables: &T, node: &LocalNode, v6: bool) {
+        if self.entry.has_stamp_of(self.now) {
             return;
         }
-        let stamped = self.entry.restamped(now);
+        let stamped = self.entry.restamped(tables.timestamp());
         // If another CPU is faster, it has written the same stamp or ended the flow.
-        let is_stored = self.word.compare_exchange(self.entry.0, stamped.0);
+        let is_stored =
+            entry_word(tables, v6, self.index).is_some_and(|word| word.compare_exchange(self.entry.0, stamped.0));
         if is_stored && node.emit_flow_events != 0 && stamped.ends_long_pause(self.entry, &node.idle) {
             tables.emit_flow_event(v6, self.index, stamped);
         }
@@ -161,10 +160,9 @@ pub(super) fn distrust_replica<T: Tables>(tables: &T, packet: &Packet, hash: Flo
     if !opens_or_closes(packet) {
         return None;
     }
-    let packet = &Packet { tcp_flags: 0, ..*packet };
     let location = flow::locate(tables, packet, hash).ok()?;
     let found = flow::find(tables, &location, packet)?;
-    let word = location.word_of(found);
+    let word = entry_word(tables, packet.v6, location.index_of(found))?;
     if !word.compare_exchange(found.entry.0, found.entry.marked_ambiguous().0) {
         // The agent has just refreshed the replica.
         let entry = FlowEntry(word.load());

@@ -14,14 +14,13 @@
 
 use super::admission;
 use super::context::PacketContext;
-use crate::atomic::SharedU64;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
 use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
 use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables};
-use crate::verifier::barrier_var;
+use crate::verifier::{barrier_index, barrier_var};
 
 /// The location of a flow's entry, existing or new.
 #[derive(Clone, Copy)]
@@ -39,13 +38,7 @@ pub struct FoundFlow {
     pub entry: FlowEntry,
 }
 
-impl<'a> FlowLocation<'a> {
-    /// Returns the word of a flow that was found here.
-    #[inline(always)]
-    pub(super) fn word_of(&self, found: FoundFlow) -> &'a SharedU64 {
-        self.bucket.word(found.way)
-    }
-
+impl FlowLocation<'_> {
     /// Returns the index of the record of a flow that was found here.
     #[inline(always)]
     pub(super) fn index_of(&self, found: FoundFlow) -> u32 {
@@ -104,7 +97,8 @@ pub(super) fn prefetch_record<T: Tables>(tables: &T, v6: bool, hash: FlowHash) {
 /// Finds the flow's entry. For a SYN the full tuple is compared, so that it cannot take over another flow's entry.
 #[inline(always)]
 pub fn find<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet) -> Option<FoundFlow> {
-    let first = preferred(location.tag);
+    // Computed again, since older verifiers forget the bounds of a spilled number.
+    let first = preferred(barrier_index(location.tag as usize) as u32);
     let entry = FlowEntry(location.bucket.word(first).load());
     if is_of(tables, location, packet, first, entry) {
         return Some(FoundFlow { way: first, entry });

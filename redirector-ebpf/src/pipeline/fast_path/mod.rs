@@ -121,7 +121,7 @@ fn balance<F: Frame, T: Subprograms>(
         && let Some(target) = flow.target(tables, node, service, packet, hash)
     {
         let link = link_to(frame, tables, packet, target.path)?;
-        flow.stamp(tables, node, packet.v6, tables.timestamp());
+        flow.stamp(tables, node, packet.v6);
         (target, link)
     } else {
         return tables.track(frame, service);

@@ -72,11 +72,10 @@ fn serve_request<F: Frame, T: Subprograms>(
     if path.kind != kind::SNAT || unfinished::is_unfinished(frame, packet) {
         return None;
     }
-    let now = tables.timestamp();
-    claim.track_request(frame, node, packet, now.seconds)?;
+    claim.track_request(frame, node, packet, flow.now.seconds)?;
 
     // The claim has changed, so the fast path must finish the packet.
-    flow.stamp(tables, node, packet.v6, now);
+    flow.stamp(tables, node, packet.v6);
     if passive_check::is_relevant(packet, path) {
         passive_check::record_request(frame, tables, packet, SampleTarget::new(service.id, backend, rank));
     }
@@ -100,6 +99,7 @@ fn translate_reply<F: Frame, T: Tables>(
     }
     let node = tables.node()?;
     let (claim, flow) = OpenClaim::of_reply(tables, node, packet, &mut context.translated)?;
+    let context = barrier_ref(context);
     let packet = &parse::with_hidden_offsets(frame, packet);
     let route = tables.client_route(&context.translated.dst, packet.v6);
     if !route.is_direct()
@@ -109,18 +109,17 @@ fn translate_reply<F: Frame, T: Tables>(
         return None;
     }
     let link = Link::new(route.mac(), tables.interface(route.interface())?.mac);
-    let now = tables.timestamp();
-    claim.track_reply(frame, node, packet, now.seconds)?;
+    claim.track_reply(frame, node, packet, flow.now.seconds)?;
 
     // The claim has changed, so the fast path must finish the packet.
-    flow.stamp(tables, node, packet.v6, now);
+    flow.stamp(tables, node, packet.v6);
     let backend = flow.entry.backend();
     if passive_check::is_response(packet) {
-        passive_check::record_response(tables, &context.translated.reversed(), backend, packet.tcp_flags);
+        passive_check::record_response(tables, &barrier_ref(context).translated.reversed(), backend, packet.tcp_flags);
     }
     tables.count_backend(backend, REPLY_COUNTER, packet.l3_len.into());
     mtu::allow_fragmentation(frame, packet);
-    if send(frame, packet, &context.translated, &link, route.vlan()).is_none() {
+    if send(frame, packet, barrier_ref(&mut context.translated), &link, route.vlan()).is_none() {
         return Some(finish(tables, Reason::ResizeFailed, 0));
     }
     Some(finish(tables, Reason::NatReply, route.interface()))

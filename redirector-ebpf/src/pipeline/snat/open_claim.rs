@@ -5,7 +5,7 @@ use super::{reply, tcp};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet, Tuple, protocol};
 use crate::pipeline::established::EstablishedFlow;
-use crate::tables::flow::FlowState;
+use crate::tables::flow::{FlowRecord, FlowState};
 use crate::tables::snat::{Binding, CHECK_PORTS, Claim, ClaimState, Phase};
 use crate::tables::{LocalNode, Path, Tables};
 use crate::verifier::{barrier_ref, store_volatile};
@@ -24,13 +24,13 @@ impl<'a> OpenClaim<'a> {
         node: &LocalNode,
         packet: &Packet,
         hash: FlowHash,
-        flow: &EstablishedFlow<'_>,
+        flow: &EstablishedFlow,
         path: &Path,
         translated: &mut Tuple,
     ) -> Option<Self> {
-        let binding = open_binding(tables, packet.v6, flow)?;
+        let FlowRecord { tuple: recorded, binding, .. } = tables.record(packet.v6, flow.index)?;
         // Another client's flow may have the same tag.
-        if !tables.is_tuple(packet.v6, flow.index, &packet.tuple) {
+        if !recorded.same(&packet.tuple) {
             return None;
         }
         let tuple = Tuple {
@@ -42,7 +42,7 @@ impl<'a> OpenClaim<'a> {
         };
         copy_tuple(translated, &tuple);
         let claim = tables.port_claims(reply::place_of(node, &tuple.reversed()))?.of(binding.member())?;
-        Self::held_by(claim, packet.v6, flow, hash)
+        Self::held_by(claim, packet.v6, flow, binding, hash)
     }
 
     /// Finds the claim and the flow of a reply, and writes the reply's new tuple to `translated`.
@@ -52,7 +52,7 @@ impl<'a> OpenClaim<'a> {
         node: &LocalNode,
         packet: &Packet,
         translated: &mut Tuple,
-    ) -> Option<(Self, EstablishedFlow<'a>)> {
+    ) -> Option<(Self, EstablishedFlow)> {
         let Packet { tuple, v6, .. } = packet;
         if u16::from_be(tuple.dport) < CHECK_PORTS.end {
             return None;
@@ -64,24 +64,26 @@ impl<'a> OpenClaim<'a> {
         }
         let claim = tables.port_claims(reply::place_of(node, tuple))?.of(member)?;
         let flow = EstablishedFlow::at(tables, *v6, claim.state().index())?;
-        copy_tuple(translated, &tables.record(*v6, flow.index)?.tuple.reversed());
+        let FlowRecord { tuple: recorded, binding, .. } = tables.record(*v6, flow.index)?;
+        copy_tuple(translated, &recorded.reversed());
 
         // Another CPU may replace the record during the copy. So the copy is checked, and the tuple is not read again.
         let translated = barrier_ref(translated);
-        let hash = FlowHash::of(&node.hash_key, &translated.reversed(), *v6);
-        let binding = open_binding(tables, *v6, &flow)?;
-        let claim = Self::held_by(claim, *v6, &flow, hash)?;
+        // The key is looked up again, since the stack has no room to keep it.
+        let hash = FlowHash::of(&tables.node()?.hash_key, &translated.reversed(), *v6);
+        let claim = Self::held_by(claim, *v6, &flow, binding, hash)?;
         let is_of_flow = flow.entry.tag() == hash.tag()
             && reply::has_reply_tuple(tables, node, packet, translated, binding, flow.entry.backend())?;
         is_of_flow.then_some((claim, flow))
     }
 
-    /// Reads a claim. `None` if its port has another flow now, or it is not open.
+    /// Reads a claim. `None` if its port has another flow now, or its connection is not open.
     #[inline(always)]
-    fn held_by(claim: &'a Claim, v6: bool, flow: &EstablishedFlow<'_>, hash: FlowHash) -> Option<Self> {
+    fn held_by(claim: &'a Claim, v6: bool, flow: &EstablishedFlow, binding: Binding, hash: FlowHash) -> Option<Self> {
         let state = claim.state();
         let is_held = state.is_of(v6, flow.index) && claim.has_fingerprint(hash.flow_bits());
-        (is_held && state.phase() == Phase::OPEN).then_some(Self { claim, state })
+        (is_held && state.phase().answered() == Phase::OPEN && binding.end_flags() == 0)
+            .then_some(Self { claim, state })
     }
 
     /// Follows a packet of the client. `None`: nothing has changed, and the whole stage must decide.
@@ -97,7 +99,7 @@ impl<'a> OpenClaim<'a> {
             return self.hold_for_datagram(node, now_s);
         }
         let segment = tcp::read_without_options(frame, packet)?;
-        self.hold_for_segment(node, now_s)?;
+        self.hold_for_segment(node, Phase::OPEN, now_s)?;
         let known = self.claim.numbers();
         if let Some(numbers) = tcp::after_client_data(known, &segment) {
             self.claim.replace_numbers(known, numbers);
@@ -119,19 +121,19 @@ impl<'a> OpenClaim<'a> {
         }
         let segment = tcp::read_without_options(frame, packet)?;
         let known = self.claim.numbers();
-        let Some(numbers) = tcp::after_backend_data(known, &segment) else { return self.hold_for_segment(node, now_s) };
-        // It changes the phase.
-        if tcp::is_retransmission(known, &segment) {
-            return None;
-        }
-        self.hold_for_segment(node, now_s)?;
+        let Some(numbers) = tcp::after_backend_data(known, &segment) else {
+            return self.hold_for_segment(node, Phase::OPEN, now_s);
+        };
+        let phase = if tcp::is_retransmission(known, &segment) { Phase::OPEN.unanswered() } else { Phase::OPEN };
+        self.hold_for_segment(node, phase, now_s)?;
         self.claim.replace_numbers(known, numbers);
         Some(())
     }
 
     #[inline(always)]
-    fn hold_for_segment(&self, node: &LocalNode, now_s: u64) -> Option<()> {
-        self.replace_state(self.state.held_for(node.idle[FlowState::Established as usize].into(), now_s), now_s)
+    fn hold_for_segment(&self, node: &LocalNode, phase: Phase, now_s: u64) -> Option<()> {
+        let timeout_s = node.idle[FlowState::Established as usize].into();
+        self.replace_state(self.state.held_for(timeout_s, now_s).with_phase(phase), now_s)
     }
 
     #[inline(always)]
@@ -147,17 +149,13 @@ impl<'a> OpenClaim<'a> {
     }
 }
 
-/// Returns a flow's binding, unless its connection is ending.
-#[inline(always)]
-fn open_binding<T: Tables>(tables: &T, v6: bool, flow: &EstablishedFlow<'_>) -> Option<Binding> {
-    Some(tables.shared_record(v6, flow.index)?.binding()).filter(|binding| binding.end_flags() == 0)
-}
-
 /// A plain copy would be a call to `memmove`.
 #[inline(always)]
 fn copy_tuple(target: &mut Tuple, tuple: &Tuple) {
-    store_volatile(&mut target.src, tuple.src);
-    store_volatile(&mut target.dst, tuple.dst);
+    for word in 0..tuple.src.words.len() {
+        store_volatile(&mut target.src.words[word], tuple.src.words[word]);
+        store_volatile(&mut target.dst.words[word], tuple.dst.words[word]);
+    }
     target.sport = tuple.sport;
     target.dport = tuple.dport;
     target.protocol = tuple.protocol;
