@@ -23,6 +23,7 @@ use redirector_ebpf::tables::{
     PathMonitorRx, PathMonitorTx, Pool, PoolOverride, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
     ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
 };
+use redirector_ebpf::verifier::barrier_index;
 
 use super::flow_table::{self, record4, record6};
 use super::{clock, flow_event, maps, route};
@@ -516,8 +517,10 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn count_backend(&self, backend: u16, rank: u8, bytes: u64) {
         if let Some(ranks) = maps::BACKEND_TRAFFIC.get_ptr_mut(u32::from(backend)) {
+            // Older verifiers forget the bounds of a spilled number, so the compiler must keep the mask.
+            let rank = barrier_index(rank.into()) & 3;
             // SAFETY: the rank is masked to the array's four.
-            add(unsafe { ranks.cast::<Traffic>().add(usize::from(rank & 3)) }, bytes);
+            add(unsafe { ranks.cast::<Traffic>().add(rank) }, bytes);
         }
     }
 

@@ -1,7 +1,7 @@
 //! The short rule: a packet of an established flow goes to the backend in its entry, from the node where it arrives.
 //!
-//! The owner still opens and closes each flow, and gets all packets for a backend that drains or has failed. Another node
-//! serves from its replica, unless that could do harm:
+//! The owner still opens and closes each flow, and gets all packets for a backend that drains, has failed or is in
+//! another pool. Another node serves from its replica, unless that could do harm:
 //!
 //! | risk | the packet goes to the owner |
 //! |---|---|
@@ -80,7 +80,7 @@ impl EstablishedFlow {
             || is_owner(tables, node, service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6))?
             || is_trusted
                 && self.is_current_replica(tables, node, packet.v6, hash)?
-                && !self.is_needed_by_owner(tables, packet, target.path)?;
+                && !self.is_needed_by_owner(tables, service, packet, target.path)?;
         is_served_here.then_some(target)
     }
 
@@ -95,10 +95,20 @@ impl EstablishedFlow {
 
     /// Whether the owner would misjudge the flow or its backend without this packet.
     #[inline(always)]
-    fn is_needed_by_owner<T: Tables>(&self, tables: &T, packet: &Packet, path: &Path) -> Option<bool> {
+    fn is_needed_by_owner<T: Tables>(
+        &self,
+        tables: &T,
+        service: &Service,
+        packet: &Packet,
+        path: &Path,
+    ) -> Option<bool> {
+        let backend = tables.backend(self.entry.backend())?;
+        // A SYN may move a flow off such a backend if the owner takes it for idle, and that SYN may be forged.
+        if backend.state != BackendState::Active as u32 || backend.pool != service.pool {
+            return Some(true);
+        }
         if packet.tuple.protocol != protocol::TCP {
-            let is_draining = tables.backend(self.entry.backend())?.state != BackendState::Active as u32;
-            return Some(is_draining || path.is_translated());
+            return Some(path.is_translated());
         }
         let may_be_tickled = path.kind == kind::SNAT && self.entry.idle(tables.timestamp()) >= TICKLE_IDLE_MIN_S;
         Some(may_be_tickled && packet.tcp_flags & tcp::PSH == 0)

@@ -20,7 +20,7 @@ use crate::reason::{Reason, StageResult};
 use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
 use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables};
-use crate::verifier::{barrier_index, barrier_var};
+use crate::verifier::barrier_var;
 
 /// The location of a flow's entry, existing or new.
 #[derive(Clone, Copy)]
@@ -97,8 +97,7 @@ pub(super) fn prefetch_record<T: Tables>(tables: &T, v6: bool, hash: FlowHash) {
 /// Finds the flow's entry. For a SYN the full tuple is compared, so that it cannot take over another flow's entry.
 #[inline(always)]
 pub fn find<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet) -> Option<FoundFlow> {
-    // Computed again, since older verifiers forget the bounds of a spilled number.
-    let first = preferred(barrier_index(location.tag as usize) as u32);
+    let first = preferred(location.tag);
     let entry = FlowEntry(location.bucket.word(first).load());
     if is_of(tables, location, packet, first, entry) {
         return Some(FoundFlow { way: first, entry });
