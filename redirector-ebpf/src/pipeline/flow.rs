@@ -263,8 +263,8 @@ fn next_entry(entry: FlowEntry, packet: &Packet, now: Timestamp, is_crowded: boo
         return entry;
     }
     let state = match packet.tuple.protocol {
-        protocol::TCP if entry.state_bits() == FlowState::Closing as u8 => FlowState::Closing,
         protocol::TCP if packet.tcp_flags & tcp::RST != 0 && entry.is_assured() => FlowState::Reset,
+        protocol::TCP if entry.state_bits() == FlowState::Closing as u8 => FlowState::Closing,
         protocol::TCP if packet.tcp_flags & (tcp::FIN | tcp::RST) != 0 => FlowState::Closing,
         protocol::TCP => FlowState::Established,
         protocol::UDP => FlowState::UdpStream,

@@ -431,6 +431,12 @@ impl FlowEntry {
         CLOSED >> self.state_bits() & 1 == 1
     }
 
+    /// Whether the client's last packet was a RST.
+    #[inline(always)]
+    pub const fn is_reset(self) -> bool {
+        self.state_bits() == FlowState::Reset as u8
+    }
+
     /// Whether it counts as an open connection: TCP from the end of its handshake until it closes, and other protocols
     /// from their first packet.
     #[inline(always)]
@@ -480,7 +486,7 @@ impl Binding {
     /// The same binding, [aborted](Self::ABORTED) if the flow stage has reset the client of this entry.
     #[inline(always)]
     pub const fn as_of(self, entry: FlowEntry) -> Self {
-        let is_reset = self.is_bound() && entry.state_bits() == FlowState::Reset as u8;
+        let is_reset = self.is_bound() && entry.is_reset();
         self.with(if is_reset { Self::ABORTED } else { 0 })
     }
 }

@@ -356,6 +356,8 @@ fn second_packet_assures_flow_and_fin_closes_it() {
     assert_eq!(state(), (FlowState::Closing, true));
     send(&tables, &https(1).bytes());
     assert_eq!(state(), (FlowState::Closing, true), "state after the last ACK");
+    send(&tables, &https(1).flags(|tcp| tcp.rst = true).bytes());
+    assert!(FlowEntry(tables.entries(false)[0].1).is_reset(), "a RST shows that the flow is not half-closed");
     let reopened = send(&tables, &https(1).syn().bytes());
     assert!(reopened.context.has_flow_entry);
     assert_eq!(state(), (FlowState::SynSent, false), "new connection from the same client port");

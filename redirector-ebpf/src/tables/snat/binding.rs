@@ -14,6 +14,8 @@ pub struct Binding(pub u32);
 impl Binding {
     /// The flow has no binding.
     pub const NONE: Self = Self(0);
+    /// The flow has no binding, and its client still responds to the agent after its FIN.
+    pub const HALF_CLOSED: Self = Self(1);
 
     /// End flag: the backend has sent its FIN.
     pub const BACKEND_FIN: u32 = 1 << 18;
@@ -33,10 +35,10 @@ impl Binding {
         Self(port as u32 | (address as u32 % ADDRESSES as u32) << Self::ADDRESS | (member as u32) << Self::MEMBER)
     }
 
-    /// Whether it is not [`Binding::NONE`].
+    /// Whether the flow has a source.
     #[inline(always)]
     pub const fn is_bound(self) -> bool {
-        self.0 != 0
+        self.0 > Self::HALF_CLOSED.0
     }
 
     /// The member that has allocated the port, on its own address.
