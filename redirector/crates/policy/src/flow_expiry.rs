@@ -7,7 +7,7 @@
 //!
 //! While the table has room, such flows get the timeout of open connections. The timeout shrinks as the table fills,
 //! like the adaptive timeouts of OpenBSD's pf, so they expire before other connections lack room. The fill is computed
-//! [for each service](fill_by_service).
+//! [for each service](fill_by_service). A RST ends the doubt, and the flow scan asks clients for one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub struct FlowExpiry {
 impl FlowExpiry {
     /// Returns whether [`Self::idle_limit_s`] applies to an entry.
     pub fn is_in_doubt(entry: FlowEntry) -> bool {
-        entry.is_handshake_only() || entry.is_assured() && entry.state_bits() == FlowState::Closing as u8
+        entry.is_handshake_only() || entry.is_assured() && entry.is_closed()
     }
 
     fn timeout(&self, state: FlowState) -> u64 {
@@ -69,6 +69,7 @@ impl FlowExpiry {
                 (closing >> self.halvings(CLOSED_PRESSURE_BEGINS)).max(CLOSED_MIN_S).min(closing)
             }
             EntryNeed::Redundant if entry.is_closed() => closing,
+            EntryNeed::Needed(_) if entry.is_reset() => closing,
             EntryNeed::Needed(promise) if entry.is_closed() => adaptive.min(promise.as_secs()).max(closing),
             EntryNeed::Redundant => adaptive.max(REQUEST_DELAY_S).min(established),
             EntryNeed::Needed(_) => adaptive.max(self.timeout(FlowState::SynSent)).min(established),
@@ -117,6 +118,7 @@ mod tests {
             (FlowState::Midstream, needed, [7500, 7500, 117, 20]),
             (FlowState::Closing, EntryNeed::Redundant, [30, 2, 2, 2]),
             (FlowState::Closing, needed, [3600, 3600, 117, 30]),
+            (FlowState::Reset, needed, [30, 30, 30, 30]),
         ] {
             let entry = FlowEntry::first(1, 1, state, false, 0).refreshed(state, true, 0);
             let timeouts = [30, 20, 7500, 30, 0, 0, 0, 7500];

@@ -282,7 +282,7 @@ impl FlowReceiver {
             node: from,
             origin: copy.origin,
             is_copy: self.is_copy_of_present_origin(copy.origin, from, self.own.node, copy),
-            is_closed: copy.state == FlowState::Closing,
+            is_closed: matches!(copy.state, FlowState::Closing | FlowState::Reset),
             is_handshake_only: copy.state == FlowState::HANDSHAKE_ONLY,
         };
         let my_origin = self.replicas.origin(&copy.key);

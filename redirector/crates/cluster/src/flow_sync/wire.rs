@@ -158,7 +158,8 @@ fn write_state<S: Serializer>(state: &FlowState, serializer: S) -> Result<S::Ok,
 }
 
 fn read_state<'a, D: Deserializer<'a>>(deserializer: D) -> Result<FlowState, D::Error> {
-    u8::deserialize(deserializer).map(FlowState::from_bits)
+    let bits = u8::deserialize(deserializer)?;
+    Ok(if bits == FlowState::Reset as u8 { FlowState::Reset } else { FlowState::from_bits(bits) })
 }
 
 fn is_name(name: &str) -> bool {

@@ -1,5 +1,6 @@
 //! Turns the flows that wait for a peer into a batch.
 
+use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::flows::Flow;
@@ -113,9 +114,11 @@ impl FlowSender {
 }
 
 fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, port_place: u32, now: Time) -> FlowCopy {
+    // Otherwise the peer would keep the flow as half-closed. With source NAT, the binding shows the reset.
+    let is_reset = flow.entry.is_reset() && !flow.record.binding.is_bound();
     FlowCopy {
         key,
-        state: flow.state(),
+        state: if is_reset { FlowState::Reset } else { flow.state() },
         service: flow.record.service,
         backend: flow.entry.backend(),
         idle: flow.entry.idle(now.as_nanos()) as u32,
