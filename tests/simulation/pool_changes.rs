@@ -83,6 +83,24 @@ fn flows_leave_a_dead_removed_backend_while_an_agent_is_away() -> Result {
     finish(site)
 }
 
+#[test]
+fn restarts_do_not_end_the_drain_of_a_service_that_was_stateless() -> Result {
+    let mut site = start(Kind::Tier, 3, 2, |layout| layout.services[0].is_stateful = false)?;
+    assert!(site.connect(0, 24, Habit::Idle).contains(&1));
+    site.change(|layout| layout.services[0].is_stateful = true)?;
+    (1..=3).for_each(|node| site.kill_agent(node));
+    site.repair_nodes()?;
+    // After a reboot, only its peers know.
+    site.kill_node(1);
+    site.settle()?;
+    site.repair_nodes()?;
+
+    site.change(|layout| layout.pools[0].draining = [1].into())?;
+    site.run_for(40)?;
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining));
+    finish(site)
+}
+
 /// Many clients close their own direction after the request. They still acknowledge what they download.
 #[test]
 fn backend_is_not_drained_before_its_last_download_ends() -> Result {

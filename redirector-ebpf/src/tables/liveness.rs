@@ -80,6 +80,9 @@ pub struct LocalStatus {
     /// Until when this node may [serve flows from their replicas](crate::pipeline::established), monotonic nanoseconds.
     /// The agent renews it while replication is in sync in both directions.
     pub replica_lease_until: SharedU64,
+    /// When a stateful service may last have had connections without an entry, monotonic nanoseconds; 0: never. Only
+    /// the drains of the next agent read it.
+    pub untracked_at: SharedU64,
     /// When all members with a source address had sent their flows to these maps, monotonic nanoseconds; 0: not yet.
     pub synced_at: SharedU64,
     /// When each of these members was last in sync with this node, in monotonic seconds, by its position.
@@ -408,7 +411,7 @@ macro_rules! words {
 }
 
 words! {
-    LocalStatus = 23, LinkTx = 4 + REMEMBERED, LinkRx = 17 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
+    LocalStatus = 24, LinkTx = 4 + REMEMBERED, LinkRx = 17 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
     TimerState = 36,
 }
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

@@ -19,6 +19,9 @@ const VALID_FOR: Duration = Duration::from_secs(5);
 pub struct FlowReport {
     /// Number of its flows on each draining backend, by pool and backend. The sum of all nodes is the cluster's count.
     pub draining: BTreeMap<String, BTreeMap<String, u64>>,
+    /// For how many seconds it expects untracked connections on them, by pool and backend.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub untracked_for_s: BTreeMap<String, BTreeMap<String, u32>>,
     /// What its passive check has ejected.
     pub ejections: Vec<Ejection>,
     /// Total of the replies that it has translated in mode `nat`, by pool and backend. Backends without any are left out.
@@ -65,6 +68,12 @@ impl PeerFlowReports {
     /// Returns the number of flows that a peer has lately reported for a draining backend.
     pub fn draining_flows(&self, peer: NodeId, backend: &BackendName, now: Time) -> Option<u64> {
         self.recent(peer, now)?.draining.get(&backend.pool)?.get(&backend.backend).copied()
+    }
+
+    /// Returns for how long a peer has lately expected untracked connections on a draining backend.
+    pub(crate) fn untracked_for(&self, peer: NodeId, backend: &BackendName, now: Time) -> Option<Duration> {
+        let seconds = *self.recent(peer, now)?.untracked_for_s.get(&backend.pool)?.get(&backend.backend)?;
+        Some(Duration::from_secs(seconds.into()))
     }
 
     /// Returns the ejections that any peer has lately reported.

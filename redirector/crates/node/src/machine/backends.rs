@@ -130,15 +130,21 @@ impl Node {
             me,
             peers: &peers,
             peer_flows: &|peer, backend: &BackendName| reports.draining_flows(peer, backend, now),
+            peer_untracked_for: &|peer, backend: &BackendName| reports.untracked_for(peer, backend, now),
         };
-        self.outputs.extend(self.backends.drains.step(&input, now).into_iter().map(Output::Event));
+        // A restarted agent must not call a backend drained that may still have untracked connections.
+        let untracked_at = &context.liveness.local_status().untracked_at;
+        let drains = &mut self.backends.drains;
+        drains.inherit(Some(Time::from_nanos(untracked_at.load())).filter(|at| *at != Time::ZERO));
+        self.outputs.extend(drains.step(&input, now).into_iter().map(Output::Event));
+        untracked_at.store(drains.untracked_at(now).unwrap_or(Time::ZERO).as_nanos());
 
         let counted_until = peers.iter().map(|peer| reports.arrived_at(*peer)).min().unwrap_or(now);
         let nat_replies = context.paths.count_nat_replies(&context.desired.catalog, &reports, counted_until, now);
-        self.send_flow_report(&context.desired.catalog, &nat_replies);
+        self.send_flow_report(&context.desired.catalog, &nat_replies, now);
     }
 
-    fn send_flow_report(&mut self, catalog: &Catalog, nat_replies: &[(&BackendName, u64)]) {
+    fn send_flow_report(&mut self, catalog: &Catalog, nat_replies: &[(&BackendName, u64)], now: Time) {
         let mut report = FlowReport::default();
         for &(name, count) in nat_replies {
             // An empty pool tells the peers that this node has counted, and is not the gateway.
@@ -147,6 +153,10 @@ impl Node {
         }
         for (name, flows) in self.backends.drains.own_counts() {
             report.draining.entry(name.pool.clone()).or_default().insert(name.backend.clone(), flows);
+        }
+        for (name, time) in self.backends.drains.own_untracked_times(now) {
+            let pool = report.untracked_for_s.entry(name.pool.clone()).or_default();
+            pool.insert(name.backend.clone(), time.as_secs() as u32);
         }
         for (&backend, services) in &self.backends.checks.ejected {
             report.ejections.extend(services.iter().filter_map(|service| Ejection::new(catalog, backend, *service)));

@@ -65,7 +65,9 @@ struct Drain {
     switched_at: Option<Time>,
     /// Flows on this node. `None` before they are counted.
     local_flows: Option<u64>,
-    /// Until when idle connections that no node tracks may show up.
+    /// Until when idle connections that no node tracks may show up, as far as this node knows.
+    own_untracked_until: Option<Time>,
+    /// The same with the reports of the peers, which may have had a full table, or have run for longer.
     untracked_until: Option<Time>,
     /// Since when no flow was found.
     empty_since: Option<Time>,
@@ -87,6 +89,8 @@ pub struct BackendDrains {
     lost_flows_at: Option<Time>,
     /// When each pool last had a stateless TCP service. Its idle connections stay untracked if it becomes stateful.
     stateless_at: BTreeMap<PoolId, Time>,
+    /// The [`Self::untracked_at`] of the previous agent. It applies to all pools.
+    inherited_untracked_at: Option<Time>,
     /// The mode of each pool at the last step.
     modes: BTreeMap<PoolId, Mode>,
     /// The live peers of the last step.
@@ -122,6 +126,8 @@ pub struct DrainInput<'a> {
     pub peers: &'a [NodeId],
     /// Returns the number of flows that a peer has lately reported for a backend.
     pub peer_flows: &'a dyn Fn(NodeId, &BackendName) -> Option<u64>,
+    /// Returns for how long a peer expects untracked connections on a backend.
+    pub peer_untracked_for: &'a dyn Fn(NodeId, &BackendName) -> Option<Duration>,
 }
 
 impl Drain {
@@ -136,6 +142,7 @@ impl Drain {
             is_over: false,
             switched_at: None,
             local_flows: None,
+            own_untracked_until: None,
             untracked_until: None,
             empty_since: None,
             flows: 0,
@@ -186,6 +193,9 @@ impl Drain {
             }
         }
         self.unreported.extend(self.local_flows.is_none().then_some(input.me));
+
+        let untracked_for = input.peers.iter().filter_map(|peer| (input.peer_untracked_for)(*peer, &self.name)).max();
+        self.untracked_until = self.own_untracked_until.max(untracked_for.map(|time| now + time));
 
         let has_none = sum == 0 && self.unreported.is_empty() && self.untracked_until.is_none();
         self.empty_since = has_none.then(|| self.empty_since.unwrap_or(now));
@@ -308,7 +318,7 @@ impl BackendDrains {
         for (&id, backend) in input.catalog.backends.iter().filter(|(_, backend)| !backend.admin.is_active()) {
             let mut drain = before.remove(&id).unwrap_or_else(|| Drain::new(backend, now));
             drain.configure(id, backend, input, now);
-            drain.untracked_until = self.untracked_until(id, &drain, input).filter(|until| now < *until);
+            drain.own_untracked_until = self.untracked_until(id, &drain, input).filter(|until| now < *until);
             let had_flows = drain.empty_since.is_none();
             drain.count(self.scan.served.get(&id).copied(), input, now);
             if had_flows && is_count_outdated {
@@ -332,12 +342,26 @@ impl BackendDrains {
         let rules = input.overlay.pool_rules(input.catalog, pool).filter(|rules| rules.mode != Mode::Snat)?;
         let began = drain.switched_at?;
         // A full table leaves connections of stateful services untracked too.
-        let untracked_at = self.lost_flows_at.max(self.stateless_at.get(&pool).copied());
+        let untracked_at =
+            self.lost_flows_at.max(self.stateless_at.get(&pool).copied()).max(self.inherited_untracked_at);
         let has_lost_flows = untracked_at.is_some_and(|at| began < at + rules.migration_time());
         let may_have_any =
             self.scan.in_maglev_tables.contains(&id) && (rules.has_untracked_connections || has_lost_flows);
         let last_loss = self.lost_flows_at.max(self.lost_peer_at).unwrap_or_default();
         (may_have_any && !drain.is_over).then(|| began.max(last_loss) + rules.migration_time())
+    }
+
+    /// Returns when a stateful service may last have had connections without an entry. `now` is the time of the last step.
+    pub fn untracked_at(&self, now: Time) -> Option<Time> {
+        let became_stateful_at = self.stateless_at.values().copied().filter(|at| *at < now).max();
+        became_stateful_at.max(self.lost_flows_at).max(self.inherited_untracked_at)
+    }
+
+    /// Continues with the [`Self::untracked_at`] of the previous agent. It has no effect after the first step.
+    pub fn inherit(&mut self, untracked_at: Option<Time>) {
+        if self.modes.is_empty() {
+            self.inherited_untracked_at = untracked_at;
+        }
     }
 
     /// Records a scan of the flow tables. `is_incomplete`: they have lost open flows since the last one.
@@ -359,6 +383,11 @@ impl BackendDrains {
         self.all
             .iter()
             .filter_map(move |(id, drain)| (!drain.is_over && now - drain.switched_at? >= COUNTED_AFTER).then_some(*id))
+    }
+
+    /// Returns for how long this node expects untracked connections on each backend, for its peers.
+    pub fn own_untracked_times(&self, now: Time) -> impl Iterator<Item = (&BackendName, Duration)> {
+        self.all.values().filter_map(move |drain| Some((&drain.name, drain.own_untracked_until? - now)))
     }
 
     /// Returns the flows that this node has counted, for its peers.
