@@ -101,21 +101,30 @@ fn restarts_do_not_end_the_drain_of_a_service_that_was_stateless() -> Result {
     finish(site)
 }
 
-/// Many clients close their own direction after the request. They still acknowledge what they download.
 #[test]
-fn backend_is_not_drained_before_its_last_download_ends() -> Result {
-    let mut site = start(Kind::Tier, 2, 2, |layout| layout.services[0].is_stateful = true)?;
-    assert!(site.connect(0, 24, Habit::HalfClosed).contains(&1));
-    site.begin_change(|layout| layout.pools[0].draining = [1].into())?;
-    for second in 0..15 {
-        site.use_all_connections();
-        site.run_for(1)?;
-        assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining), "after {second} s");
-    }
+fn drain_waits_for_the_clients_that_respond_and_for_no_others() -> Result {
+    for (kind, habit) in [(Kind::Tier, Habit::HalfClosed), (Kind::Nat, Habit::Idle), (Kind::Snat, Habit::Idle)] {
+        let mut site = start(kind, 2, 2, |layout| layout.services[0].is_stateful = true)?;
+        assert!(site.connect(0, 24, habit).contains(&1));
+        assert!(site.connect(0, 24, Habit::Vanishes).contains(&1));
+        // Stray ACKs leave midstream pickups.
+        for flow in [0; 24].map(|service| site.new_flow(service)) {
+            site.send(flow, Segment::Ack);
+        }
+        site.change(|layout| layout.pools[0].draining = [1].into())?;
+        site.run_for(20)?;
+        (1..=2).for_each(|node| site.kill_agent(node));
+        site.repair_nodes()?;
+        for _ in 0..24 {
+            site.run_for(5)?;
+            assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining), "{kind:?}");
+        }
 
-    site.connections.clear();
-    site.run_for(30)?;
-    assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+        site.use_all_connections();
+        site.connections.clear();
+        site.run_for(70)?;
+        assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained), "{kind:?}");
+    }
     Ok(())
 }
 

@@ -253,6 +253,26 @@ fn syn_that_the_last_backend_refuses_reaches_the_backup_pool() -> Result {
 }
 
 #[test]
+fn closed_flows_leave_all_tables_and_half_closed_ones_stay() -> Result {
+    let mut site = site(Kind::Tier, Scheduler::LeastConnections, None)?;
+    site.connect(0, 40, Habit::Short);
+    site.run_for(80)?;
+    assert_eq!(site.flows_with_replicas(), 0);
+
+    // A NAT that has forgotten its closed connections drops their tickles.
+    site.connect(0, 40, Habit::Short);
+    site.closed.clear();
+    (0..80).try_for_each(|_| site.leap(10))?;
+    assert!(site.flows_with_replicas() > 0, "they may be half-closed behind a firewall");
+    (0..25).try_for_each(|_| site.leap(10))?;
+    assert_eq!(site.flows_with_replicas(), 0);
+
+    site.connect(0, 40, Habit::HalfClosed);
+    site.wait(HOUR)?;
+    finish(site)
+}
+
+#[test]
 fn connections_that_close_while_an_agent_is_stopped_do_not_return() -> Result {
     for kind in [Kind::Tier, Kind::Snat] {
         let mut site = site(kind, Scheduler::LeastConnections, Some(3))?;

@@ -60,6 +60,8 @@ pub(crate) struct World {
     pub(super) outage_until: u64,
     /// Number of active faults, if they may overlap.
     pub(super) faults: usize,
+    /// The tickles that are on their way, as the addresses of client and service.
+    pub(super) tickles: Vec<(SocketAddr, SocketAddr)>,
     /// The client in `SIM_FLOW`.
     pub(super) traced: Option<SocketAddr>,
     pub(super) summary: Summary,
@@ -90,6 +92,7 @@ impl World {
             last_disturbance: 0,
             outage_until: 0,
             faults: 0,
+            tickles: Vec::new(),
             traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
             summary: Summary::default(),
         }
@@ -353,6 +356,7 @@ impl World {
                 AgentOutput::Mismatch(peer, what) => {
                     self.checks.fail(format_args!("the audit of n{id} fails, with peer {peer:?}: {what}"))
                 }
+                AgentOutput::Tickle { client, service } => self.tickles.push((client, service)),
                 AgentOutput::Evict(vip) => self.evict(at, vip),
                 AgentOutput::Probe(vip) => self.probe(at, vip),
                 AgentOutput::Announce(vip) => self.announce(at, vip),

@@ -10,7 +10,7 @@ mod revert;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ use redirector_cluster::raft::driver::coordinator::{Coordinator, Effect};
 use redirector_cluster::raft::driver::{CommitResult as Done, ProposeError, ROUND, TICK};
 use redirector_cluster::raft::node::RaftNode;
 use redirector_config::{Config, ConfigVersion, Key};
+use redirector_dataplane::flows::inquiry::Inquiries;
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::packet::headers::Mac;
 use redirector_health::path_frame;
@@ -76,6 +77,8 @@ pub enum AgentOutput {
     Probe(IpAddr),
     /// Ask a holder without an agent to release a floating VIP.
     Evict(IpAddr),
+    /// Ask a client whether it still has its connection to a service.
+    Tickle { client: SocketAddr, service: SocketAddr },
     /// Send the peers a flow report.
     FlowReport(FlowReport),
     /// The audit has found wrong maps, or other tables on this peer.
@@ -109,6 +112,7 @@ pub struct Agent {
     /// When the peers' agents were last active.
     agent_activity: Vec<(NodeId, Time)>,
     scanned_at: Time,
+    inquiries: Inquiries,
     scheduler: HeartbeatScheduler,
     replication: FlowReplication,
     addresses: AddressHolder,
@@ -220,6 +224,7 @@ impl Agent {
             quorum_at: now,
             agent_activity: Vec::new(),
             scanned_at: Time::ZERO,
+            inquiries: Inquiries::default(),
             config,
             desired,
             coordinator,

@@ -249,7 +249,12 @@ impl Agent {
         let synced = self.replication.delivered().map(|status| status.to).unwrap_or_default();
         let task = task.with_unsynced_peer(self.desired.peers.keys().any(|peer| !synced.contains(peer)));
         let is_replicated = self.desired.peers.keys().all(|peer| !alive.is_alive(peer.0) || synced.contains(peer));
-        let scan = FlowScan::run(task.with_alive(alive).with_replicated(is_replicated), &plane.tables, &memory.flows);
-        Input::FlowsScanned(Box::new(scan.expect("reads from memory do not fail")))
+        let task = task.with_alive(alive).with_replicated(is_replicated);
+        let scan = FlowScan::run_with(task, &plane.tables, &memory.flows, &mut self.inquiries);
+        let scan = scan.expect("reads from memory do not fail");
+        for flow in scan.idle.iter().chain(&scan.unanswered) {
+            self.outputs.push(AgentOutput::Tickle { client: flow.source(), service: flow.destination() });
+        }
+        Input::FlowsScanned(Box::new(scan))
     }
 }

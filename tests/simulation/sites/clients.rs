@@ -219,6 +219,19 @@ impl Site {
         self.use_connections(|connection| Some(now - connection.sent_at) >= connection.habit.pause());
     }
 
+    /// Lets clients respond to the agents' tickles. Those that the site has forgotten have vanished.
+    pub(super) fn respond_to_tickles(&mut self) {
+        for (client, target) in std::mem::take(&mut self.world.tickles) {
+            let service = (0..self.layout.services.len()).find(|service| self.layout.target(*service) == target);
+            let Some(flow) = service.map(|service| Flow { client, service }) else { continue };
+            if self.connections.iter().any(|open| open.flow == flow) {
+                self.send(flow, Segment::Ack);
+            } else if self.closed.contains(&flow) && !self.has_replies() {
+                self.send(flow, Segment::Rst);
+            }
+        }
+    }
+
     pub(super) fn use_connections(&mut self, is_due: impl Fn(&Connection) -> bool) {
         let due: Vec<Connection> = self.connections.extract_if(.., |connection| is_due(connection)).collect();
         due.into_iter().for_each(|connection| self.use_connection(connection));
@@ -335,6 +348,11 @@ impl Site {
     pub fn send_by(&mut self, node: u8, flow: Flow, segment: Segment) -> Outcome {
         if self.has_arrivals {
             self.note_packet(flow, segment);
+        }
+        if segment == Segment::Fin {
+            self.closed.insert(flow);
+        } else if segment == Segment::Syn {
+            self.closed.remove(&flow);
         }
         let frame = self.packet(flow, segment).from(ROUTER).to(node::mac(node, 0)).bytes();
         let outcome = match self.follow(flow, NodeId(node), frame) {

@@ -28,7 +28,7 @@ pub mod threats;
 mod unconfirmed;
 mod witness;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use clients::{Connection, Flow, Habit, Outcome, Segment};
 pub use cluster::Fault;
@@ -75,6 +75,8 @@ pub struct Site {
     sockets: Sockets,
     /// The open connections that must stay on their servers.
     pub connections: Vec<Connection>,
+    /// The flows whose client has sent a FIN since its last SYN.
+    pub closed: BTreeSet<Flow>,
     guarantees: Guarantees,
     /// The nodes that the last packet was sent to, in order.
     route: Vec<NodeId>,
@@ -124,6 +126,7 @@ impl Site {
             fabrics: Fabrics::default(),
             sockets: Sockets::default(),
             connections: Vec::new(),
+            closed: BTreeSet::new(),
             guarantees: Guarantees::default(),
             route: Vec::new(),
             troubled_at: BTreeMap::new(),
@@ -417,6 +420,7 @@ impl Site {
             self.note_open_clients();
             self.advance_cluster(STEP)?;
             self.use_due_connections();
+            self.respond_to_tickles();
             if self.has_arrivals {
                 self.check_ended_outages();
                 self.draw_client();

@@ -29,7 +29,8 @@ const CLOSED_MIN_S: u64 = 2;
 pub enum EntryNeed {
     /// Without it, packets would reach the same backend.
     Redundant,
-    /// Without it, they would reach another one. Its pool promises idle connections their backend for this long.
+    /// Without it, they would reach another one, or a drain would miss the flow. Its pool promises idle connections their
+    /// backend for this long.
     Needed(Duration),
 }
 

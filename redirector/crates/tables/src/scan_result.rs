@@ -28,8 +28,10 @@ pub struct ScanResult {
     pub drains: DrainScan,
     /// The connections with source NAT that the scan has ended.
     pub resets: Vec<Reset>,
-    /// Idle connections whose clients get a tickle ACK, to find out whether they still exist.
+    /// Idle connections whose clients get a tickle, to find out whether they still exist.
     pub idle: Vec<Flow>,
+    /// Connections with source NAT whose backend may have given up on the client. Both ends get a tickle.
+    pub unanswered: Vec<Flow>,
 }
 
 /// A migrating pool, as it was at the start of the scan.

@@ -108,7 +108,7 @@ impl Wait {
             Err(format!(
                 "it has had no active flow for {QUIET:?}, but may have idle connections that no node tracks. It keeps \
                  draining, and counts as drained in {}. To stop it sooner, check that `ss -t` there lists no client. \
-                 With `stateful = true` in its services, the nodes count later connections while they are idle too",
+                 Such connections come from a service with `stateful = false`, or from a full flow table",
                 duration(untracked_ms)
             ))
         })

@@ -185,6 +185,11 @@ impl Client {
         Ok(())
     }
 
+    /// Returns its response to a tickle.
+    pub(super) fn challenge_ack(&self) -> Option<Packet> {
+        Some(Packet::segment(self.address(), self.target, self.stack.as_ref()?.next_ack?, &[]))
+    }
+
     /// Sends what is due.
     pub(super) fn run(&mut self, now: u64, output: &mut Vec<Packet>) {
         // A UDP client repeats a request that got no reply.

@@ -18,7 +18,7 @@ mod packet;
 mod stack;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use backends::Backends;
 use clients::{Client, Promise};
@@ -107,6 +107,10 @@ impl Endpoints {
         self.backends.run(now, &mut packets);
         for client in self.clients.values_mut() {
             client.run(now, &mut packets);
+        }
+        for (client, _) in std::mem::take(&mut self.site.world.tickles) {
+            let SocketAddr::V4(client) = client else { unreachable!("the clients have IPv4") };
+            packets.extend(self.clients.get(&client).and_then(Client::challenge_ack));
         }
         self.exchange(packets);
 

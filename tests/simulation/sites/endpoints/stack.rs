@@ -22,7 +22,7 @@ pub(super) struct Stack {
     sockets: SocketSet<'static>,
     handle: SocketHandle,
     /// The numbers of its next plain ACK. `None` until it has acknowledged a SYN.
-    next_ack: Option<Header>,
+    pub(super) next_ack: Option<Header>,
     /// When its next timer fires, in ns.
     poll_at: u64,
 }

@@ -45,7 +45,8 @@ impl FlowScans {
         if let Err(error) = Tickler::reset(directory, desired, std::mem::take(&mut scan.resets)) {
             tracing::error!(%error, "cannot send TCP resets for ended source NAT connections");
         }
-        if let Err(error) = Tickler::ask_clients(std::mem::take(&mut scan.idle)) {
+        let idle = std::mem::take(&mut scan.idle);
+        if let Err(error) = Tickler::ask(directory, desired, idle, std::mem::take(&mut scan.unanswered)) {
             tracing::error!(%error, "cannot check whether idle connections still exist");
         }
         Some(scan)

@@ -17,13 +17,10 @@ use redirector_tables::flows::{Flow, Reset};
 
 use super::FlowTables;
 
-/// Idle seconds after an unanswered retransmission at which the client gets a tickle ACK. TCP retransmits at least
-/// every 120 s, so the backend has given up by then, unless the client's response has passed another node.
-const TICKLE_IDLE_S: Range<u64> = 130..150;
-
-/// Idle seconds at which such a connection is reset. The upper bound saves later scans from reading the record of every
-/// idle connection.
-const ABANDONED_IDLE_S: Range<u64> = TICKLE_IDLE_S.end..600;
+/// Idle seconds after an unanswered retransmission at which both ends are [asked](super::inquiry). TCP retransmits at
+/// least every 120 s, so the backend has given up by then, unless the client's response has passed another node. The upper
+/// bound saves later scans from reading the record of every idle connection.
+const UNANSWERED_IDLE_S: Range<u64> = 130..600;
 
 /// The inputs of the expiry rules, for one step of a scan.
 pub(super) struct SnatExpiry<'a> {
@@ -44,7 +41,7 @@ impl SnatExpiry<'_> {
         !self.node.snat_sources.is_empty()
             && (entry.is_closed()
                 || entry.expired(&self.node.idle, self.now)
-                || (TICKLE_IDLE_S.start..ABANDONED_IDLE_S.end).contains(&entry.idle_s(self.now))
+                || UNANSWERED_IDLE_S.contains(&entry.idle_s(self.now))
                 || self.is_drained(entry)
                 || self.moved.contains(&entry.backend()))
     }
@@ -59,10 +56,9 @@ impl SnatExpiry<'_> {
     }
 
     /// Returns whether a connection is deleted now. If it has ended, this adds it to `resets`.
-    /// Only the node that `serves` its slot sees whether the client responds.
-    pub(super) fn is_over(&self, flow: &Flow, serves: bool, resets: &mut Vec<Reset>) -> bool {
+    pub(super) fn is_over(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
         let has_lost_port = self.moved.contains(&flow.entry.backend()) && self.claim(flow).is_none();
-        if has_lost_port || serves && self.is_unanswered(flow, ABANDONED_IDLE_S) && !self.may_live_on_lost_peer(flow) {
+        if has_lost_port {
             // No packet can end it any more, and it would count against the backend's limit for hours.
             resets.extend(self.abort(flow));
             return false;
@@ -106,15 +102,22 @@ impl SnatExpiry<'_> {
         }
     }
 
-    /// Returns whether the client of a connection must be asked whether it still exists.
-    pub(super) fn needs_tickle(&self, flow: &Flow) -> bool {
-        Self::applies_to(flow) && self.is_unanswered(flow, TICKLE_IDLE_S)
+    /// Returns whether the backend of a connection may have given up on its client.
+    pub(super) fn is_unanswered(&self, flow: &Flow) -> bool {
+        Self::applies_to(flow)
+            && !flow.entry.is_closed()
+            && UNANSWERED_IDLE_S.contains(&flow.entry.idle_s(self.now))
+            // A busy connection looks idle here if its replies pass another node, and a replica serves its requests.
+            && self.gets_replies(flow)
+            && self.claim(flow).is_some_and(|state| state.phase().is_unanswered())
+            && !self.may_live_on_lost_peer(flow)
     }
 
-    fn is_unanswered(&self, flow: &Flow, idle_s: Range<u64>) -> bool {
-        !flow.entry.is_closed()
-            && idle_s.contains(&flow.entry.idle_s(self.now))
-            && self.claim(flow).is_some_and(|state| state.phase().is_unanswered())
+    /// Returns whether a flow's source address is certainly on this node: it is its own, or no peer can have taken it.
+    fn gets_replies(&self, flow: &Flow) -> bool {
+        let mut members = self.node.snat_sources.0.iter().map(|source| source.member);
+        flow.record.binding.member() == self.node.id
+            || members.all(|member| member == self.node.id || !self.alive.is_alive(member))
     }
 
     /// Returns the state of a flow's claim. `None` if it has no port.
@@ -142,7 +145,7 @@ impl SnatExpiry<'_> {
     }
 
     /// Marks a connection as ended. `None` if a packet has changed it: the next scan decides again.
-    fn abort(&self, flow: &Flow) -> Option<Reset> {
+    pub(super) fn abort(&self, flow: &Flow) -> Option<Reset> {
         let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
         let ended = ports.end(flow, Binding::ABORTED | Binding::ENDED)?;
         let place = self.place(flow);

@@ -5,6 +5,7 @@ mod expiry;
 mod growth;
 pub mod growth_watch;
 mod idle;
+pub mod inquiry;
 mod insert;
 mod ports;
 pub mod scan;
@@ -22,8 +23,8 @@ use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::peer_liveness::IDLE_ROUND;
 use redirector_ebpf::tables::flow::{
-    Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, MIDSTREAM_MIN_AGE_MS, SharedRecord,
-    WAYS,
+    Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, MIDSTREAM_MIN_AGE_MS,
+    SharedRecord, WAYS,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
 use redirector_ebpf::tables::flow_layout::{SEGMENTS, SharedLayout};
@@ -103,6 +104,14 @@ impl FlowTables {
     /// Writes the record of an entry.
     pub(super) fn set_record(&self, v6: bool, index: u32, record: &FlowRecord) {
         if v6 { self.v6.set_record(index as usize, record) } else { self.v4.set_record(index as usize, record) }
+    }
+
+    /// Ends a flow as its client's RST would, unless a packet has changed it. Its replicas then end too.
+    fn mark_as_reset(&self, flow: &Flow, now: u64) {
+        if let Some(bucket) = self.shared_bucket(flow.v6, flow.place.0) {
+            let reset = flow.entry.refreshed(FlowState::Reset, true, now);
+            bucket.word(flow.place.1).compare_exchange(flow.entry.0, reset.0);
+        }
     }
 
     /// Returns all flows, IPv4 first, in table order. A flow that changes during the read may be missing.

@@ -150,7 +150,7 @@ impl<'a> Ports<'a> {
     }
 
     /// Returns the sequence numbers of an open connection, if this node has seen them.
-    pub(crate) fn numbers_of(&self, flow: &Flow, place: u32) -> Option<SequenceNumbers> {
+    pub fn numbers_of(&self, flow: &Flow, place: u32) -> Option<SequenceNumbers> {
         let (claim, state) = self.claim_of(flow, place)?;
         Some(claim.numbers()).filter(|numbers| numbers.are_known() && state.phase() >= Phase::OPEN)
     }

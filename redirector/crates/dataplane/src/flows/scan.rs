@@ -11,8 +11,9 @@ use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
 use redirector_ebpf::tables::flow_layout::FlowLayout;
 use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service};
-use redirector_policy::backend::catalog::{BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
+use redirector_policy::backend::catalog::{AdminState, BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry, fill_by_service, longest_timeouts};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
@@ -24,11 +25,12 @@ use redirector_tables::flows::{Flow, Reset};
 use redirector_tables::scan_result::{MigratingPool, ScanResult};
 
 use super::expiry::SnatExpiry;
-use super::idle::{IdleConnections, TICKLES_MAX};
+use super::idle::IdleConnections;
+use super::inquiry::{Candidate, Doubt, Finding, Inquiries, UNRESPONSIVE_CLOSE_S};
 use super::{FlowTables, is_over};
 
-/// A closed flow counts until it has sent no packet for this many seconds. Its client may have closed only its own
-/// direction, and still receive a download.
+/// A closed flow counts until it has sent no packet for this many seconds, since its RST may be forged, and an upload may
+/// outlast the backend's FIN.
 const CLOSED_S: u64 = 3;
 
 /// A copy of the agent's state for one scan, so that the scan can run in its own thread.
@@ -53,6 +55,8 @@ pub struct ScanTask {
     draining: BTreeSet<u16>,
     /// Whether this node serves the flows of each slot.
     serves: Vec<bool>,
+    /// Whether each slot has a previous owner, which serves the packets that it receives.
+    has_previous_owner: Vec<bool>,
     is_replicated: bool,
 }
 
@@ -73,6 +77,7 @@ impl ScanTask {
             moved: BTreeSet::new(),
             has_new_timeouts: false,
             serves,
+            has_previous_owner: desired.slots.iter().map(|slot| slot.previous != 0).collect(),
             is_replicated: false,
         }
     }
@@ -125,11 +130,23 @@ impl ScanTask {
         entries.get(self.maglev_index(flow, entries.len())).copied()
     }
 
-    /// Returns whether a flow's packets would still reach its backend without its entry.
+    /// Returns whether the end of a flow must reach a peer first. That peer would send the flow back as open, and it would
+    /// count for hours.
+    fn waits_for_peer(&self, flow: &Flow) -> bool {
+        let service = ServiceId(flow.record.service);
+        self.has_unsynced_peer && self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled)
+    }
+
+    /// Returns whether an operator waits for the connections of a backend to end.
+    fn is_draining(&self, backend: BackendId) -> bool {
+        self.catalog.backends.get(&backend).is_some_and(|backend| backend.admin == AdminState::Draining)
+            && self.overlay.state(backend).keeps_connections()
+    }
+
+    /// Returns whether a flow needs its entry: to reach its backend, or to be counted by a drain.
     fn need(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> EntryNeed {
         let service = ServiceId(flow.record.service);
-        // A peer that has missed the end of a connection would send it back as open, and it would count for hours.
-        if self.has_unsynced_peer && self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled) {
+        if self.waits_for_peer(flow) {
             return EntryNeed::Needed(Duration::MAX);
         }
         // With source NAT, an entry is closed only after the backend has sent its FIN.
@@ -152,7 +169,7 @@ impl ScanTask {
         let is_on_peer = self.catalog.backends.get(&backend).is_some_and(|backend| backend.location == Location::Peer);
         let may_be_open = is_on_peer || self.overlay.state(backend).keeps_connections();
         match (self.catalog.pool_of(backend), self.catalog.services.get(&service)) {
-            (Some(pool), Some(service)) if is_displaced && may_be_open => {
+            (Some(pool), Some(service)) if is_displaced && may_be_open || self.is_draining(backend) => {
                 EntryNeed::Needed(pool.rules.with_service(service).migration_time())
             }
             _ => EntryNeed::Redundant,
@@ -164,7 +181,7 @@ impl ScanTask {
     }
 
     /// Counts a flow of a migrating pool, a service with a pool override, or a draining backend.
-    fn count(&self, flow: &Flow, time: u64, tables: &MaglevTables, result: &mut ScanResult) {
+    fn count(&self, flow: &Flow, is_open: bool, tables: &MaglevTables, result: &mut ScanResult) {
         let backend = flow.entry.backend();
         let service = ServiceId(flow.record.service);
         if self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled) {
@@ -173,7 +190,6 @@ impl ScanTask {
             self.count_hashed(flow, tables, result);
         }
         if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
-            let is_open = !flow.entry.is_closed() || flow.entry.is_assured() && flow.entry.idle_s(time) < CLOSED_S;
             *served += u64::from(is_open && self.serves(flow));
         }
     }
@@ -321,13 +337,23 @@ impl FlowScan {
 
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
-    pub(crate) fn step(&mut self, maps: &impl ClusterTables, flows: &FlowTables, time: u64) -> Option<ScanResult> {
+    pub(crate) fn step(
+        &mut self,
+        maps: &impl ClusterTables,
+        flows: &FlowTables,
+        inquiries: &mut Inquiries,
+        time: u64,
+    ) -> Option<ScanResult> {
+        if self.part == 0 {
+            inquiries.begin_scan(self.task.alive);
+        }
         let Self { task, part, layouts, tables, expiry, fills, idle, is_counted, is_used, result } = self;
         let ScanTask { node, registry, overlay, alive, moved, .. } = &*task;
-        let rules = DeletionRules {
+        let rules = FlowRules {
             task,
             expiry,
             fills,
+            idle,
             snat: SnatExpiry { flows, node, registry, overlay, alive, moved, now: time },
             tables: RefCell::new(tables),
             resets: RefCell::default(),
@@ -342,22 +368,24 @@ impl FlowScan {
                 is_counted[usize::from(entry.backend())]
                     || rules.may_expire_early(entry)
                     || rules.snat.is_due(entry)
-                    || idle.is_due(entry, time)
+                    || has_sent_fin(entry)
+                    || idle.doubt(entry, time).is_some()
                     || task.has_new_timeouts
             },
             |entry, flow| rules.is_over(entry, flow, maps),
             |v6, entry, flow| {
                 result.kept.add(v6, entry);
                 is_used[usize::from(entry.backend())] = true;
-                if let Some(flow) = flow.filter(|_| task.has_new_timeouts) {
+                let Some(flow) = flow else { return };
+                if task.has_new_timeouts {
                     rules.snat.extend_claim(&flow);
                 }
-                let needs_tickle = idle.is_due(entry, time) || flow.is_some_and(|flow| rules.snat.needs_tickle(&flow));
-                if needs_tickle && result.idle.len() < TICKLES_MAX {
-                    result.idle.extend(flow.filter(|flow| task.serves(flow)));
-                }
-                if let Some(flow) = flow.filter(|_| is_counted[usize::from(entry.backend())]) {
-                    task.count(&flow, time, &rules.tables.borrow(), result);
+                let is_open = match rules.inquire(&flow, inquiries, maps, result) {
+                    Some(finding) => finding != Finding::Unresponsive,
+                    None => !entry.is_closed() || entry.is_assured() && entry.idle_s(time) < CLOSED_S,
+                };
+                if is_counted[usize::from(entry.backend())] {
+                    task.count(&flow, is_open, &rules.tables.borrow(), result);
                 }
             },
         );
@@ -379,20 +407,43 @@ impl FlowScan {
     /// # Errors
     /// Fails if a pool or its Maglev table cannot be read.
     pub fn run(task: ScanTask, tables: &impl ClusterTables, flows: &FlowTables) -> Result<ScanResult, MapsError> {
+        Self::run_with(task, tables, flows, &mut Inquiries::default())
+    }
+
+    /// As [`Self::run`], but continues the inquiries of earlier scans.
+    ///
+    /// # Errors
+    /// Fails if a pool or its Maglev table cannot be read.
+    pub fn run_with(
+        task: ScanTask,
+        tables: &impl ClusterTables,
+        flows: &FlowTables,
+        inquiries: &mut Inquiries,
+    ) -> Result<ScanResult, MapsError> {
         let mut scan = Self::start(task, tables, flows)?;
         loop {
-            if let Some(result) = scan.step(tables, flows, tables.now()) {
+            if let Some(result) = scan.step(tables, flows, inquiries, tables.now()) {
                 return Ok(result);
             }
         }
     }
 }
 
-/// Decides which flows one step of a scan deletes, and collects what follows from that.
-struct DeletionRules<'a> {
+fn has_sent_fin(entry: FlowEntry) -> bool {
+    entry.is_assured() && entry.is_closed() && !entry.is_reset()
+}
+
+/// Returns whether a flow's client has sent a FIN, and this node would not see the backend's.
+fn may_be_half_closed(flow: &Flow) -> bool {
+    has_sent_fin(flow.entry) && !flow.record.binding.is_bound()
+}
+
+/// Decides which flows one step of a scan deletes or asks about, and collects what follows from that.
+struct FlowRules<'a> {
     task: &'a ScanTask,
     expiry: &'a FlowExpiry,
     fills: &'a BTreeMap<u16, u32>,
+    idle: &'a IdleConnections,
     snat: SnatExpiry<'a>,
     tables: RefCell<&'a mut MaglevTables>,
     resets: RefCell<Vec<Reset>>,
@@ -400,11 +451,79 @@ struct DeletionRules<'a> {
     has_expired_pickups: Cell<bool>,
 }
 
-impl DeletionRules<'_> {
+impl FlowRules<'_> {
     /// Returns whether an entry expires if it is redundant. Only then is its record read, which costs a cache miss.
     fn may_expire_early(&self, entry: FlowEntry) -> bool {
         FlowExpiry::is_in_doubt(entry)
             && entry.idle(self.snat.now) > self.expiry.idle_limit_s(entry, EntryNeed::Redundant)
+    }
+
+    /// Returns whether a flow is a TCP connection that a drain waits for, unless its client has closed it or vanished.
+    fn holds_up_drain(&self, flow: &Flow) -> bool {
+        let backend = flow.entry.backend();
+        let may_be_open =
+            may_be_half_closed(flow) || matches!(flow.state(), FlowState::Established | FlowState::Midstream);
+        may_be_open && self.task.draining.contains(&backend) && self.task.is_draining(BackendId(backend))
+    }
+
+    /// Returns why the client of a flow must be asked whether it still has the connection.
+    fn doubt(&self, flow: &Flow, inquiries: &Inquiries, maps: &impl ClusterTables) -> Option<Doubt> {
+        let task = self.task;
+        if self.snat.is_unanswered(flow) {
+            Some(Doubt::Unanswered)
+        } else if self.holds_up_drain(flow) {
+            Some(Doubt::Draining)
+        } else if may_be_half_closed(flow) {
+            let is_overdue = flow.entry.expired(&task.node.idle, self.snat.now) || inquiries.contains(flow);
+            let is_kept = is_overdue && task.need(flow, &mut self.tables.borrow_mut(), maps) != EntryNeed::Redundant;
+            (is_kept && !task.waits_for_peer(flow)).then_some(Doubt::Closing)
+        } else {
+            self.idle.doubt(flow.entry, self.snat.now)
+        }
+    }
+
+    /// Returns whether a client's response would change this node's entry. A crowded bucket assures no midstream pickup.
+    fn shows_responses(&self, flow: &Flow) -> bool {
+        let bucket = self.snat.flows.shared_bucket(flow.v6, flow.place.0);
+        self.task.has_previous_owner.get(self.task.slot(flow) as usize) == Some(&false)
+            && (flow.entry.is_assured() || bucket.is_some_and(|bucket| !bucket.is_half_assured()))
+    }
+
+    /// Asks about a flow, and acts on the finding. `None` unless the flow is in doubt and this node serves it.
+    fn inquire(
+        &self,
+        flow: &Flow,
+        inquiries: &mut Inquiries,
+        maps: &impl ClusterTables,
+        result: &mut ScanResult,
+    ) -> Option<Finding> {
+        let SnatExpiry { flows, now, .. } = self.snat;
+        let Some(doubt) = self.doubt(flow, inquiries, maps) else {
+            // The next connection from the same port inherits the record.
+            if flow.record.binding == Binding::HALF_CLOSED && self.task.serves(flow) {
+                flows.shared_record(flow.v6, flow.index())?.replace_binding(Binding::HALF_CLOSED, Binding::NONE);
+            }
+            return None;
+        };
+        if !self.task.serves(flow) {
+            return None;
+        }
+
+        let tickles = if doubt == Doubt::Unanswered { &mut result.unanswered } else { &mut result.idle };
+        let candidate = Candidate { flow, doubt, shows_responses: self.shows_responses(flow) };
+        let finding = inquiries.ask(candidate, tickles, now.into());
+        match finding {
+            // No packet can end it any more, and it would keep its port for hours.
+            Finding::Unresponsive if doubt == Doubt::Unanswered => result.resets.extend(self.snat.abort(flow)),
+            Finding::Unresponsive if may_be_half_closed(flow) && flow.entry.idle_s(now) > UNRESPONSIVE_CLOSE_S => {
+                flows.mark_as_reset(flow, now);
+            }
+            Finding::Open if may_be_half_closed(flow) => {
+                flows.shared_record(flow.v6, flow.index())?.replace_binding(Binding::NONE, Binding::HALF_CLOSED);
+            }
+            _ => {}
+        }
+        Some(finding)
     }
 
     /// Returns whether to delete an entry. `flow` is `None` if its record was not read.
@@ -412,9 +531,7 @@ impl DeletionRules<'_> {
         let task = self.task;
         let time = self.snat.now;
         match flow {
-            Some(flow) if SnatExpiry::applies_to(flow) => {
-                self.snat.is_over(flow, task.serves(flow), &mut self.resets.borrow_mut())
-            }
+            Some(flow) if SnatExpiry::applies_to(flow) => self.snat.is_over(flow, &mut self.resets.borrow_mut()),
             Some(flow) if self.snat.is_answered(flow) => true,
             _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
             Some(flow) if self.may_expire_early(entry) => {
@@ -427,7 +544,9 @@ impl DeletionRules<'_> {
             }
             _ => {
                 let is_over = is_over(entry, flow.map(|flow| &flow.record), &task.node.idle, time);
-                if is_over && task.is_pickup_on_draining_backend(entry) {
+                // A tickle assures the entry of an open connection.
+                let is_asked = |flow| self.holds_up_drain(flow) && task.serves(flow) && self.shows_responses(flow);
+                if is_over && task.is_pickup_on_draining_backend(entry) && !flow.is_some_and(is_asked) {
                     self.has_expired_pickups.set(true);
                 }
                 is_over

@@ -16,6 +16,7 @@ use redirector_tables::error::MapsError;
 use redirector_tables::flows::FlowCounts;
 use redirector_tables::scan_result::ScanResult;
 
+use super::inquiry::Inquiries;
 use super::scan::{FlowScan, ScanTask};
 use crate::maps::Maps;
 
@@ -106,6 +107,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
     let mut losses = Losses::read(maps);
     let mut claims_aged_at = Instant::now();
     let mut last_task = None;
+    let mut inquiries = Inquiries::default();
     while let Some(waiting) = shared.upgrade() {
         let mut state = waiting.lock();
         let task = state.task.take();
@@ -120,7 +122,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
             Some(last) => task.following(&last),
             None => task,
         });
-        match task.map(|task| scan(task, maps, shared)) {
+        match task.map(|task| scan(task, maps, &mut inquiries, shared)) {
             None => thread::park_timeout(LONGEST_PAUSE),
             Some(Ok(result)) => {
                 if let Some(result) = &result {
@@ -139,12 +141,17 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
 }
 
 /// Scans the flow tables once. Returns `None` if the agent ends.
-fn scan(task: ScanTask, maps: &Maps, shared: &Weak<Mutex<Shared>>) -> Result<Option<ScanResult>, MapsError> {
+fn scan(
+    task: ScanTask,
+    maps: &Maps,
+    inquiries: &mut Inquiries,
+    shared: &Weak<Mutex<Shared>>,
+) -> Result<Option<ScanResult>, MapsError> {
     let mut scan = FlowScan::start(task, maps, &maps.flows)?;
     let mut pause = Duration::ZERO;
     let mut woke_at = Instant::now();
     while let Some(shared) = shared.upgrade() {
-        if let Some(result) = scan.step(maps, &maps.flows, now()) {
+        if let Some(result) = scan.step(maps, &maps.flows, inquiries, now()) {
             return Ok(Some(result));
         }
         let is_urgent = shared.lock().is_urgent;

@@ -1,5 +1,5 @@
 //! Ends connections at both ends, also idle ones: those of a dead or fenced backend, and those that source NAT has
-//! given up.
+//! given up. Also asks whether idle connections [still exist](redirector_dataplane::flows::inquiry).
 //!
 //! A reset needs the exact sequence number (RFC 5961, section 3), which only source NAT tracks all the time. Otherwise each
 //! end is *tickled*, as in CTDB and Pacemaker's portblock. TCP responds to a SYN, and to a segment outside its window, with
@@ -31,8 +31,9 @@ use redirector_dataplane::maps::Maps;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::client_sequence::{ClientSequence, SequenceCell};
-use redirector_ebpf::tables::flow::FlowState;
+use redirector_ebpf::tables::flow::{FlowState, Timestamp};
 use redirector_ebpf::tables::path::kind;
+use redirector_ebpf::tables::snat::SequenceNumbers;
 use redirector_ebpf::tables::{LocalNode, Path, XdpInterface};
 use redirector_policy::backend::BackendId;
 use redirector_tables::address::ip;
@@ -51,6 +52,10 @@ const RESET_PAUSES_MS: [u64; 2] = [0, 600];
 
 /// Most connections that are tickled per millisecond. Their responses must not flood the nodes.
 const BURST: usize = 64;
+
+/// A keepalive acknowledges this much less than the backend has sent, since the client may lack the last data. Linux's
+/// firewall allows twice as much.
+const KEEPALIVE_ACK_LAG_BYTES: u32 = 1 << 15;
 
 /// Index of `lo` in every network namespace.
 const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
@@ -74,6 +79,8 @@ impl PendingResets {
 enum Segment {
     Rst(u32),
     Ack,
+    /// A keepalive in the name of the client. Its numbers let it pass the backend's firewall.
+    Keepalive(SequenceNumbers),
     Syn,
     SynAck,
 }
@@ -124,7 +131,10 @@ impl Tickler {
     /// The thread cannot start.
     pub fn start(directory: &FilePath, desired: &DesiredTables, backends: &[BackendId]) -> io::Result<PendingResets> {
         let (sender, returned) = mpsc::channel::<BackendId>();
-        Self::spawn(directory, desired, backends.iter().copied(), move |tickler, maps| {
+        if backends.is_empty() {
+            return Ok(PendingResets(sender));
+        }
+        Self::new(desired, backends.iter().copied()).run_in_thread(directory, move |tickler, maps| {
             // Also closed flows: a client that has got its reset has left an open connection on the backend.
             let flows = maps.flows.iter(&tickler.node.hash_key).filter(|flow| tickler.is_affected(flow));
             let mut connections: Vec<_> = flows.map(|flow| Connection::new(Reset { flow, numbers: None })).collect();
@@ -150,54 +160,91 @@ impl Tickler {
     /// # Errors
     /// The thread cannot start.
     pub fn reset(directory: &FilePath, desired: &DesiredTables, resets: Vec<Reset>) -> io::Result<()> {
+        if resets.is_empty() {
+            return Ok(());
+        }
         let backends: HashSet<BackendId> = resets.iter().map(|reset| BackendId(reset.flow.entry.backend())).collect();
-        Self::spawn(directory, desired, backends.into_iter(), move |tickler, maps| {
+        Self::new(desired, backends.into_iter()).run_in_thread(directory, move |tickler, maps| {
             let mut connections: Vec<_> = resets.into_iter().map(Connection::new).collect();
             tickler.send(&mut connections, &RESET_PAUSES_MS, maps)
         })
     }
 
-    /// Starts a thread that sends an ACK to the client of each flow. A client without that connection responds with a reset.
+    /// Starts a thread that asks whether connections still exist: the clients of `idle` ones, and both ends of `unanswered`
+    /// ones.
     ///
     /// # Errors
     /// The thread cannot start.
-    pub fn ask_clients(flows: Vec<Flow>) -> io::Result<()> {
-        if flows.is_empty() {
-            return Ok(());
-        }
-        worker::spawn("tickle", move || {
-            let mut sockets = Sockets::default();
-            for burst in flows.chunks(BURST) {
-                if let Err(error) = burst.iter().try_for_each(|flow| sockets.tickle_client(flow, Segment::Ack)) {
-                    return tracing::error!(%error, "cannot send tickle ACKs to idle clients");
-                }
-                thread::sleep(Duration::from_millis(1));
-            }
-        })?;
-        Ok(())
-    }
-
-    fn spawn(
+    pub fn ask(
         directory: &FilePath,
         desired: &DesiredTables,
-        backends: impl Iterator<Item = BackendId>,
-        run: impl FnOnce(&Self, &Maps) -> Result<()> + Send + 'static,
+        idle: Vec<Flow>,
+        unanswered: Vec<Flow>,
     ) -> io::Result<()> {
+        if idle.is_empty() && unanswered.is_empty() {
+            return Ok(());
+        }
+        let tickler = Self::new(desired, unanswered.iter().map(|flow| BackendId(flow.entry.backend())));
+        let LocalNode { hash_key, snat_sources, .. } = &desired.node;
+        let places: Vec<_> =
+            unanswered.iter().map(|flow| flow.port_place(hash_key, snat_sources, &desired.registry)).collect();
+        tickler.run_in_thread(directory, move |tickler, maps| {
+            let mut sockets = Sockets::default();
+            for (burst, places) in unanswered.chunks(BURST).zip(places.chunks(BURST)) {
+                burst
+                    .iter()
+                    .zip(places)
+                    .try_for_each(|(flow, place)| tickler.ask_backend(flow, *place, maps, &mut sockets))?;
+                thread::sleep(Duration::from_millis(1));
+            }
+            for burst in unanswered.chunks(BURST).chain(idle.chunks(BURST)) {
+                burst.iter().try_for_each(|flow| tickler.ask_client(flow, maps, &mut sockets))?;
+                thread::sleep(Duration::from_millis(1));
+            }
+            Ok(())
+        })
+    }
+
+    /// `place` is that of the flow's source port.
+    fn ask_backend(&self, flow: &Flow, place: Option<u32>, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
+        let ports = maps.flows.ports(&self.node.hash_key, &self.node.idle, now());
+        let numbers = place.and_then(|place| ports.numbers_of(flow, place));
+        self.tickle_backend(flow, numbers.map_or(Segment::Ack, Segment::Keepalive), maps, sockets)
+    }
+
+    fn ask_client(&self, flow: &Flow, maps: &Maps, sockets: &mut Sockets) -> io::Result<()> {
+        let hash = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6);
+        // The response makes the flow look busy. That must not keep the port's next connection on a draining backend.
+        if flow.entry.is_closed()
+            && let Some(cell) = maps.path_health.sequence_cell(SequenceCell::index(hash))
+        {
+            let (last_data, next) = cell.load(hash).map_or((0, 0), |known| (known.last_data, known.next));
+            let seen_at_s = Timestamp::at(now()).seconds as u32;
+            cell.store(hash, ClientSequence { last_data, next, seen_at_s, has_ended: true });
+        }
+        // A masquerading router responds to a plain ACK with a RST of its own, although its client has the connection.
+        sockets.tickle_client(flow, Segment::SynAck)
+    }
+
+    fn new(desired: &DesiredTables, backends: impl Iterator<Item = BackendId>) -> Self {
         let registry = &desired.registry;
         let mut paths = HashMap::new();
         for backend in backends {
             let ids = registry.backends.get(&backend.0).into_iter().flat_map(|backend| backend.paths);
             paths.insert(backend, ids.filter_map(|id| registry.paths.get(&id).copied()).collect());
         }
-        if paths.is_empty() {
-            return Ok(());
-        }
+        Self { node: desired.node, paths, interfaces: desired.interfaces.clone() }
+    }
 
+    fn run_in_thread(
+        self,
+        directory: &FilePath,
+        run: impl FnOnce(&Self, &Maps) -> Result<()> + Send + 'static,
+    ) -> io::Result<()> {
         let directory = directory.to_owned();
-        let tickler = Self { node: desired.node, paths, interfaces: desired.interfaces.clone() };
         worker::spawn("tickle", move || {
-            if let Err(error) = Maps::open(&directory).map_err(Into::into).and_then(|maps| run(&tickler, &maps)) {
-                tracing::error!("cannot reset idle connections: {error:#}");
+            if let Err(error) = Maps::open(&directory).map_err(Into::into).and_then(|maps| run(&self, &maps)) {
+                tracing::error!("cannot tickle or reset idle connections: {error:#}");
             }
         })?;
         Ok(())
@@ -283,18 +330,29 @@ impl Sockets {
         let client = flow.source();
         let socket = match if client.is_ipv6() { &mut self.v6 } else { &mut self.v4 } {
             Some(socket) => socket,
-            // With `IPPROTO_RAW`, the sender writes the IP header.
-            none => none.insert(Socket::new(Domain::for_address(client), Type::RAW, Some(libc::IPPROTO_RAW.into()))?),
+            none => none.insert(raw_socket(client)?),
         };
         let addresses = FrameAddresses::over(&Path::default(), 0, flow.destination().ip(), client.ip());
         let frame = tickle(&addresses, flow.destination().port(), client.port(), segment);
         let to = SocketAddr::new(client.ip(), 0).into();
+        let packet = &frame[ETHERNET_HEADER_BYTES..];
+        let mut sent = socket.send_to_with_flags(packet, &to, libc::MSG_DONTWAIT);
+        // Tickles for vanished neighbours fill the socket's buffer while they wait for ARP. Live clients must get theirs.
+        if sent.as_ref().is_err_and(|error| matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))) {
+            *socket = raw_socket(client)?;
+            sent = socket.send_to_with_flags(packet, &to, libc::MSG_DONTWAIT);
+        }
         // A client without a route must not stop the others.
-        if let Err(error) = socket.send_to_with_flags(&frame[ETHERNET_HEADER_BYTES..], &to, libc::MSG_DONTWAIT) {
+        if let Err(error) = sent {
             tracing::debug!(%client, %error, "cannot send a tickle ACK");
         }
         Ok(())
     }
+}
+
+/// Opens a socket on which the sender writes the IP header.
+fn raw_socket(client: SocketAddr) -> io::Result<Socket> {
+    Socket::new(Domain::for_address(client), Type::RAW, Some(libc::IPPROTO_RAW.into()))
 }
 
 /// Returns the address of a service, as the end of a path sees it.
@@ -311,6 +369,12 @@ fn tickle(addresses: &FrameAddresses, source_port: u16, destination_port: u16, s
     let header = match segment {
         Segment::Rst(sequence) => TcpHeader { rst: true, ..TcpHeader::new(source_port, destination_port, sequence, 0) },
         Segment::Ack => TcpHeader { ack: true, ..plain },
+        Segment::Keepalive(numbers) => TcpHeader {
+            ack: true,
+            sequence_number: numbers.client.wrapping_sub(1),
+            acknowledgment_number: numbers.backend.wrapping_sub(KEEPALIVE_ACK_LAG_BYTES),
+            ..plain
+        },
         Segment::Syn => TcpHeader { syn: true, ..plain },
         Segment::SynAck => TcpHeader { syn: true, ack: true, ..plain },
     };

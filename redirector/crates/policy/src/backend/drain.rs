@@ -275,9 +275,7 @@ impl DrainStatus {
             return format!("its flows are not counted yet by {}", unreported.join(", "));
         }
         let mut text = match self.flows {
-            0 if self.is_empty => {
-                "no active flow left; without source NAT, an idle half-closed connection looks closed".to_owned()
-            }
+            0 if self.is_empty => "no active flow left, and no idle client responds".to_owned(),
             0 => "no flow found".to_owned(),
             1 => "1 flow left".to_owned(),
             many => format!("{many} flows left"),
