@@ -9,9 +9,10 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::read;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
-use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::flow::{FlowState, WAYS};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::{Service, option};
+use redirector_ebpf::tables::snat::Phase;
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::word;
@@ -21,14 +22,24 @@ use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::names::{protocol, state};
+use super::names::{HALF_CLOSED, protocol, state};
 use super::{LocalMaps, Names, Source};
 use crate::api::Problem;
 use crate::api::types::optional_text;
 
 /// Names of the states of flows.
-const STATES: [&str; 8] =
-    ["syn-sent", "handshake", "established", "closing", "udp-stream", "udp-new", "midstream", "other"];
+const STATES: [&str; 10] = [
+    "syn-sent",
+    "handshake",
+    "established",
+    HALF_CLOSED,
+    "closing",
+    "closed",
+    "udp-stream",
+    "udp-new",
+    "midstream",
+    "other",
+];
 
 /// Flows in a page unless the client asks for another number.
 const PAGE_DEFAULT: usize = 1000;
@@ -249,6 +260,15 @@ impl FlowReader {
         Ok(stateless.into_iter().filter(|name| filter.service.as_ref().is_none_or(|wanted| wanted == name)).collect())
     }
 
+    /// Returns whether source NAT on this node has seen only the client's FIN.
+    fn awaits_backend_fin(&self, flow: &TrackedFlow) -> bool {
+        let LocalMaps { maps, names, node, .. } = &self.local;
+        let Some(place) = flow.port_place(&node.hash_key, &node.snat_sources, &names.registry) else { return false };
+        let claim = maps.flows.ports(&node.hash_key, &node.idle, self.now).state_of(flow, place);
+        flow.state() == FlowState::Established
+            && claim.is_some_and(|claim| claim.phase().answered() == Phase::CLIENT_FIN)
+    }
+
     /// Formats a flow. Returns `None` if its backend was removed in the meantime.
     fn describe(&self, flow: &TrackedFlow) -> Option<Flow> {
         let node = &self.local.node;
@@ -274,7 +294,7 @@ impl FlowReader {
             path: backend.rank,
             owner: self.nodes[usize::from(owner)].clone(),
             slot,
-            state: state(flow.entry).to_owned(),
+            state: if self.awaits_backend_fin(flow) { HALF_CLOSED } else { state(flow) }.to_owned(),
             assured: flow.entry.is_assured(),
             // The timestamp of an assured entry has whole seconds, so it may be older than the flow. That of another
             // entry wraps after 8 s, but is never refreshed.

@@ -7,12 +7,14 @@ use redirector_dataplane::maps::Maps;
 use redirector_ebpf::packet::headers::Mac;
 use redirector_ebpf::packet::protocol as number;
 use redirector_ebpf::tables::BackendState;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
+use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::path::{RESOLVED, kind as path_kind};
 use redirector_ebpf::tables::service::{echo as echo_action, unmatched as default_action};
+use redirector_ebpf::tables::snat::Binding;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
+use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 
 /// The next hop of a backend on this node.
@@ -132,12 +134,18 @@ pub(crate) fn protocol(protocol: u8) -> &'static str {
     }
 }
 
+/// The state of a connection whose client has sent a FIN, and is known to wait for more data.
+pub(super) const HALF_CLOSED: &str = "half-closed";
+
 /// Returns the name of a flow's state.
-pub(crate) fn state(entry: FlowEntry) -> &'static str {
+pub(crate) fn state(flow: &Flow) -> &'static str {
+    let entry = flow.entry;
     match entry.state() {
         FlowState::Midstream if entry.is_handshake_only() => "handshake",
         FlowState::SynSent => "syn-sent",
         FlowState::Established => "established",
+        FlowState::Closing if entry.is_reset() || flow.record.binding.is_finished() => "closed",
+        FlowState::Closing if flow.record.binding == Binding::HALF_CLOSED => HALF_CLOSED,
         FlowState::Closing | FlowState::Reset => "closing",
         FlowState::UdpStream => "udp-stream",
         FlowState::UdpNew => "udp-new",

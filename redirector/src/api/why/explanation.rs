@@ -166,7 +166,7 @@ impl Explanation {
 fn known_flow(tables: &MemoryTables, names: &Names, flow: &Flow) -> KnownFlow {
     let entry = flow.entry;
     KnownFlow {
-        state: state(entry).to_owned(),
+        state: state(flow).to_owned(),
         assured: entry.is_assured(),
         idle_s: entry.is_assured().then(|| entry.idle(tables.now())),
         backend: names.backend_if(entry.backend()),

@@ -57,7 +57,7 @@ fn flow_entry(decoder: &Decoder, flow: &Flow) -> Entry {
     // The stamp of an entry that is not assured wraps after 8 s, so its age is shown. No packet has refreshed it.
     let idle_s = if flow.entry.is_assured() { flow.entry.idle(now()).min(age_s(flow)) } else { age_s(flow) };
     entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
-        backend: decoder.names.backend_if(flow.entry.backend()), state: state(flow.entry), idle_s: idle_s,
+        backend: decoder.names.backend_if(flow.entry.backend()), state: state(flow), idle_s: idle_s,
         assured: flow.entry.is_assured(), ambiguous: flow.entry.ambiguous().then_some(true),
         service: decoder.names.service(flow.record.service), age_s: age_s(flow),
         snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version,
