@@ -4,6 +4,7 @@ mod backups;
 mod by_name;
 mod dead;
 mod drains;
+mod half_closed;
 mod new_flows;
 mod recovery;
 mod removed;
