@@ -32,6 +32,8 @@ pub(crate) struct Cell {
     pub(crate) has_nat: bool,
     /// The required state of flow table and slots.
     pub(crate) table: Table,
+    /// Whether the flow table gets its full size only after the flows have opened.
+    pub(crate) opens_before_growth: bool,
     /// The numbers of flows to measure.
     pub(crate) flows: &'static [u64],
     /// The time that it may take with [`SOME_FLOWS`], as a ratio to [`STATELESS`]. Packets that come only once in a
@@ -45,7 +47,7 @@ pub(crate) struct Cell {
 pub(crate) const SOME_FLOWS: u64 = 10_000;
 
 /// A TCP packet of a client, or a backend's SYN-ACK.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Segment {
     Syn,
     SynAck,
@@ -74,7 +76,9 @@ pub(crate) enum Table {
     Empty,
     /// The flow table has all flows of the cell.
     Known,
-    /// The same with source NAT: each flow has a port.
+    /// The same, but another node owns them.
+    Replicas,
+    /// As `Known`, with source NAT: each flow has a port.
     Bound,
     /// The flows are older than their service's last change: the flow table has picked them up without a SYN.
     Older,
@@ -103,6 +107,7 @@ const fn single(name: &'static str, port: u16, table: Table) -> Cell {
         segments: &[Ack],
         has_nat: false,
         table,
+        opens_before_growth: false,
         flows: &[SOME_FLOWS],
         target: None,
         reason: Reason::Served,
@@ -130,7 +135,9 @@ pub(crate) const ALL: &[Cell] = &[
     Cell { v6: true, ..cell("stateless-ip6ip6", 83, Table::Empty) },
     Cell { segments: &[Syn], ..cell("stateless-syn", 80, Table::Empty) },
     cell("stateful-l2", 84, Table::Known),
-    cell("stateful-ipip", 85, Table::Known).within(3.5),
+    cell("stateful-ipip", 85, Table::Known).within(1.4),
+    single("stateful-replica", 85, Table::Replicas).within(1.4),
+    Cell { opens_before_growth: true, ..single("stateful-before-growth", 85, Table::Known) },
     Cell { segments: &[Syn], ..cell("stateful-new", 84, Table::Others) },
     Cell { reason: Reason::Forwarded, ..cell("stateful-forward", 84, Table::Elsewhere) },
     Cell { earlier: &[Syn], ..single("stateful-first-ack", 85, Table::Others) },
@@ -147,8 +154,9 @@ pub(crate) const ALL: &[Cell] = &[
     single("listed-clients", 94, Table::Empty).within(1.3),
     Cell { has_nat: true, ..cell("stateless-nat", 86, Table::Empty) },
     Cell { has_nat: true, reason: Reason::NatReply, ..cell("nat-reply", 8080, Table::Empty) }.within(2.0),
-    SNAT_REQUEST.within(3.0),
-    SNAT_REPLY.within(3.0),
+    SNAT_REQUEST.within(2.5),
+    SNAT_REPLY.within(2.5),
+    Cell { name: "snat-before-growth", opens_before_growth: true, ..SNAT_REQUEST },
     Cell { reason: Reason::Delivered, ..single("backend-on-this-node", THIS_NODE, Table::Empty) }.within(1.3),
     single("backend-on-other-node", OTHER_NODE, Table::Empty).within(1.3),
     Cell { tags: 1, ..cell("tagged-stateless-l2", 89, Table::Empty) },

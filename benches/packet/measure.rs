@@ -1,12 +1,12 @@
 //! Runs slices: a number of packets through a program under the wrapper, with their time.
 
-use std::fs;
-use std::io;
+use std::time::Duration;
+use std::{io, thread};
 
 use anyhow::{Context as _, Result, ensure};
+use aya::Ebpf;
 use aya::maps::{Array, MapData, ProgramArray};
 use aya::programs::{ProgramFd, TestRun as _, TestRunOptions, Xdp};
-use aya::{Ebpf, EbpfLoader};
 use lab::bench::machine::{Slices, disturbances, undisturbed};
 use lab::bench::rows::host_error;
 use redirector_base::real_time;
@@ -16,6 +16,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::cells::{Cell, SNAT_REPLY, SNAT_REQUEST, SOME_FLOWS, STATELESS, Segment, Table, Varies};
 use crate::node::Node;
+use crate::programs;
 
 /// Packets of one slice.
 const SLICE: u32 = 100_000;
@@ -26,6 +27,9 @@ const BURST: u32 = 20_000;
 /// At most one in this many known flows may be untracked because its bucket is full. With a million flows, this happens
 /// to one in 25 of the last ones, and a slice may consist of these.
 const FULL_BUCKET_SHARE: u64 = 20;
+
+/// After this time, a flow has its replicas, and they are old enough to serve from.
+pub(crate) const REPLICA_AGE: Duration = Duration::from_secs(3);
 
 /// The wrapper, the floor, and the node.
 pub(crate) struct Bench {
@@ -42,12 +46,6 @@ pub(crate) struct Bench {
     slices: Slices,
     /// Bursts during which the hypervisor or another thread took the CPU.
     disturbed_bursts: u64,
-}
-
-pub(crate) fn load(ebpf: &mut Ebpf, name: &'static str) -> Result<ProgramFd> {
-    let program: &mut Xdp = ebpf.program_mut(name).with_context(|| format!("no program {name}"))?.try_into()?;
-    program.load().with_context(|| format!("load {name}"))?;
-    Ok(program.fd()?.try_clone()?)
 }
 
 /// Pins this thread to one CPU until dropped.
@@ -81,11 +79,10 @@ impl Drop for Pinned {
 impl Bench {
     /// Loads the benchmark's programs for a node.
     pub(crate) fn of(node: Node) -> Result<Self> {
-        let object = fs::read(xtask::build::bpf_object(xtask::ebpf::BENCH_OBJECT)?)?;
-        let mut ebpf = EbpfLoader::new().load(&object)?;
-        load(&mut ebpf, "bench_wrapper")?;
-        let floor = load(&mut ebpf, "bench_floor")?;
-        let nothing = load(&mut ebpf, "bench_return")?;
+        let mut ebpf = programs::open()?;
+        programs::load(&mut ebpf, "bench_wrapper")?;
+        let floor = programs::load(&mut ebpf, "bench_floor")?.fd()?.try_clone()?;
+        let nothing = programs::load(&mut ebpf, "bench_return")?.fd()?.try_clone()?;
         let program: &Xdp = node.ebpf.program("redirector").context("no program redirector")?.try_into()?;
         let program = program.fd()?.try_clone()?;
         let measured = ProgramArray::try_from(ebpf.take_map("MEASURED").context("no map MEASURED")?)?;
@@ -119,17 +116,35 @@ impl Bench {
         }
         self.node.expect_replies(cell.has_nat)?;
         self.node.sweep(true);
+
+        if !cell.opens_before_growth {
+            self.node.grow()?;
+        }
+        self.open(cell, flows)?;
+        self.node.grow()?;
+
+        if cell.table == Table::Replicas {
+            self.node.own_slots(2)?;
+            thread::sleep(REPLICA_AGE);
+        }
+        Ok(())
+    }
+
+    /// Opens the flows that the table must have for a cell.
+    fn open(&mut self, cell: &Cell, flows: u64) -> Result<()> {
         let segments: &[Segment] = match cell.table {
             // Open each flow with a SYN and send more packets after a pause, so that all flows are assured. Midstream
             // flows would become assured only after 4 s, and fill half of a bucket at most.
-            Table::Known | Table::Others | Table::Shared => &[Segment::Syn, Segment::Ack, Segment::Ack],
+            Table::Known | Table::Replicas | Table::Others | Table::Shared => {
+                &[Segment::Syn, Segment::Ack, Segment::Ack]
+            }
             Table::Bound => return self.bind(flows),
             Table::Older => &[Segment::Ack],
             Table::Empty | Table::Elsewhere => &[],
         };
         for segment in segments {
             self.run_packets(self.run_of(&cell.with(segment), flows, 0), (flows * 4).max(1_000))?;
-            std::thread::sleep(std::time::Duration::from_millis(3));
+            thread::sleep(Duration::from_millis(3));
         }
         self.node.read_events();
         Ok(())

@@ -33,6 +33,9 @@ pub(crate) const CLIENT_MAC: [u8; 6] = [2, 0, 0, 0, 9, 9];
 /// MAC address of the node.
 pub(crate) const NODE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
+/// The replica lease must outlast a slice.
+const LEASE_NS: u64 = 1_000_000_000;
+
 /// A pin directory that is removed with this value.
 pub(crate) struct Pins(PathBuf);
 
@@ -116,6 +119,13 @@ impl Node {
         Ok(Self { maps, desired, ebpf, directory, events, events_read: 0, _pins: pins })
     }
 
+    /// Gives the flow tables their full size, as the agent does when they fill.
+    pub(crate) fn grow(&self) -> Result<()> {
+        self.maps.flows.grow_fully(&self.desired.table_needs)?;
+        self.maps.flows.update_filters(self.maps.flows.layouts());
+        Ok(())
+    }
+
     /// Spreads the slots over all members of the configuration.
     pub(crate) fn share_slots(&mut self) -> Result<()> {
         let table = batch::new_array(&self.desired.slots, "SLOTS")?;
@@ -134,9 +144,11 @@ impl Node {
         Ok(self.maps.node.set(0, LocalNode { has_nat: has_nat.into(), ..self.desired.node }, 0)?)
     }
 
-    /// Stores the current time, as the kernel timer does every millisecond.
+    /// Stores the current time, as the kernel timer does every millisecond, and renews the replica lease, as the
+    /// agent does.
     pub(crate) fn tick(&self) {
         self.maps.liveness.timer_state().tick(now());
+        self.maps.liveness.local_status().replica_lease_until.store(now() + LEASE_NS);
     }
 
     /// The counter of a reason.
@@ -166,8 +178,6 @@ fn fill(directory: &Path, config: &Config, interface: u32) -> Result<(Maps, Desi
     let mut maps = Maps::open(directory)?;
     let desired = desired::compile(config, [7; 16], &links, maps.registry()?)?;
     install::install(&mut maps, &desired)?;
-    maps.flows.grow_fully(&desired.table_needs)?;
-    maps.flows.update_filters(maps.flows.layouts());
     maps.liveness.local_status().synced_at.store(LocalStatus::SYNCED_LONG_AGO);
     for (id, hop) in &desired.neighbours {
         let [high, low] = (*id as u16).to_be_bytes();

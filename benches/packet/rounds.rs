@@ -20,10 +20,12 @@ pub(crate) struct Measurement {
     ns_median: f64,
     floor_ns_median: f64,
     wrapper_ns_median: f64,
-    /// Time without the wrapper.
+    /// Time without the wrapper, in the round with the median ratio to a stateless packet.
     net_ns_median: f64,
-    /// The same in stateless packets.
-    packets_median: f64,
+    /// The same for a stateless packet in that round.
+    stateless_ns_median: f64,
+    /// The ratio of these two.
+    packets: Ratios,
     #[serde(flatten)]
     ratios: Ratios,
     #[serde(flatten)]
@@ -35,7 +37,7 @@ pub(crate) struct Measurement {
 }
 
 /// Nanoseconds per packet, by round.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) struct Rounds {
     own: Vec<f64>,
     floor: Vec<f64>,
@@ -58,24 +60,22 @@ impl Rounds {
             measured.own.push(bench.cell(cell, flows)?);
             let wrapper = bench.wrapper(cell, flows)?;
             measured.wrapper.push(packets * wrapper);
-            measured.stateless.push(bench.stateless(cell)? - wrapper);
+            measured.stateless.push((bench.stateless(cell)? - wrapper).round());
         }
         measured.disturbance = meter.disturbance();
         measured.slices = bench.slices();
         Ok(measured)
     }
 
-    /// Adds the time on a second node, for the packets that do not enter a cluster of this size at their owner.
-    pub(crate) fn with_hop(&self, second: &Self, nodes: u64) -> Self {
-        let share = 1.0 - 1.0 / nodes as f64;
-        let own = self.own.iter().zip(&second.own).map(|(own, hop)| own + share * hop).collect();
-        let wrapper = self.wrapper.iter().zip(&second.wrapper).map(|(own, hop)| own + share * hop).collect();
-        Self { own, wrapper, ..self.clone() }
-    }
-
     /// Returns the figures. The target is a number of stateless packets.
     pub(crate) fn row(&self, cell: &str, flows: u64, target: Option<f64>) -> Measurement {
-        let net = self.own.iter().zip(&self.wrapper).map(|(own, wrapper)| (own - wrapper).max(0.0));
+        let net: Vec<f64> =
+            self.own.iter().zip(&self.wrapper).map(|(own, wrapper)| (own - wrapper).max(0.0).round()).collect();
+        // The machine's speed varies, so two separate medians could be from a slow and from a fast round.
+        let mut pairs: Vec<(f64, f64)> = net.iter().copied().zip(self.stateless.iter().copied()).collect();
+        pairs.sort_by(|one, other| (one.0 / one.1).total_cmp(&(other.0 / other.1)));
+        let (net_ns, stateless_ns) = pairs[(pairs.len() - 1) / 2];
+
         Measurement {
             cell: cell.to_owned(),
             flows,
@@ -83,12 +83,13 @@ impl Rounds {
             ns_median: median(self.own.clone()),
             floor_ns_median: median(self.floor.clone()),
             wrapper_ns_median: median(self.wrapper.clone()),
-            net_ns_median: median(net.clone()),
-            packets_median: median(net.zip(&self.stateless).map(|(net, stateless)| net / stateless)),
-            ratios: Ratios::of(self.own.iter().zip(&self.floor).map(|(own, floor)| own / floor)),
+            net_ns_median: net_ns,
+            stateless_ns_median: stateless_ns,
+            packets: Ratios { ratio_median: net_ns / stateless_ns, ..Ratios::between(&net, &self.stateless) },
+            ratios: Ratios::between(&self.own, &self.floor),
             disturbance: self.disturbance,
             slices: self.slices,
-            targets: target.map(|target| ("packets_median", target)).into_iter().collect(),
+            targets: target.map(|target| ("packets.ratio_median", target)).into_iter().collect(),
         }
     }
 }

@@ -58,9 +58,8 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
         let bench = load(&Size { nodes, ..Size::LEAST })?;
         let mut point = Point { bench, axis: "nodes", count: nodes, rounds, rows };
         point.measure(&cell("stateless", 81, Table::Empty), FLOWS)?;
-        let at_owner = point.measure(&cell("stateful", 84, Table::Known), FLOWS)?;
-        let entering = point.measure(&cell("stateful, entering", 84, Table::Shared), FLOWS)?;
-        point.add(entering.with_hop(&at_owner, nodes).row("stateful, whole cluster", FLOWS, None))?;
+        point.measure(&cell("stateful", 84, Table::Known), FLOWS)?;
+        point.measure(&cell("stateful, entering", 84, Table::Shared), FLOWS)?;
     }
     Ok(())
 }
@@ -80,13 +79,9 @@ struct Point<'a> {
 }
 
 impl Point<'_> {
-    fn measure(&mut self, cell: &Cell, flows: u64) -> Result<Rounds> {
+    fn measure(&mut self, cell: &Cell, flows: u64) -> Result<()> {
         let rounds = Rounds::measure(&mut self.bench, cell, flows, self.rounds)?;
-        self.add(rounds.row(cell.name, flows, None))?;
-        Ok(rounds)
-    }
-
-    fn add(&mut self, measurement: Measurement) -> Result<()> {
+        let measurement = rounds.row(cell.name, flows, None);
         let memory_bytes = memory(self.bench.directory())?;
         self.rows.push(&Row { axis: self.axis, count: self.count, memory_bytes, measurement })
     }

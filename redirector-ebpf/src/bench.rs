@@ -35,4 +35,43 @@ pub struct Run {
     pub pad: u32,
 }
 
-crate::tables::no_padding! { Run = 96 + 64 + 16 }
+/// Frames in one poll of the model's NIC. They must fit into one UDP datagram, also at full size.
+pub const POLL_FRAMES: usize = 40;
+
+/// Length of the headers of the model's frames: Ethernet, IPv4, and TCP with timestamps.
+pub const FRAME_HEADERS: usize = 14 + 20 + 32;
+
+/// The TCP timestamp that distinguishes the model's frames from the other traffic of a lab.
+pub const FRAME_MARK: u32 = 0x5aa5_c33c;
+
+/// A packet that has reached the sink.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub struct Captured {
+    /// Its headers, with room for those of IPIP.
+    pub headers: [u8; FRAME_HEADERS + 20],
+    /// Number of frames that TSO would make of it.
+    pub frames: u16,
+    /// Its length in bytes.
+    pub len: u32,
+}
+
+/// What became of the frames of one poll.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub struct Poll {
+    /// Monotonic nanoseconds when the last frame was in the node's receive ring.
+    pub started: u64,
+    /// Number of frames that a node has forwarded to another node.
+    pub hops: u32,
+    /// Number of packets that have reached the sink.
+    pub packets: u32,
+    /// The first of these packets.
+    pub captured: [Captured; POLL_FRAMES],
+}
+
+crate::tables::no_padding! {
+    Run = 96 + 64 + 16,
+    Captured = 86 + 2 + 4,
+    Poll = 16 + POLL_FRAMES * size_of::<Captured>(),
+}

@@ -25,7 +25,7 @@ fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
 static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";
 
 #[cfg(target_arch = "bpf")]
-mod live;
+mod nic;
 
 #[cfg(target_arch = "bpf")]
 mod programs {
@@ -77,7 +77,7 @@ mod programs {
 
     /// Writes the template into the packet, with the next source.
     #[inline(always)]
-    pub(crate) fn write(ctx: &XdpContext, run: &Run) -> Option<()> {
+    fn write(ctx: &XdpContext, run: &Run) -> Option<()> {
         let start = ctx.data();
         if start + TEMPLATE > ctx.data_end() {
             return None;

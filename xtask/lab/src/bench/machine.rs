@@ -52,7 +52,7 @@ pub struct Slices {
 }
 
 /// Returns the clock ticks that the hypervisor has given to other guests.
-pub fn stolen() -> u64 {
+fn stolen() -> u64 {
     CpuTime::now().map_or(0, |time| time.stolen)
 }
 

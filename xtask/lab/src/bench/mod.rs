@@ -31,7 +31,7 @@ use xtask::step;
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Measurements to run, at full length. Default: the main parts of the first three, in under 5 minutes
+    /// Measurements to run, at full length. Default: the main parts of the first four, in about 8 minutes
     #[arg(value_enum, value_name = "NAME")]
     names: Vec<Name>,
     /// Run all measurements, most of them in their short version
@@ -40,14 +40,15 @@ pub struct Args {
     /// Run the short version of the named measurements, with fewer rounds and steps
     #[arg(long, requires = "names")]
     short: bool,
-    /// Rounds of `packet` and `compare`, and deaths of `host-death`
+    /// Rounds of `packet`, `nic` and `compare`, and deaths of `host-death`
     #[arg(long, value_name = "N")]
     rounds: Option<NonZeroUsize>,
     /// Measure the release build. It takes long to compile, and has the same XDP program
     #[arg(long)]
     release: bool,
-    /// Write the guide "Benchmarks", its plots and the figures of the README from the results
-    #[arg(long, conflicts_with = "names")]
+    /// Write the guide "Benchmarks", its plots and the figures of the README from the results. With names, run them as
+    /// the page needs them, and keep the other published results
+    #[arg(long)]
     publish: bool,
     /// Write the results to this file. Default: bench.json in the target directory
     #[arg(long, value_name = "FILE")]
@@ -58,7 +59,7 @@ pub struct Args {
     /// Read the results from this file instead of measuring
     #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "all", "json"])]
     from: Option<PathBuf>,
-    /// Only cells whose name starts with this. May be repeated
+    /// Only cells whose name starts with this, and only such balancers of `nic`. May be repeated
     #[arg(long = "cell", value_name = "NAME", help_heading = "Options of packet")]
     cells: Vec<String>,
     /// Only this number of flows
@@ -75,12 +76,12 @@ pub struct Args {
 enum Name {
     /// Time per packet of the loaded program.
     Packet,
+    /// CPU time for a frame in a model of a NIC, beside nftables, IPVS and plain routing.
+    Nic,
     /// Real clients and servers behind Redirector and other balancers.
     Compare,
     /// Gap and broken connections when the VIP holder dies, beside keepalived.
     HostDeath,
-    /// Packets per second over a veth pair, beside a minimal program and nftables DNAT.
-    Forward,
     /// Replicated flows per second, replication lag, and bytes per flow.
     Replicate,
     /// Time per packet, and memory, by number of flows, services, backends and nodes.
@@ -110,13 +111,13 @@ enum Scope {
 }
 
 /// The measurements that answer the three questions.
-const OVERVIEW: [Name; 3] = [Name::Packet, Name::Compare, Name::HostDeath];
+const OVERVIEW: [Name; 4] = [Name::Packet, Name::Nic, Name::Compare, Name::HostDeath];
 
 impl Name {
     /// Returns the cargo bench that contains it, if any.
     fn bench(self) -> Option<&'static str> {
         match self {
-            Self::Packet | Self::Forward | Self::Scale => Some("packet"),
+            Self::Packet | Self::Nic | Self::Scale => Some("packet"),
             Self::Replicate | Self::Sites | Self::Cpu | Self::Soak => Some("agents"),
             Self::Failover | Self::Compare | Self::HostDeath | Self::SnatDeath | Self::Standby => None,
         }
@@ -131,9 +132,9 @@ impl Args {
 
     fn scope(&self, name: Name) -> Scope {
         // With `--all`, the screen must have as many rounds as without.
-        if self.short || (self.all && name != Name::Packet) {
+        if self.short || (self.all && !matches!(name, Name::Packet | Name::Nic)) {
             Scope::Short
-        } else if self.all || !self.names.is_empty() {
+        } else if self.all || !(self.names.is_empty() || self.publish) {
             Scope::Full
         } else {
             Scope::Overview
@@ -144,14 +145,15 @@ impl Args {
     fn for_bench(&self, name: Name) -> Vec<String> {
         let mut arguments = vec![name_of(name)];
         match self.scope(name) {
-            Scope::Overview => {
+            Scope::Overview if name == Name::Packet => {
                 arguments.push(format!("--flows={}", report::FLOWS));
                 arguments.extend(report::PACKETS.map(|packet| format!("--cell={}", packet.cell)));
             }
-            Scope::Short => arguments.push("--short".to_owned()),
+            Scope::Overview if name == Name::Nic => {}
+            Scope::Overview | Scope::Short => arguments.push("--short".to_owned()),
             Scope::Full => {}
         }
-        if name == Name::Packet {
+        if matches!(name, Name::Packet | Name::Nic) {
             arguments.extend(self.cells.iter().map(|cell| format!("--cell={cell}")));
             arguments.extend(self.flows.iter().map(|flows| format!("--flows={flows}")));
             arguments.extend(self.rounds.map(|rounds| format!("--rounds={rounds}")));
@@ -204,7 +206,11 @@ pub fn command(args: Args) -> Result<()> {
 
     if args.publish {
         println!();
-        report::publish(&results, step::workspace())?.iter().for_each(|file| println!("wrote {file}"));
+        let mut published = results.clone();
+        if !args.names.is_empty() {
+            published.complete_from(Results::read(&step::workspace().join(report::RESULTS))?);
+        }
+        report::publish(&published, step::workspace())?.iter().for_each(|file| println!("wrote {file}"));
     }
     if let Some(earlier) = &earlier {
         let worse = results.compare(earlier);
@@ -216,7 +222,7 @@ pub fn command(args: Args) -> Result<()> {
 /// Runs the selected measurements, and saves the results after each. Continues after a failure.
 fn measure_all(args: &Args) -> Result<Results> {
     let names = args.selected();
-    if names.iter().any(|name| matches!(name, Name::Failover | Name::Compare | Name::HostDeath)) {
+    if names.iter().any(|name| matches!(name, Name::Nic | Name::Failover | Name::Compare | Name::HostDeath)) {
         setup::install_programs(Purpose::Bench)?;
     }
     let profile = if args.release { Profile::Release } else { Profile::Optimised };

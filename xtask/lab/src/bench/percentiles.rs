@@ -19,20 +19,22 @@ impl Percentiles {
     }
 }
 
-/// Percentiles of ratios to the floor. Each ratio is of two successive measurements.
+/// The ratio of two values that were measured in the same rounds, and its noise.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[expect(missing_docs, reason = "each is the quantile that it names")]
 pub struct Ratios {
+    /// The ratio of their medians, so that a reader can recompute it.
     pub ratio_median: f64,
+    /// The 10th percentile of the ratios within each round.
     pub ratio_p10: f64,
+    /// Their 90th percentile.
     pub ratio_p90: f64,
 }
 
 impl Ratios {
-    /// Computes them. Without ratios, all are zero.
-    pub fn of(ratios: impl IntoIterator<Item = f64>) -> Self {
-        let [ratio_p10, ratio_median, ratio_p90] = quantiles(ratios, [10, 50, 90]);
-        Self { ratio_median, ratio_p10, ratio_p90 }
+    /// Divides `values` by `bases`.
+    pub fn between(values: &[f64], bases: &[f64]) -> Self {
+        let [ratio_p10, ratio_p90] = quantiles(values.iter().zip(bases).map(|(value, base)| value / base), [10, 90]);
+        Self { ratio_median: median(values.iter().copied()) / median(bases.iter().copied()), ratio_p10, ratio_p90 }
     }
 }
 
@@ -59,8 +61,8 @@ mod tests {
         assert_eq!(spread, Percentiles { p50: 500.0, p99: 990.0, max: 1000.0 });
         let ms = Percentiles::of([0.25, 30.5, 1.0]);
         assert_eq!(ms, Percentiles { p50: 1.0, p99: 30.5, max: 30.5 });
-        let ratios = Ratios::of([0.5, 0.6, 0.7, 0.65, 0.55]);
-        assert_eq!((ratios.ratio_p10, ratios.ratio_median, ratios.ratio_p90), (0.5, 0.6, 0.7));
+        let ratios = Ratios::between(&[2.0, 6.0, 8.0], &[4.0, 2.0, 4.0]);
+        assert_eq!((ratios.ratio_p10, ratios.ratio_median, ratios.ratio_p90), (0.5, 1.5, 3.0));
         assert_eq!(median([14.0]), 14.0);
     }
 }

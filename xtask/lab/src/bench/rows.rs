@@ -84,10 +84,10 @@ mod tests {
         let finish = |code| {
             let mut rows = Rows::new("packet", Some(file.path().into()));
             rows.push(&json!({"cell": "first"})).unwrap();
-            let result = rows.finish(Err(host_error("live frames", io::Error::from_raw_os_error(code))));
+            let result = rows.finish(Err(host_error("a pinned thread", io::Error::from_raw_os_error(code))));
             (result.is_ok(), serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap())
         };
-        let reason = "this host does not permit live frames: Operation not permitted (os error 1)";
+        let reason = "this host does not permit a pinned thread: Operation not permitted (os error 1)";
         assert_eq!(finish(libc::EPERM), (true, json!([{"cell": "first"}, {"not_measured": reason}])));
         assert_eq!(finish(libc::EINVAL), (false, json!([{"cell": "first"}])));
     }

@@ -73,7 +73,11 @@ impl Host {
         Ok(())
     }
 
-    pub(crate) fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
+    /// Writes settings below `/proc/sys/net`.
+    ///
+    /// # Errors
+    /// The kernel lacks a setting, or rejects its value.
+    pub fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
         self.run(|| {
             for (key, value) in settings {
                 let path = format!("/proc/sys/net/{key}");

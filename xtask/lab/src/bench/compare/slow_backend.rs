@@ -200,7 +200,7 @@ fn run_client(target: SocketAddr, requests_per_connection: usize) -> Result<Vec<
 fn report(rounds: &[Vec<Sample>], rows: &mut Rows) -> Result<()> {
     for (index, Balancer { name, .. }) in BALANCERS.iter().enumerate() {
         let own = |value: fn(&Sample) -> f64| median(rounds.iter().map(|round| value(&round[index])));
-        let p99_to_peer = median(rounds.iter().map(|round| round[index].p99_ms / round[0].p99_ms));
+        let p99_to_peer = own(|sample| sample.p99_ms) / median(rounds.iter().map(|round| round[0].p99_ms));
         rows.push(&json!({
             "workload": WORKLOAD,
             "balancer": name,

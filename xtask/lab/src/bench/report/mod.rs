@@ -1,9 +1,11 @@
 //! The results of a run: their file, their targets, and how they are shown.
 //!
 //! Every measurement gives a list of rows: objects with key fields, which identify the row, and figures. [`shape`]
-//! lists these fields. [`overview`] answers the three questions from them, for the [`screen`] and the [`page`].
+//! lists these fields. [`overview`] and [`nic`] answer the three questions from them, for the [`screen`] and
+//! the [`page`].
 
 mod compare;
+mod nic;
 mod overview;
 mod page;
 mod plot;
@@ -18,7 +20,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 pub(super) use overview::{FLOWS, PACKETS};
-pub(super) use page::{check_readme, publish};
+pub(super) use page::{RESULTS, check_readme, publish};
 pub(super) use screen::Screen;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -32,6 +34,9 @@ use super::run::Run;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Results {
     pub(super) run: Run,
+    /// The run of each measurement that this run has not repeated.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    earlier_runs: BTreeMap<String, Run>,
     /// The rows of each measurement, by its name.
     measurements: BTreeMap<String, Vec<Value>>,
 }
@@ -63,7 +68,21 @@ impl Display for Target {
 
 impl Results {
     pub(super) fn new(run: Run) -> Self {
-        Self { run, measurements: BTreeMap::new() }
+        Self { run, ..Self::default() }
+    }
+
+    /// Adds the measurements that only `earlier` has.
+    pub(super) fn complete_from(&mut self, earlier: Self) {
+        for (name, rows) in &earlier.measurements {
+            if !self.measurements.contains_key(name) {
+                self.earlier_runs.insert(name.clone(), earlier.run_of(name).clone());
+                self.measurements.insert(name.clone(), rows.clone());
+            }
+        }
+    }
+
+    fn run_of(&self, name: &str) -> &Run {
+        self.earlier_runs.get(name).unwrap_or(&self.run)
     }
 
     /// Reads a file that [`Results::write`] has written.

@@ -1,11 +1,9 @@
-//! The answers to the three questions, as tables and charts.
+//! The answers to the three questions, as tables.
 
-use anyhow::Result;
 use serde_json::Value;
 
 use super::Results;
-use super::plot::{self, Bar};
-use super::shape::{cell, figure, number, text};
+use super::shape::{cell, figure, number, ratio, text};
 use super::table::Table;
 
 /// Number of flows with which the packets are measured.
@@ -17,22 +15,16 @@ pub(in crate::bench) struct Packet {
     label: &'static str,
 }
 
-pub(super) const STATELESS: Packet = Packet { cell: "stateless-ipip", label: "DSR, stateless (the default)" };
-pub(super) const TRACKED: Packet = Packet { cell: "stateful-ipip", label: "DSR, tracked flow" };
-pub(super) const TRACKED_IN_CLUSTER: Packet =
-    Packet { cell: "cluster-3-stateful", label: "the same on 3 nodes, with the hop" };
-pub(super) const SNAT_REQUEST: Packet = Packet { cell: "snat-request", label: "source NAT, request" };
-pub(super) const SNAT_REPLY: Packet = Packet { cell: "snat-reply", label: "source NAT, reply" };
-
 /// The packets of the overview.
-pub(in crate::bench) const PACKETS: [Packet; 7] = [
-    STATELESS,
-    TRACKED,
-    TRACKED_IN_CLUSTER,
+pub(in crate::bench) const PACKETS: [Packet; 8] = [
+    Packet { cell: "stateful-ipip", label: "DSR, tracked flow" },
+    Packet { cell: "stateful-replica", label: "the same from a replica" },
+    Packet { cell: "stateful-before-growth", label: "the same, opened before growth" },
     Packet { cell: "stateful-forward", label: "the hop to the flow's owner" },
     Packet { cell: "stateful-new", label: "SYN of a tracked flow" },
-    SNAT_REQUEST,
-    SNAT_REPLY,
+    Packet { cell: "snat-request", label: "source NAT, request" },
+    Packet { cell: "snat-before-growth", label: "the same, opened before growth" },
+    Packet { cell: "snat-reply", label: "source NAT, reply" },
 ];
 
 /// The answer to one question.
@@ -43,7 +35,7 @@ pub(super) struct Answer {
 }
 
 impl Packet {
-    pub(super) fn row<'a>(&self, results: &'a Results) -> Option<&'a Value> {
+    fn row<'a>(&self, results: &'a Results) -> Option<&'a Value> {
         results.rows("packet").iter().find(|row| row["cell"] == self.cell && row["flows"] == FLOWS)
     }
 }
@@ -53,8 +45,7 @@ pub(super) fn packet_cost(results: &Results) -> Option<Answer> {
     let measured: Vec<_> = PACKETS.iter().filter_map(|packet| Some((packet.label, packet.row(results)?))).collect();
     let (_, first) = measured.first()?;
     let line = |(label, row): &(&str, &Value)| {
-        let ns = number(figure(row, "net_ns_median").unwrap_or_default().round());
-        vec![(*label).to_owned(), ns, in_stateless_packets(row)]
+        vec![(*label).to_owned(), cell(row, "net_ns_median"), cell(row, "stateless_ns_median"), ratio(row, "packets")]
     };
     Some(Answer {
         caption: format!(
@@ -64,54 +55,47 @@ pub(super) fn packet_cost(results: &Results) -> Option<Answer> {
         ),
         table: Table {
             keys: 1,
-            head: ["packet", "ns", "in stateless packets"].map(str::to_owned).into(),
+            head: ["packet", "ns", "a stateless packet, ns", "ratio"].map(str::to_owned).into(),
             rows: measured.iter().map(line).collect(),
         },
     })
 }
 
-pub(super) fn in_stateless_packets(row: &Value) -> String {
-    format!("{:.1}", figure(row, "packets_median").unwrap_or_default())
-}
-
-/// Compared with what?
+/// The rates of real clients and servers.
 pub(super) fn comparison(results: &Results) -> Option<Answer> {
     let rows: Vec<&Value> = measured_rates(results).collect();
-    let first = rows.first()?;
-    let workloads = distinct(&rows, "workload");
-    let line = |balancer: String| -> Vec<String> {
-        let of_workload = |workload: &String| {
-            let row = rows.iter().find(|row| row["balancer"] == balancer && row["workload"] == *workload);
-            row.map_or_else(|| "–".to_owned(), |row| rate(row))
-        };
-        [balancer.clone()].into_iter().chain(workloads.iter().map(of_workload)).collect()
-    };
+    let rounds = counted(rows.first()?, "samples", "round");
     Some(Answer {
-        caption: format!("Share of a direct connection; median (p10–p90) of {}", counted(first, "samples", "round")),
-        table: Table {
-            keys: 1,
-            head: ["balancer".to_owned()].into_iter().chain(workloads.clone()).collect(),
-            rows: distinct(&rows, "balancer").into_iter().map(line).collect(),
-        },
+        caption: format!("Rate on veth (share of a direct connection); medians of {rounds}"),
+        table: by_balancer_and_workload(&rows, rate),
     })
+}
+
+/// Returns a table with a line for each balancer, and a column for each workload.
+pub(super) fn by_balancer_and_workload(rows: &[&Value], show: fn(&Value) -> String) -> Table {
+    let workloads = distinct(rows, "workload");
+    let mut lines = Vec::new();
+    for balancer in distinct(rows, "balancer") {
+        let mut line = vec![balancer.clone()];
+        for workload in &workloads {
+            let row = rows.iter().find(|row| row["balancer"] == balancer && row["workload"] == *workload);
+            line.push(row.map_or_else(|| "–".to_owned(), |row| show(row)));
+        }
+        lines.push(line);
+    }
+    Table { keys: 1, head: ["balancer".to_owned()].into_iter().chain(workloads).collect(), rows: lines }
 }
 
 fn measured_rates(results: &Results) -> impl Iterator<Item = &Value> {
     results.rows("compare").iter().filter(|row| figure(row, "rate.ratio_median").is_some())
 }
 
-/// Returns the rate of a direct connection, or the share of a balancer.
+/// Returns a rate, and for a balancer its share of direct.
 fn rate(row: &Value) -> String {
     if row["balancer"] == "direct" {
         return format!("{} {}/s", cell(row, "rate.median"), text(row, "unit"));
     }
-    let [median, low, high] = shares(row);
-    format!("{median:.2} ({low:.2}–{high:.2})")
-}
-
-/// Returns median, p10 and p90 of a balancer's share.
-fn shares(row: &Value) -> [f64; 3] {
-    ["rate.ratio_median", "rate.ratio_p10", "rate.ratio_p90"].map(|path| figure(row, path).unwrap_or_default())
+    format!("{} ({})", cell(row, "rate.median"), ratio(row, "rate"))
 }
 
 /// Returns a sentence for each reason why a balancer is missing, and for each run with failed requests.
@@ -122,22 +106,6 @@ pub(super) fn comparison_notes(results: &Results) -> Vec<String> {
         format!("{} requests failed: {}; {}.", cell(row, "failed"), text(row, "balancer"), text(row, "workload"))
     });
     missing.chain(failed).collect()
-}
-
-/// Draws the shares of all balancers, by workload.
-pub(super) fn comparison_chart(results: &Results) -> Result<String> {
-    let bar = |row: &Value| {
-        let balancer = text(row, "balancer");
-        let colour = if balancer.starts_with("Redirector") { plot::OWN } else { plot::PEER };
-        // Each workload starts with direct.
-        if balancer == "direct" {
-            return Bar { label: text(row, "workload"), colour, value: None, marks: Vec::new() };
-        }
-        let [median, low, high] = shares(row);
-        Bar { label: balancer, colour, value: Some(median), marks: vec![low, high] }
-    };
-    let bars: Vec<Bar> = measured_rates(results).map(bar).collect();
-    plot::bars("share of a direct connection; bars are medians, ticks p10 and p90", &bars)
 }
 
 /// How long is a failover?
@@ -171,7 +139,7 @@ pub(super) fn failover(results: &Results) -> Option<Answer> {
 }
 
 /// Returns a count of a row with its noun: 1 round, 5 rounds.
-fn counted(row: &Value, path: &str, noun: &str) -> String {
+pub(super) fn counted(row: &Value, path: &str, noun: &str) -> String {
     format!("{} {noun}{}", cell(row, path), if row[path] == 1 { "" } else { "s" })
 }
 

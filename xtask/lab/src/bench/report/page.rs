@@ -1,6 +1,6 @@
-//! Publishes the results of one run: the guide "Benchmarks", its chart, and the figures in the README.
+//! Publishes the results: the guide "Benchmarks", its chart, and the figures in the README.
 //!
-//! The texts here describe the method. Every result comes from the run.
+//! The texts here describe the method. Every result comes from a run.
 
 use std::fs;
 use std::path::Path;
@@ -9,14 +9,15 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 use xtask::user;
 
-use super::overview::{self, Answer, Packet};
+use super::overview::{self, Answer};
 use super::shape::{self, Figure, Shape, cell, number, text};
 use super::table::Table;
-use super::{Results, Target};
+use super::{Results, Target, nic};
+use crate::bench::run::Run;
 
 pub(super) const PAGE: &str = "redirector/docs/benchmarks.md";
 /// The results from which the other files were written.
-pub(super) const RESULTS: &str = "redirector/docs/benchmarks.json";
+pub(in crate::bench) const RESULTS: &str = "redirector/docs/benchmarks.json";
 const CHART: &str = "redirector/docs/benchmarks.svg";
 const README: &str = "README.md";
 
@@ -34,7 +35,7 @@ pub(in crate::bench) fn check_readme(root: &Path) -> Result<()> {
 pub(in crate::bench) fn publish(results: &Results, root: &Path) -> Result<[&'static str; 4]> {
     // After an error, the files must not be of different runs.
     let page = page(results).context(INCOMPLETE)?;
-    let chart = overview::comparison_chart(results)?;
+    let chart = nic::chart(results)?;
     let readme = readme_with(root, &readme_block(results).context(INCOMPLETE)?)?;
 
     results.write(&root.join(RESULTS))?;
@@ -55,43 +56,40 @@ fn readme_with(root: &Path, block: &str) -> Result<String> {
 
 /// Returns the figures for the README. `None` if the results lack one.
 pub(super) fn readme_block(results: &Results) -> Option<String> {
-    let run = &results.run;
     let Answer { caption, table } = overview::failover(results)?;
-    let ns = number(shape::figure(overview::STATELESS.row(results)?, "net_ns_median")?.round());
-    let times = |packet: Packet| packet.row(results).map(overview::in_stateless_packets);
-    let notes: String = overview::comparison_notes(results).iter().map(|note| format!(" {note}")).collect();
     Some(format!(
         "\
-One run of `cargo xtask bench` on {date}, commit {commit}: {machine}, no NIC. [Method and all figures]({PAGE}).
+A node's CPU time for a frame, in a [model of a NIC]({PAGE}#beside-other-balancers) ({nic_run}):
 
-{caption}:
+![CPU time for a frame: Redirector, nftables and plain routing]({CHART})
+
+With DSR, replies bypass the balancer, so compare masquerading with source NAT.
+
+{caption} ({failover_run}):
 
 {table}
 The pool change adds a backend before the death. A stateless hash then sends open connections to the wrong backend.
-
-With DSR, replies bypass the balancer, so compare the proxy with source NAT.{notes}
-
-![Requests and throughput as a share of a direct connection]({CHART})
-
-A stateless packet takes {ns} ns in XDP. One of a tracked flow takes {tracked} times as long, or {cluster} times \
-with the hop between three nodes.
-Source NAT takes {request} times as long for a request, and {reply} times for a reply.
 ",
-        date = run.date,
-        commit = run.commit,
-        machine = run.machine,
+        nic_run = origin(results.run_of("nic")),
+        failover_run = origin(results.run_of("host-death")),
         table = table.markdown(),
-        tracked = times(overview::TRACKED)?,
-        cluster = times(overview::TRACKED_IN_CLUSTER)?,
-        request = times(overview::SNAT_REQUEST)?,
-        reply = times(overview::SNAT_REPLY)?,
     ))
+}
+
+fn origin(run: &Run) -> String {
+    format!("commit {}, on {}", run.commit, run.machine)
 }
 
 /// Returns the guide. `None` if the results do not answer all three questions.
 pub(super) fn page(results: &Results) -> Option<String> {
-    let mut sections =
-        vec![introduction(results), packet_cost(results)?, comparison(results)?, failover(results)?, targets(results)];
+    let mut sections = vec![
+        introduction(results),
+        packet_cost(results)?,
+        model(results)?,
+        comparison(results)?,
+        failover(results)?,
+        targets(results),
+    ];
     sections
         .push("## All figures\n\nSteal is the share of CPU time that the hypervisor gave to other guests.\n".into());
     let measured = shape::ALL.iter().filter(|shape| !results.rows(shape.name).is_empty());
@@ -101,35 +99,36 @@ pub(super) fn page(results: &Results) -> Option<String> {
 }
 
 fn introduction(results: &Results) -> String {
-    let run = &results.run;
+    let head = ["measurement", "command", "commit", "date", "machine", "installed peers"];
+    let mut runs = Table { keys: head.len(), head: head.map(str::to_owned).into(), rows: Vec::new() };
+    for name in results.measurements.keys() {
+        let run = results.run_of(name);
+        runs.rows.push(vec![
+            format!("`{name}`"),
+            format!("`{}`", run.command),
+            format!("{}, {}", run.commit, run.build),
+            run.date.clone(),
+            run.machine.clone(),
+            run.peers.join(", "),
+        ]);
+    }
     format!(
         "\
 # Benchmarks
 
 <!-- `cargo xtask bench --publish` writes this page. Its texts are in xtask/lab/src/bench/report/. -->
 
-The figures on this page are from one run. [Development](developers/development.md#benchmarks) says how to repeat it, and what
-else can be measured. Only the comparison [with Katran](#beside-katran) is a separate measurement.
+The figures on this page are from the runs below, whose raw results are in [benchmarks.json](benchmarks.json).
+[Development](developers/development.md#benchmarks) says how to repeat them, and what else can be measured. Only the
+comparison [with Katran](#beside-katran) was made by hand.
 
-| run | |
-|---|---|
-| command | `{}` |
-| commit | {}, {} |
-| date | {}; it took {} s after the build |
-| machine | {} |
-| peers | {} |
-| raw results | [benchmarks.json](benchmarks.json) |
-
-All hosts are network namespaces that share this machine's CPUs. No packet crosses a NIC, so compare ratios, not rates.
+{}
+All hosts are network namespaces that share the machine's CPUs. No packet crosses a NIC, so compare ratios, not rates.
 Every build has the same XDP program. Only the agent is slower in a dev build.
+
+Each ratio is that of two numbers in its table. It is shown as a *tie* if each side won at least a tenth of the rounds.
 ",
-        run.command,
-        run.commit,
-        run.build,
-        run.date,
-        run.seconds,
-        run.machine,
-        run.peers.join(", ")
+        runs.markdown()
     )
 }
 
@@ -144,9 +143,41 @@ fn packet_cost(results: &Results) -> Option<String> {
 
 {table}
 - The times do not include a driver. The stateless packet and the tracked flow leave in an IPIP tunnel.
-- A tracked flow is served by its owner. Among three nodes, two of three packets enter elsewhere and take the hop.
+- The machine's speed varies, so the stateless packet is measured again in each round. A row shows the round with the
+  median ratio.
+- A flow table starts small, and grows when it fills. A flow that was opened before that needs a second lookup.
 - With DSR, a reply costs nothing.
 "
+    ))
+}
+
+fn model(results: &Results) -> Option<String> {
+    let Answer { caption, table } = nic::answer(results)?;
+    let table = table.markdown();
+    let notes: String = results.not_measured("nic").iter().map(|why| format!("- Not measured: {why}.\n")).collect();
+    Some(format!(
+        "\
+## Beside other balancers
+
+Wire-sized frames arrive as XDP frames, in polls of 40. The time runs from the receive ring to a sink behind the transmit
+ring, which checks every frame. The kernel's path keeps GRO and TSO. Rows that start with a mode are Redirector's.
+
+{caption}:
+
+{table}
+![The times for small packets and for bulk as bars](benchmarks.svg)
+
+- The *lead* is the time of the peer above a row, divided by the row's time.
+- A small packet has 100 bytes of payload, and belongs to one of 10,000 flows.
+- In bulk, a flow sends 40 frames of 1,514 bytes in a row, the best case for GRO. The time is for one frame. With NAT it is
+  a download, and includes one ACK for each train.
+- A connection has eight packets. Only the client's five pass DSR and plain routing.
+- On 3 nodes, the time is that of all nodes, and the clients' frames arrive at one. It serves established flows from its
+  replicas. In the rows with the *hop* it has no lease for that, so two of three frames also pass their owner's driver.
+- A veth does not verify checksums, so GRO reads each payload, which it need not do with a NIC. That favours XDP in bulk.
+  \"Bulk of small frames\" in [all figures](#all-figures) shows the lead without most of that work.
+- Not included: DMA, interrupts, several queues, replication by the agents, and the expiry of flows.
+{notes}"
     ))
 }
 
@@ -156,18 +187,17 @@ fn comparison(results: &Results) -> Option<String> {
     let notes: String = overview::comparison_notes(results).iter().map(|note| format!("- {note}\n")).collect();
     Some(format!(
         "\
-## Beside other balancers
+## End to end
 
-In each round, a workload runs through every balancer in turn, and without one.
+These rates mostly measure the lab: clients and servers share the CPUs with the balancer, and a veth copies each frame for
+XDP, which no NIC does.
+
 {caption}:
 
 {table}
-![The same shares as bars](benchmarks.svg)
-
 - With DSR, replies bypass the balancer. They pass through source NAT and proxies, so compare those with each other.
 - Each balancer is in front of one backend. Only the cluster of three pays for the hop to the owner and for replication.
 - All hosts without XDP have TSO and GRO. The switch segments their packets in software, as a NIC would in hardware.
-- No balancer is faster than a direct connection. A share above 1 shows the noise of the machine.
 {notes}"
     ))
 }

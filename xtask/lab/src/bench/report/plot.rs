@@ -16,7 +16,7 @@ const INK: RGBColor = RGBColor(55, 65, 81);
 const GRID: RGBColor = RGBColor(229, 231, 235);
 
 const WIDTH: u32 = 860;
-const LABEL_WIDTH: u32 = 260;
+const LABEL_WIDTH: u32 = 280;
 const BAR_HEIGHT: u32 = 22;
 const FONT: &str = "sans-serif";
 
@@ -25,7 +25,6 @@ pub(super) struct Bar {
     pub(super) label: String,
     pub(super) colour: RGBColor,
     pub(super) value: Option<f64>,
-    pub(super) marks: Vec<f64>,
 }
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
@@ -53,11 +52,11 @@ fn axis_range(values: impl Iterator<Item = f64>) -> Range<f64> {
     0.0..if most > 0.0 { most * 1.12 } else { 1.0 }
 }
 
-/// Draws horizontal bars, with their marks as thin lines.
+/// Draws horizontal bars.
 pub(super) fn bars(unit: &str, bars: &[Bar]) -> Result<String> {
     let count = bars.len();
     svg(70 + BAR_HEIGHT * count as u32, |area| {
-        let values = bars.iter().flat_map(|bar| bar.marks.iter().copied().chain(bar.value));
+        let values = bars.iter().filter_map(|bar| bar.value);
         let mut chart = ChartBuilder::on(area)
             .margin(10)
             .margin_right(64)
@@ -71,6 +70,7 @@ pub(super) fn bars(unit: &str, bars: &[Bar]) -> Result<String> {
             .light_line_style(TRANSPARENT)
             .bold_line_style(GRID)
             .axis_style(INK)
+            .x_label_formatter(&|value| super::shape::number(*value))
             .x_desc(unit)
             .label_style(font(13))
             .axis_desc_style(font(13))
@@ -88,15 +88,12 @@ pub(super) fn bars(unit: &str, bars: &[Bar]) -> Result<String> {
 
             let low = SegmentValue::Exact(at);
             let high = SegmentValue::Exact(at + 1);
-            let mut body = Rectangle::new([(0.0, low.clone()), (value, high.clone())], bar.colour.mix(0.85).filled());
+            let mut body = Rectangle::new([(0.0, low), (value, high)], bar.colour.mix(0.85).filled());
             body.set_margin(4, 4, 0, 0);
             chart.draw_series([body])?;
-            let line = |mark: &f64| PathElement::new([(*mark, low.clone()), (*mark, high.clone())], INK);
-            chart.draw_series(bar.marks.iter().map(line))?;
 
-            let end = bar.marks.iter().copied().fold(value, f64::max);
             let number = Text::new(super::shape::number(value), (5, -6), font(13));
-            chart.draw_series([EmptyElement::at((end, SegmentValue::CenterOf(at))) + number])?;
+            chart.draw_series([EmptyElement::at((value, SegmentValue::CenterOf(at))) + number])?;
         }
         Ok(())
     })

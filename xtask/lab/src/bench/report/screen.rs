@@ -3,7 +3,7 @@
 use std::fmt::{self, Display, Formatter};
 
 use super::overview::{self, Answer};
-use super::{Results, shape};
+use super::{Results, nic, shape};
 
 /// The screen of some results. It leaves out questions that they do not answer.
 pub(in crate::bench) struct Screen<'a>(pub(in crate::bench) &'a Results);
@@ -20,8 +20,9 @@ impl Display for Screen<'_> {
         writeln!(f, "{}", run.machine)?;
 
         section(f, "How fast?", overview::packet_cost(results))?;
+        section(f, "Compared with what?", nic::answer(results))?;
         if let Some(answer) = overview::comparison(results) {
-            section(f, "Compared with what?", Some(answer))?;
+            section(f, "And end to end?", Some(answer))?;
             writeln!(f, "  With DSR, replies bypass the balancer. They pass through source NAT and proxies.")?;
             overview::comparison_notes(results).iter().try_for_each(|note| writeln!(f, "  {note}"))?;
         }

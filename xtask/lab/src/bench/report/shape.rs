@@ -51,6 +51,25 @@ const fn shown(path: &'static str, label: &'static str) -> Figure {
 /// All measurements, in the order of the page.
 pub(crate) const ALL: &[Shape] = &[
     Shape {
+        name: "nic",
+        title: "CPU time for a frame in the model of a NIC",
+        how: "The lead is the peer's time divided by the row's; p10 and p90 are those of the leads within each round. \
+              Hops are passes through a second node, for each frame or connection. The sink checks the addresses, \
+              sequence numbers, length and checksums of every frame.",
+        keys: &["balancer", "workload"],
+        figures: &[
+            shown("ns", "ns"),
+            shown("peer_ns", "peer's ns"),
+            more("lead.ratio_median", "lead", 0.15, 0.1),
+            shown("lead.ratio_p10", "p10"),
+            shown("lead.ratio_p90", "p90"),
+            shown("hops", "hops"),
+            less("faults", "frames lost or wrong", 0.0, 0.5),
+            shown("load", "load"),
+            shown("steal_pct", "steal %"),
+        ],
+    },
+    Shape {
         name: "compare",
         title: "Rate, latency and CPU time beside other balancers",
         how: "wrk and dnsperf keep 64 requests open, and iperf3 sends four streams. The servers are nginx, NSD and \
@@ -74,7 +93,7 @@ pub(crate) const ALL: &[Shape] = &[
     Shape {
         name: "host-death",
         title: "Death of the VIP holder",
-        how: "Each system has three nodes and one VIP. Redirector's service is stateless, with DSR. The gap is that \
+        how: "Each system has three nodes and one VIP. Redirector's service has default settings, with DSR. The gap is that \
               of a UDP stream, which nftables forwards beside HAProxy. Systems with default settings run side by \
               side, since they mostly wait. The others run alone.",
         keys: &["system", "settings"],
@@ -107,33 +126,17 @@ pub(crate) const ALL: &[Shape] = &[
         name: "packet",
         title: "Time per packet",
         how: "Runs the loaded program with BPF_PROG_TEST_RUN: no driver, no DMA, warm caches. The floor is a program \
-              that swaps two MAC addresses. Both run alternately, in the same wrapper. A row of a cluster is the sum \
-              over all its nodes.",
+              that swaps two MAC addresses. Both run alternately, in the same wrapper.",
         keys: &["cell", "flows"],
         figures: &[
+            shown("ns_median", "ns"),
+            shown("floor_ns_median", "floor ns"),
             less("ratio_median", "ratio to the floor", 0.10, 0.15),
             shown("ratio_p10", "p10"),
             shown("ratio_p90", "p90"),
             less("net_ns_median", "ns without the wrapper", 0.10, 4.0),
-            shown("packets_median", "in stateless packets"),
-            shown("slices_disturbed", "disturbed slices kept"),
-            shown("steal_pct", "steal %"),
-        ],
-    },
-    Shape {
-        name: "forward",
-        title: "Packets per second over veth",
-        how: "Sends frames through a veth pair with native XDP. The same CPU creates, transmits, handles and counts \
-              a frame. The floor is a minimal program in the same place. A veth is not a NIC.",
-        keys: &["way", "cores", "flows"],
-        figures: &[
-            more("ratio_median", "of the floor", 0.10, 0.02),
-            shown("ratio_p10", "p10"),
-            shown("ratio_p90", "p90"),
-            shown("packets_per_second", "packets/s"),
-            shown("floor_packets_per_second", "floor packets/s"),
-            shown("lost_pct", "frames lost %"),
-            shown("floor_lost_pct", "floor's lost %"),
+            shown("stateless_ns_median", "stateless ns"),
+            shown("packets.ratio_median", "in stateless packets"),
             shown("slices_disturbed", "disturbed slices kept"),
             shown("steal_pct", "steal %"),
         ],
@@ -215,6 +218,7 @@ pub(crate) const ALL: &[Shape] = &[
             shown("ratio_p10", "p10"),
             shown("ratio_p90", "p90"),
             shown("ns_median", "ns"),
+            shown("floor_ns_median", "floor ns"),
             less("memory_bytes", "memory bytes", 0.05, 1e6),
             shown("steal_pct", "steal %"),
         ],
@@ -253,7 +257,7 @@ pub(crate) const ALL: &[Shape] = &[
         title: "CPU and memory of agents",
         how: "Runs five real agents on one machine, connected by veth. Shows each agent's share of one core and its \
               resident memory. The CPU time of sending a heartbeat over veth, including its reception, counts for \
-              the sender. The small site has three nodes, and one stateless IPv4 service.",
+              the sender. The small site has three nodes, and one IPv4 service.",
         keys: &["profile", "at"],
         figures: &[
             less("cpu_pct.p50", "CPU % p50", 0.25, 0.3),
@@ -313,6 +317,13 @@ pub(super) fn figure(row: &Value, path: &str) -> Option<f64> {
 /// Returns a figure as text, or a dash if it was not measured.
 pub(super) fn cell(row: &Value, path: &str) -> String {
     figure(row, path).map_or_else(|| "–".to_owned(), number)
+}
+
+/// Returns the ratio at a path as text. It is a tie if each side has won at least a tenth of the rounds.
+pub(super) fn ratio(row: &Value, path: &str) -> String {
+    let [median, low, high] =
+        ["ratio_median", "ratio_p10", "ratio_p90"].map(|name| figure(&row[path], name).unwrap_or_default());
+    if (low..=high).contains(&1.0) { "tie".to_owned() } else { format!("{median:.2}") }
 }
 
 /// Returns a key of a row as text.

@@ -23,10 +23,10 @@ fn change_beyond_relative_and_absolute_noise_counts() {
 }
 
 #[test]
-fn greater_throughput_is_better() {
-    let row = |ratio: f64| json!([{"way": "redirector", "cores": 1, "flows": 1, "ratio_median": ratio}]);
-    assert_eq!(verdicts("forward", row(0.6), row(0.5)), [("of the floor", Verdict::Worse)]);
-    assert_eq!(verdicts("forward", row(0.5), row(0.6)), [("of the floor", Verdict::Better)]);
+fn greater_lead_is_better() {
+    let row = |ratio: f64| json!([{"balancer": "NAT", "workload": "bulk", "lead": {"ratio_median": ratio}}]);
+    assert_eq!(verdicts("nic", row(3.0), row(2.0)), [("lead", Verdict::Worse)]);
+    assert_eq!(verdicts("nic", row(2.0), row(3.0)), [("lead", Verdict::Better)]);
 }
 
 #[test]
@@ -83,6 +83,25 @@ fn numbers_have_separators_and_three_digits() {
     }
 }
 
+#[test]
+fn ratio_is_a_tie_if_each_side_wins_rounds() {
+    for (low, text) in [(0.98, "tie"), (1.02, "1.10")] {
+        let row = json!({"lead": {"ratio_median": 1.1, "ratio_p10": low, "ratio_p90": 1.2}});
+        assert_eq!(shape::ratio(&row, "lead"), text);
+    }
+}
+
+#[test]
+fn measurement_that_is_not_repeated_keeps_its_rows_and_its_run() {
+    let earlier = published();
+    let mut now = results("packet", json!([]));
+    now.complete_from(earlier.clone());
+    assert!(now.rows("packet").is_empty() && now.run_of("packet") == &now.run);
+    for name in ["nic", "compare"] {
+        assert_eq!((now.rows(name), now.run_of(name)), (earlier.rows(name), earlier.run_of(name)));
+    }
+}
+
 /// Returns the results from which the guide was written.
 fn published() -> Results {
     Results::read(&step::workspace().join(page::RESULTS)).unwrap()
@@ -96,10 +115,10 @@ fn screen_names_missed_targets_and_what_was_not_measured() {
         })
     };
     let mut all = results("compare", json!([row("fast", 1.2), row("slow", 0.8)]));
-    all.measurements.insert("forward".into(), vec![json!({"not_measured": "no live frames"})]);
+    all.measurements.insert("scale".into(), vec![json!({"not_measured": "no pinned thread"})]);
 
     let screen = Screen(&all).to_string();
-    let end = "Not measured in forward: no live frames\n\nTargets: 1 of 2 met\n  \
+    let end = "Not measured in scale: no pinned thread\n\nTargets: 1 of 2 met\n  \
                missed: DNS, slow: rate, ratio to its peer 0.80, target ≥ 1\n";
     assert!(screen.ends_with(end) && !screen.contains("How fast?"), "{screen}");
 }
@@ -110,13 +129,13 @@ fn default_run_answers_three_questions_on_one_screen() {
     for question in ["How fast?", "Compared with what?", "How long is a failover?"] {
         assert!(screen.contains(question), "{screen}");
     }
-    assert!(screen.lines().count() <= 40 && screen.lines().all(|line| line.chars().count() <= 100), "{screen}");
+    assert!(screen.lines().count() <= 60 && screen.lines().all(|line| line.chars().count() <= 100), "{screen}");
 }
 
 /// Returns the published results without what `--all` adds to the screen, and without targets, which a run may miss.
 fn results_of_default_run() -> Results {
     let mut results = published();
-    results.measurements.retain(|name, _| ["packet", "compare", "host-death"].contains(&name.as_str()));
+    results.measurements.retain(|name, _| ["packet", "nic", "compare", "host-death"].contains(&name.as_str()));
     for rows in results.measurements.values_mut() {
         rows.retain(|row| row["workload"] != "DNS" && row["workload"] != "TCP download");
         rows.iter_mut().for_each(|row| row["targets"] = Value::Null);
@@ -135,11 +154,11 @@ fn guide_is_that_of_the_published_results() {
 fn further_measurements_get_a_section() {
     let mut all = published();
     all.measurements.insert("cpu".into(), vec![json!({"profile": "fast", "at": "idle", "cpu_pct": {"p50": 1.5}})]);
-    all.measurements.insert("forward".into(), vec![json!({"not_measured": "no live frames"})]);
+    all.measurements.insert("scale".into(), vec![json!({"not_measured": "no pinned thread"})]);
 
     let page = page::page(&all).unwrap();
     assert!(page.contains("| profile | at | CPU % p50 |\n|---|---|--:|\n| fast | idle | 1.50 |\n"), "{page}");
-    assert!(page.contains("Not measured: no live frames."), "{page}");
+    assert!(page.contains("Not measured: no pinned thread."), "{page}");
 }
 
 #[test]
@@ -160,6 +179,6 @@ fn publishing_replaces_only_the_block_of_the_readme() {
     let block = page::readme_block(&results).unwrap();
     let expected = format!("before\n<!-- bench: begin -->\n{block}<!-- bench: end -->\nafter\n");
     assert_eq!(fs::read_to_string(&readme).unwrap(), expected);
-    assert!(block.lines().count() <= 22 && block.contains(&results.run.commit), "{block}");
+    assert!(block.lines().count() <= 22 && block.contains(&results.run_of("nic").commit), "{block}");
     assert_eq!(page::page(&Results::read(&root.join(page::RESULTS)).unwrap()), page::page(&results));
 }

@@ -1,0 +1,89 @@
+//! The rows of the comparison.
+
+/// What runs on the nodes of a lab.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum System {
+    /// An XDP program that swaps the MAC addresses.
+    Floor,
+    Routing,
+    Masquerading,
+    /// Masquerading, with a flowtable for established connections.
+    Flowtable,
+    Ipvs,
+    Redirector,
+    GenericXdp,
+    /// Redirector on three nodes. The clients' frames arrive at the first one.
+    Cluster,
+}
+
+/// How frames get to their backend. The number is the port of the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Method {
+    Stateless = 81,
+    Tracked,
+    Nat,
+    SourceNat,
+}
+
+impl Method {
+    /// Whether the replies pass the balancer.
+    pub(super) fn has_replies(self) -> bool {
+        matches!(self, Self::Nat | Self::SourceNat)
+    }
+
+    /// Returns the contender that forwards the same frames in the usual way of Linux.
+    pub(super) fn peer(self) -> Contender {
+        if self.has_replies() { MASQUERADING } else { ROUTING }
+    }
+}
+
+/// A circumstance that makes Redirector slower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Handicap {
+    /// The flows are in an old generation of the flow table.
+    OpenedBeforeGrowth,
+    /// The node of arrival may not serve from its replicas, so it forwards to the owner.
+    NoLease,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Contender {
+    pub(super) name: &'static str,
+    pub(super) system: System,
+    pub(super) method: Method,
+    pub(super) handicap: Option<Handicap>,
+}
+
+impl Contender {
+    pub(super) const fn new(name: &'static str, system: System, method: Method) -> Self {
+        Self { name, system, method, handicap: None }
+    }
+
+    const fn with(self, handicap: Handicap) -> Self {
+        Self { handicap: Some(handicap), ..self }
+    }
+}
+
+const ROUTING: Contender = Contender::new("Linux, plain routing", System::Routing, Method::Stateless);
+const MASQUERADING: Contender = Contender::new("nftables, masquerading", System::Masquerading, Method::SourceNat);
+pub(super) const SOURCE_NAT: Contender = Contender::new("source NAT", System::Redirector, Method::SourceNat);
+
+/// In the order of the results.
+pub(super) const ALL: &[Contender] = &[
+    ROUTING,
+    Contender::new("IPVS, DSR", System::Ipvs, Method::Tracked),
+    Contender::new("XDP that only swaps MACs", System::Floor, Method::Stateless),
+    Contender::new("DSR, stateless", System::Redirector, Method::Stateless),
+    Contender::new("DSR, tracked", System::Redirector, Method::Tracked),
+    Contender::new("DSR, opened before growth", System::Redirector, Method::Tracked).with(Handicap::OpenedBeforeGrowth),
+    Contender::new("DSR, 3 nodes", System::Cluster, Method::Tracked),
+    Contender::new("DSR, 3 nodes, hop", System::Cluster, Method::Tracked).with(Handicap::NoLease),
+    MASQUERADING,
+    Contender::new("nftables, flowtable", System::Flowtable, Method::SourceNat),
+    Contender::new("IPVS, NAT", System::Ipvs, Method::Nat),
+    Contender::new("NAT", System::Redirector, Method::Nat),
+    SOURCE_NAT,
+    Contender::new("source NAT, 3 nodes", System::Cluster, Method::SourceNat),
+    Contender::new("source NAT, 3 nodes, hop", System::Cluster, Method::SourceNat).with(Handicap::NoLease),
+    Contender::new("source NAT, generic XDP", System::GenericXdp, Method::SourceNat),
+];

@@ -1,0 +1,239 @@
+//! `nic`: the nodes' CPU time for a frame, in a model of a NIC.
+//!
+//! ```text
+//!                              ┌─────────── measured ───────────┐
+//!  UDP segments ─► nic_receive ─► receive ring ─► node ─► sink ─┼─► headers, which this process checks
+//!                                      ▲───────── hop ──────┘
+//! ```
+//!
+//! A veth copies each packet of a local sender before XDP sees it, and passes merged packets to the kernel's path for
+//! free. A NIC does neither. Here every system gets the same wire-sized XDP frames, and the clock starts when they are
+//! in the ring. Each system has its own lab, and Redirector's nodes run real agents.
+
+mod contender;
+mod device;
+mod flows;
+mod frame;
+mod site;
+
+use std::collections::{BTreeMap, HashMap};
+use std::thread;
+
+use anyhow::{Context as _, Result, ensure};
+use contender::{Contender, Handicap, Method, System};
+use flows::{Cost, Flows, SMALL_PAYLOAD, Side};
+use frame::FULL_PAYLOAD;
+use lab::bench::machine::{Disturbance, DisturbanceMeter};
+use lab::bench::percentiles::{Ratios, median};
+use lab::bench::rows::Rows;
+use lab::testbed::retry;
+use redirector_base::clock::now;
+use redirector_ebpf::bench::POLL_FRAMES;
+use redirector_tables::liveness::LivenessTables as _;
+use serde::Serialize;
+use serde_json::json;
+use site::{Site, TABLE_SIZE};
+
+use crate::Options;
+use crate::cells::SOME_FLOWS;
+use crate::measure::REPLICA_AGE;
+
+/// Flows that send trains.
+const BULK_FLOWS: usize = 2 * POLL_FRAMES;
+/// Connections that open and close in each round.
+const SHORT_FLOWS: usize = 15 * POLL_FRAMES;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+enum Workload {
+    #[serde(rename = "small request")]
+    Request,
+    #[serde(rename = "small reply")]
+    Reply,
+    #[serde(rename = "bulk")]
+    Bulk,
+    #[serde(rename = "connection")]
+    Connection,
+    #[serde(rename = "trains of 4")]
+    ShortTrains,
+    /// A veth does not vouch for checksums, so GRO sums each payload. This is bulk without most of that work.
+    #[serde(rename = "bulk of small frames")]
+    SmallFrames,
+}
+
+impl Workload {
+    const ALL: [Self; 6] =
+        [Self::Request, Self::Reply, Self::Bulk, Self::Connection, Self::ShortTrains, Self::SmallFrames];
+
+    fn applies_to(self, contender: Contender) -> bool {
+        match self {
+            Self::Reply => contender.method.has_replies(),
+            // No handicap affects a new connection.
+            Self::Connection => contender.handicap.is_none(),
+            _ => true,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Row {
+    balancer: &'static str,
+    workload: Workload,
+    peer: &'static str,
+    /// Number of rounds.
+    samples: usize,
+    ns: f64,
+    peer_ns: f64,
+    /// The peer's time divided by its own.
+    lead: Ratios,
+    hops: f64,
+    faults: u32,
+    /// By figure.
+    targets: BTreeMap<&'static str, f64>,
+    #[serde(flatten)]
+    disturbance: Disturbance,
+}
+
+/// A contender's open flows, and its costs in each round so far.
+struct Series {
+    contender: Contender,
+    small: Flows,
+    bulk: Flows,
+    costs: BTreeMap<Workload, Vec<Cost>>,
+}
+
+/// Measures the selected contenders and their peers.
+pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
+    let selected = contender::ALL.iter().filter(|one| options.selects(one.name) || **one == one.method.peer());
+    let selected: Vec<Contender> = selected.copied().collect();
+    let mut sites = HashMap::new();
+    let mut all = Vec::new();
+    for (at, &Contender { system, name, .. }) in selected.iter().enumerate() {
+        if selected[..at].iter().any(|earlier| earlier.system == system) {
+            continue;
+        }
+        let Some(mut site) = Site::start(system).with_context(|| format!("cannot start {name}"))? else {
+            let feature = if system == System::Ipvs { "IPVS" } else { "flowtables" };
+            rows.push(&json!({"balancer": name, "not_measured": format!("this kernel has no {feature}")}))?;
+            continue;
+        };
+        all.extend(open_all(&mut site, selected.iter().copied().filter(|one| one.system == system))?);
+        sites.insert(system, site);
+    }
+    all.sort_by_key(|series| selected.iter().position(|one| *one == series.contender));
+    thread::sleep(REPLICA_AGE);
+
+    let meter = DisturbanceMeter::start();
+    for _ in 0..options.rounds.get() {
+        // The machine's speed varies, so the figures that are compared must be close in time.
+        for workload in Workload::ALL {
+            for series in all.iter_mut().filter(|series| workload.applies_to(series.contender)) {
+                series.measure(sites.get_mut(&series.contender.system).context("no lab")?, workload)?;
+            }
+        }
+    }
+    let disturbance = meter.disturbance();
+    for series in &all {
+        let peer = all.iter().find(|peer| peer.contender == series.contender.method.peer()).context("no peer")?;
+        series.costs.keys().try_for_each(|workload| rows.push(&series.row(*workload, peer, disturbance)))?;
+    }
+    Ok(())
+}
+
+/// Opens the flows of a site's contenders. Redirector's flow table grows to its full size on the way.
+fn open_all(site: &mut Site, contenders: impl Iterator<Item = Contender>) -> Result<Vec<Series>> {
+    let (early, late): (Vec<_>, Vec<_>) =
+        contenders.partition(|one| one.handicap == Some(Handicap::OpenedBeforeGrowth));
+    let mut all = Vec::new();
+    for contender in early {
+        // The agent would grow the table before the last flow is open.
+        let agent = site.lab.process("n1-agent")?;
+        agent.signal(libc::SIGSTOP);
+        let series = Series::open(site, contender);
+        agent.signal(libc::SIGCONT);
+        all.push(series?);
+    }
+    if site.maps().is_ok() {
+        retry(|| {
+            let filler = Contender::new("flows that fill the table", System::Redirector, Method::Tracked);
+            Flows::new(site, filler, SHORT_FLOWS).open(site)?;
+            ensure!(site.maps()?.flows.capacity().0 >= TABLE_SIZE as usize, "the flow table has not grown");
+            Ok(())
+        })?;
+        // The other nodes grow theirs when they have the replicas.
+        thread::sleep(REPLICA_AGE);
+    }
+    for contender in late {
+        all.push(Series::open(site, contender)?);
+    }
+    Ok(all)
+}
+
+impl Series {
+    fn open(site: &mut Site, contender: Contender) -> Result<Self> {
+        let mut small = Flows::new(site, contender, SOME_FLOWS as usize);
+        let mut bulk = Flows::new(site, contender, BULK_FLOWS);
+        let faults = (small.open(site)? + bulk.open(site)?).faults;
+        ensure!(faults == 0, "{}: cannot open the flows: {faults} frames were lost or wrong", contender.name);
+        Ok(Self { contender, small, bulk, costs: BTreeMap::new() })
+    }
+
+    fn measure(&mut self, site: &mut Site, workload: Workload) -> Result<()> {
+        if self.contender.system == System::Cluster && self.contender.handicap.is_none() {
+            wait_for_lease(site)?;
+        }
+        // The other contenders have displaced the flows from the caches.
+        let warm_up = match workload {
+            Workload::Request => self.small.send_small(site, Side::Client)?,
+            Workload::Reply => self.small.send_small(site, Side::Backend)?,
+            _ => self.bulk.send_bulk(site, 1, SMALL_PAYLOAD)?,
+        };
+        let cost = match workload {
+            Workload::Request => self.small.send_small(site, Side::Client)?,
+            Workload::Reply => self.small.send_small(site, Side::Backend)?,
+            Workload::Bulk => self.bulk.send_bulk(site, POLL_FRAMES as u32, FULL_PAYLOAD)?,
+            Workload::ShortTrains => self.bulk.send_bulk(site, 4, FULL_PAYLOAD)?,
+            Workload::SmallFrames => self.bulk.send_bulk(site, POLL_FRAMES as u32, SMALL_PAYLOAD)?,
+            Workload::Connection => {
+                let mut short = Flows::new(site, self.contender, SHORT_FLOWS);
+                short.open(site)? + short.close(site)?
+            }
+        };
+        self.costs.entry(workload).or_default().push(Cost { faults: warm_up.faults + cost.faults, ..cost });
+        Ok(())
+    }
+
+    /// Returns the whole nanoseconds of each round.
+    fn times(&self, workload: Workload) -> Vec<f64> {
+        self.costs[&workload].iter().map(|cost| cost.ns.round()).collect()
+    }
+
+    fn row(&self, workload: Workload, peer: &Self, disturbance: Disturbance) -> Row {
+        let costs = &self.costs[&workload];
+        let faults = costs.iter().map(|cost| cost.faults).sum();
+        let mut targets = BTreeMap::from_iter((faults > 0).then_some(("faults", 0.0)));
+        targets.extend(match (self.contender, workload) {
+            (contender::SOURCE_NAT, Workload::Request | Workload::Reply) => Some(("lead.ratio_median", 5.0)),
+            (contender::SOURCE_NAT, Workload::Bulk) => Some(("lead.ratio_median", 1.7)),
+            _ => None,
+        });
+        Row {
+            balancer: self.contender.name,
+            workload,
+            peer: peer.contender.name,
+            samples: costs.len(),
+            ns: median(self.times(workload)),
+            peer_ns: median(peer.times(workload)),
+            lead: Ratios::between(&peer.times(workload), &self.times(workload)),
+            hops: median(costs.iter().map(|cost| cost.hops)),
+            faults,
+            targets,
+            disturbance,
+        }
+    }
+}
+
+/// Waits until the agent has renewed the lease, which [`Handicap::NoLease`] ends.
+fn wait_for_lease(site: &Site) -> Result<()> {
+    let lease = &site.maps()?.liveness.local_status().replica_lease_until;
+    site.lab.process("n1-agent")?.wait_until("it has a replica lease", || Ok(lease.load() > now()))
+}
