@@ -13,7 +13,7 @@ use super::port_group::PortGroup;
 use super::workers::{Worker, WorkerProbe, Workers};
 use crate::agent::{CommittedBundle, shorten, stable_hash};
 use crate::controller::service::{
-    assigned_at, families, family_of, full_name, has_affinity, is_local, node_ports, prefers_own_pods,
+    families, family_of, full_name, has_affinity, is_local, node_ports, prefers_own_pods,
 };
 use crate::controller::survey::{Findings, NodePorts, SYNC_TIME, Way, WayCheck};
 use crate::events::Reason;
@@ -37,8 +37,8 @@ enum Health {
     FaultyLink,
     /// It has no pod of the Service, and nothing shows yet that it reaches one.
     Unproven,
-    /// Its node ports may work, but it has no rule for the address.
-    MissesAddress,
+    /// Its node ports may work, but it has no rule for the address, or an outdated one.
+    MissesChange,
     ReachesNoPod,
     NotReady,
 }
@@ -232,7 +232,7 @@ impl<'a> Selection<'a> {
         match self.way_of(worker) {
             _ if !worker.is_ready => Health::NotReady,
             Some(Way::Broken) => Health::ReachesNoPod,
-            _ if self.misses_address(worker) => Health::MissesAddress,
+            _ if self.misses_change(worker) => Health::MissesChange,
             _ if self.has_faulty_link(worker) => Health::FaultyLink,
             _ if fails_others && !self.has_tcp_check(worker) => Health::FailsOtherServices,
             _ if fails_probe => Health::FailsProbe,
@@ -242,8 +242,9 @@ impl<'a> Selection<'a> {
         }
     }
 
-    fn misses_address(&self, worker: &Worker<'_>) -> bool {
-        assigned_at(self.service).is_some_and(|at| self.findings.health_ports.has_missed(&worker.name, at))
+    fn misses_change(&self, worker: &Worker<'_>) -> bool {
+        let mut periods = self.findings.edits.periods_of(self.service);
+        periods.any(|period| self.findings.health_ports.has_missed(&worker.name, &period))
     }
 
     fn has_faulty_link(&self, worker: &Worker<'_>) -> bool {
@@ -313,7 +314,7 @@ impl<'a> Selection<'a> {
             // Kubernetes reports such a Node itself, and each new one is in this state for a while.
             by_health.remove(&Health::NotReady);
         }
-        let is_served = by_health.keys().any(|health| *health < Health::MissesAddress);
+        let is_served = by_health.keys().any(|health| *health < Health::MissesChange);
         let reason = if is_served { Reason::Degraded } else { Reason::Unavailable };
         by_health
             .into_iter()
@@ -344,8 +345,10 @@ impl<'a> Selection<'a> {
             Health::FaultyLink => {
                 format!("the link of {nodes} is faulty: check its default route, its MTU and its cable")
             }
-            Health::MissesAddress => {
-                format!("kube-proxy on {nodes} has not applied its address: check the way from there to the API server")
+            Health::MissesChange => {
+                format!(
+                    "kube-proxy on {nodes} has not applied its last change: check the way from there to the API server"
+                )
             }
             Health::ReachesNoPod => format!(
                 "no connection to a node port of {nodes} reaches a pod: check that the Node is up and that all \

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,13 +73,13 @@ impl HealthPorts {
         ports
     }
 
-    /// Returns whether kube-proxy on a Node has missed a change that others have applied. Without the API server, it still
-    /// reports health.
-    pub(crate) fn has_missed(&self, node: &str, changed_at: Timestamp) -> bool {
-        let age = Duration::try_from(self.checked_at.duration_since(changed_at));
+    /// Returns whether kube-proxy on a Node has missed a change from this period that others have applied. Without the API
+    /// server, it still reports health.
+    pub(crate) fn has_missed(&self, node: &str, period: &Range<Timestamp>) -> bool {
+        let age = Duration::try_from(self.checked_at.duration_since(period.end));
         age.is_ok_and(|age| (SYNC_TIME..CUT_OFF_TIME).contains(&age))
-            && self.synced_at.get(node).is_some_and(|at| *at < changed_at)
-            && self.synced_at.values().any(|at| *at >= changed_at)
+            && self.synced_at.get(node).is_some_and(|at| *at < period.start)
+            && self.synced_at.values().any(|at| *at >= period.start)
     }
 }
 

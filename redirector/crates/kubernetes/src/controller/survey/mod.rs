@@ -1,6 +1,7 @@
 //! Finds out what Kubernetes does not know: whether workers serve, and what `redirector status` shows. That may take
 //! seconds, so it runs beside the rounds of the controller.
 
+mod edits;
 mod health_ports;
 mod new_addresses;
 mod node_ports;
@@ -12,8 +13,10 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
+use k8s_openapi::jiff::Timestamp;
 use tokio::time::{sleep, timeout};
 
+use self::edits::Edits;
 pub(super) use self::health_ports::{HealthPorts, KUBE_PROXY_PORT, SYNC_TIME};
 use self::new_addresses::NewAddresses;
 use self::ways::Ways;
@@ -57,6 +60,7 @@ pub(super) struct Findings {
     /// Since when each of [`Plan::first_pods`] has waited.
     pub(super) first_pods: BTreeMap<String, Instant>,
     pub(super) addresses: NewAddresses,
+    pub(super) edits: Edits,
 }
 
 impl Findings {
@@ -147,6 +151,7 @@ impl Survey {
         findings.ways.retain(|service, _| plan.checks.contains_key(service));
         findings.record_failed_clients(committed, Instant::now());
         findings.record_first_pods(plan, Instant::now());
+        findings.edits.track(&plan.services, Timestamp::now());
         findings.addresses.track(&plan.new_addresses, committed, Instant::now());
     }
 

@@ -142,6 +142,26 @@ fn worker_that_has_missed_the_address_is_avoided() {
 }
 
 #[test]
+fn worker_that_has_missed_an_edit_is_avoided() {
+    for (fields, expected) in [
+        (json!({ "ports": [{ "port": 80 }, { "port": 7, "protocol": "UDP" }] }), "w2"),
+        (json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] }), "w2"),
+        (json!({ "loadBalancerIP": "192.0.2.100" }), "w1, w2"),
+    ] {
+        let mut site = Site::with_web("Cluster", &[1, 2]);
+        let start = assigned_at(&site.resources.services[0]).unwrap();
+        let [old_sync, before, new_sync, after, now] =
+            [600, 601, 602, 603, 606].map(|seconds| start + Duration::from_secs(seconds));
+        site.findings.edits.track(&site.plan().services, before);
+        site.apply("web", fields);
+        site.findings.edits.track(&site.plan().services, after);
+        site.findings.health_ports.checked_at = now;
+        site.findings.health_ports.synced_at = [("w1".into(), old_sync), ("w2".into(), new_sync)].into();
+        assert_eq!(site.settled_backends(), expected);
+    }
+}
+
+#[test]
 fn member_with_a_faulty_link_is_avoided_and_reported() {
     let mut site = Site::with_web("Cluster", &[1, 2]);
     site.report("link-faulty", "w1");
