@@ -46,21 +46,23 @@ impl<'a> Endpoints<'a> {
             Some("it has no ready endpoint, only terminating pods".to_owned())
         } else {
             let port = self.port_without_endpoints(service)?;
-            Some(format!("no pod has the targetPort of its port {port}: check the names of the containers' ports"))
+            Some(format!(
+                "no pod has the targetPort of its port {port} and is ready: check the pods, and their ports' names"
+            ))
         }
     }
 
     fn port_without_endpoints(&self, service: &Service) -> Option<i32> {
         let mut ports = spec(service).ports.iter().flatten();
-        ports.find(|port| !self.slices_of(service).any(|slice| has_port(slice, port))).map(|port| port.port)
+        ports.find(|port| self.pods_for(service, port).next().is_none()).map(|port| port.port)
     }
 
     /// Returns the Nodes that have a pod for each port that has any. `None` if no port has one.
     pub(super) fn nodes_with_all_ports(&self, service: &Service) -> Option<BTreeSet<&'a String>> {
-        let by_port = spec(service).ports.iter().flatten().map(|port| {
-            let pods = self.slices_of(service).filter(|slice| has_port(slice, port)).flat_map(serving);
-            pods.filter_map(|pod| pod.node_name.as_ref()).collect::<BTreeSet<_>>()
-        });
+        let by_port =
+            spec(service).ports.iter().flatten().map(|port| {
+                self.pods_for(service, port).filter_map(|pod| pod.node_name.as_ref()).collect::<BTreeSet<_>>()
+            });
         by_port.filter(|nodes| !nodes.is_empty()).reduce(|common, nodes| &common & &nodes)
     }
 
@@ -73,6 +75,10 @@ impl<'a> Endpoints<'a> {
             }
         }
         pods
+    }
+
+    fn pods_for(&self, service: &Service, port: &ServicePort) -> impl Iterator<Item = &'a Endpoint> {
+        self.slices_of(service).filter(|slice| has_port(slice, port)).flat_map(serving)
     }
 
     fn serving_endpoints(&self, service: &Service) -> impl Iterator<Item = &'a Endpoint> {

@@ -73,6 +73,8 @@ pub(crate) struct Plan {
     pub(crate) new_addresses: BTreeSet<IpAddr>,
     /// The workers that wait for kube-proxy after their first pod, as `POOL/BACKEND`.
     pub(crate) first_pods: BTreeSet<String>,
+    /// The pools of the Services that lack a pod for any port.
+    pub(crate) without_pods: BTreeSet<String>,
     /// Whether a new address or port waits for a late node.
     pub(crate) awaits_agent: bool,
     /// The addresses that each Service may have in its status. One that waits for a new address is missing.
@@ -199,6 +201,9 @@ impl Plan {
         // Without a pod, the checks of the workers fail too, and would blame the wrong part.
         let outage = inputs.workers.outage_of(service);
         let has_pods = outage.is_none();
+        if !has_pods {
+            self.without_pods.extend(selections.iter().map(|selection| selection.pool.to_owned()));
+        }
         let mut faults = match outage {
             Some(cause) if selections.iter().all(|selection| !selection.last_workers.is_empty()) => {
                 vec![(Reason::Degraded, format!("it stays on its last workers, although {cause}"))]

@@ -135,6 +135,8 @@ impl<'a> Workers<'a> {
             Some(format!("no Node can get traffic: {fix}"))
         } else if let Some(cause) = self.endpoints.outage_of(service) {
             Some(cause)
+        } else if is_local(service) && pods.is_empty() {
+            Some("its policy is Local, but its endpoints have no nodeName: add it, or use policy Cluster".to_owned())
         } else if is_local(service) && !pods.keys().any(|node| self.usable.contains_key(*node)) {
             let nodes = list(pods.keys());
             Some(format!("its policy is Local, and the Nodes of its pods ({nodes}) cannot get traffic: {fix}"))

@@ -98,7 +98,7 @@ impl Findings {
 
     /// Records the workers whose clients fail, as without a route back to them. The agents would move only TCP, since they
     /// see no failures of UDP. And they eject no backend that is alone in its pool.
-    pub(super) fn record_failed_clients(&mut self, committed: &Committed, now: Instant) {
+    pub(super) fn record_failed_clients(&mut self, plan: &Plan, committed: &Committed, now: Instant) {
         self.failed_clients.retain(|_, at| now - *at < FAILURE_LIFETIME);
         self.explained_at.retain(|_, at| now - *at < REPORT_LAG);
         self.excuse_broken_ways(now);
@@ -114,6 +114,12 @@ impl Findings {
             if !self.explained_at.contains_key(pool) {
                 self.failed_clients.insert(backend, now);
             }
+        }
+
+        // Without a pod, clients fail through healthy workers too.
+        for pool in &plan.without_pods {
+            self.failed_clients.retain(|backend, _| backend.split('/').next() != Some(pool));
+            self.explained_at.insert(pool.clone(), now);
         }
     }
 
@@ -149,7 +155,7 @@ impl Survey {
         self.checks.replace(plan.checks.clone());
         let mut findings = self.findings.borrow_mut();
         findings.ways.retain(|service, _| plan.checks.contains_key(service));
-        findings.record_failed_clients(committed, Instant::now());
+        findings.record_failed_clients(plan, committed, Instant::now());
         findings.record_first_pods(plan, Instant::now());
         findings.edits.track(&plan.services, Timestamp::now());
         findings.addresses.track(&plan.new_addresses, committed, Instant::now());

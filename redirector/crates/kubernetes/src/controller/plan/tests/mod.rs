@@ -94,7 +94,7 @@ impl Site {
     fn run_round(&mut self) -> Problems {
         let plan = self.plan();
         self.findings.addresses.track(&plan.new_addresses, &self.committed, self.now);
-        self.findings.record_failed_clients(&self.committed, self.now);
+        self.findings.record_failed_clients(&plan, &self.committed, self.now);
         self.findings.record_first_pods(&plan, self.now);
         self.now += Duration::from_secs(2);
         self.findings.record_status(self.findings.problems.clone(), self.now);

@@ -16,6 +16,21 @@ impl Site {
         site
     }
 
+    /// Returns a site where `web` has policy `Local`, and other pods for each of its two ports.
+    fn with_named_ports(old: &[usize], new: &[usize]) -> Self {
+        let mut site = Self::with_web("Local", &[]);
+        let ports = json!([{ "name": "old", "port": 80 }, { "name": "new", "port": 81 }]);
+        site.apply("web", json!({ "externalTrafficPolicy": "Local", "ports": ports }));
+        let slices = [("old", old), ("new", new)].map(|(port, pods)| {
+            site.set_pods(pods, &[]);
+            let mut slice = site.resources.slices.remove(0);
+            Arc::make_mut(&mut slice).ports = from_value(json!([{ "name": port }])).unwrap();
+            slice
+        });
+        site.resources.slices = slices.into();
+        site
+    }
+
     fn set_pods(&mut self, ready: &[usize], terminating: &[usize]) {
         let mut endpoints =
             vec![json!({ "addresses": ["10.1.0.1"], "nodeName": "w2", "conditions": { "ready": false } })];
@@ -71,19 +86,19 @@ fn traffic_crosses_only_nodes_with_a_ready_pod() {
 #[test]
 fn port_with_policy_local_gets_only_workers_with_a_pod_for_it() {
     for (with_new, backends, pools) in [(2, "w2", "shop.web"), (3, "w1, w2", "shop.web.old, shop.web.new")] {
-        let mut site = Site::with_web("Local", &[]);
-        let ports = json!([{ "name": "old", "port": 80 }, { "name": "new", "port": 81 }]);
-        site.apply("web", json!({ "externalTrafficPolicy": "Local", "ports": ports }));
-        let slices = [("old", &[1, 2][..]), ("new", &[with_new])].map(|(port, pods)| {
-            site.set_pods(pods, &[]);
-            let mut slice = site.resources.slices.remove(0);
-            Arc::make_mut(&mut slice).ports = from_value(json!([{ "name": port }])).unwrap();
-            slice
-        });
-        site.resources.slices = slices.into();
+        let mut site = Site::with_named_ports(&[1, 2], &[with_new]);
         assert_eq!(site.settled_backends(), backends);
         assert_eq!(list(site.committed.bundles["shop/web"].pool_names()), pools);
     }
+}
+
+#[test]
+fn no_worker_is_blamed_for_a_port_without_a_ready_pod() {
+    let mut site = Site::with_named_ports(&[1], &[]);
+    site.committed.ejected.push("shop.web/w1".to_owned());
+    assert_eq!(site.settled_backends(), "w1");
+    assert!(site.note("web", Reason::Unavailable).contains("its port 81"));
+    assert!(site.findings.failed_clients.is_empty());
 }
 
 #[test]
