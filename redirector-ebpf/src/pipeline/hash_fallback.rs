@@ -80,8 +80,10 @@ fn is_redundant<T: Tables>(tables: &T, v6: bool, index: u32, entry: FlowEntry) -
         return Some(false);
     }
 
-    let hash = FlowHash::from(key, destination_hash, &tuple.src, tuple.sport, v6);
-    let hash = maglev::entry_hash(service, key, tuple, v6, hash);
+    // Looked up again, since the stack has no room to keep them.
+    let key = &tables.node()?.hash_key;
+    let tuple = &tables.record(v6, index)?.tuple;
+    let hash = maglev::entry_hash(service, key, tuple, v6, FlowHash::of(key, tuple, v6));
     let pool = if service.has_override() { tables.pool_override(service.id)?.previous_pool } else { service.pool };
     let lookup = maglev::find(tables, &Service { pool, ..*service }, hash).ok()?;
     Some(lookup.maglev_entry.previous_backend() == entry.backend())
