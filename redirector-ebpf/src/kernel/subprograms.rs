@@ -8,7 +8,7 @@ use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
     PacketContext, admission, backend_search, canary, client_sequence, established, hash_fallback, headless, mark,
-    neighbour, passive_check, path, redispatch, reroute, service, snat,
+    neighbour, passive_check, path, redispatch, reroute, service, slow_path, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::Service;
@@ -64,12 +64,12 @@ extern "C" fn find_pool() -> u32 {
     canary::find_pool(&MapTables::new(&NO_PACKET), context).into()
 }
 
-/// Applies the short rule to the current packet. Not inlined, since it needs stack.
+/// Checks whether the current packet needs its owner. Not inlined, since it needs stack.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn is_served_here() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    established::is_served_here(&MapTables::new(&NO_PACKET), context).into()
+    slow_path::is_served_here(&MapTables::new(&NO_PACKET), context).into()
 }
 
 /// Looks up the last connection of the current packet's tuple. Not inlined, since it needs stack.
@@ -123,12 +123,12 @@ extern "C" fn evict_redundant_flow() -> u32 {
     hash_fallback::evict_redundant_flow(&MapTables::new(&NO_PACKET), context).is_some().into()
 }
 
-/// Checks the current packet's way to its owner. Not inlined, so that its branches end here.
+/// Marks the replica of the current packet's flow. Not inlined, so that its branches end here.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn bypasses_owner() -> u32 {
+extern "C" fn distrust_replica() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    hash_fallback::bypasses_owner(&MapTables::new(&NO_PACKET), context).into()
+    established::distrust_replica(&MapTables::new(&NO_PACKET), &context.packet, context.hash).is_some().into()
 }
 
 /// Checks the current packet's client. Not inlined, since its key needs stack.
@@ -332,13 +332,13 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn is_served_here(&self, _: &PacketContext) -> bool {
-        is_served_here() != 0
+    fn is_served_here(&self, _: &PacketContext) -> u8 {
+        is_served_here() as u8
     }
 
     #[inline(always)]
-    fn bypasses_owner(&self, _: &PacketContext) -> bool {
-        bypasses_owner() != 0
+    fn distrust_replica(&self, _: &PacketContext) {
+        distrust_replica();
     }
 
     #[inline(always)]

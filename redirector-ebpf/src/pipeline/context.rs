@@ -34,9 +34,8 @@ pub struct PacketContext {
     pub version: u64,
     /// The node that serves it; 0: no owner was needed.
     pub owner: u8,
-    /// Whether this node serves it in the owner's place: by the [short rule](super::established), or as a
-    /// [fallback](super::hash_fallback).
-    pub is_served_here: bool,
+    /// 1: this node [serves it](super::slow_path::is_served_here) even if another one is the owner.
+    pub is_served_here: u8,
     /// Whether the flow table has an entry of the flow.
     pub has_flow_entry: bool,
     /// That entry before this packet, as a word; 0: none.

@@ -145,7 +145,7 @@ pub(super) fn is_owner<T: Tables>(tables: &T, node: &LocalNode, slot_hash: FlowH
 
 /// Whether the short rule lets this node serve a packet of the slow path.
 #[inline(always)]
-pub fn is_served_here<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+pub(super) fn applies<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     find_link(tables, context).is_some()
 }
 
@@ -166,19 +166,10 @@ fn find_link<T: Tables>(tables: &T, context: &PacketContext) -> Option<Link> {
 /// Stops serving from a flow's replica if this packet, which goes to another node, may begin or end a connection. The
 /// packet may be forged, so the replica stays for a failover.
 #[inline(always)]
-pub(super) fn distrust_replica<T: Tables>(tables: &T, packet: &Packet, hash: FlowHash) -> Option<()> {
+pub fn distrust_replica<T: Tables>(tables: &T, packet: &Packet, hash: FlowHash) -> Option<()> {
     if !opens_or_closes(packet) {
         return None;
     }
-    let location = flow::locate(tables, packet, hash).ok()?;
-    let found = flow::find(tables, &location, packet)?;
-    let word = entry_word(tables, packet.v6, location.index_of(found))?;
-    if !word.compare_exchange(found.entry.0, found.entry.marked_ambiguous().0) {
-        // The agent has just refreshed the replica.
-        let entry = FlowEntry(word.load());
-        if !entry.is_empty() {
-            word.compare_exchange(entry.0, entry.marked_ambiguous().0);
-        }
-    }
+    flow::locate(tables, packet, hash).ok()?.mark_ambiguous();
     Some(())
 }

@@ -51,6 +51,23 @@ impl FlowLocation<'_> {
         FoundFlow { way, entry: FlowEntry(self.bucket.word(way).load()) }
     }
 
+    /// Marks the flow's entry as [ambiguous](FlowEntry::ambiguous), if it has one.
+    #[inline(always)]
+    pub(super) fn mark_ambiguous(&self) {
+        for word in &self.bucket.entries {
+            // The first attempt fails if the agent refreshes the entry at the same time.
+            for _ in 0..2 {
+                let entry = FlowEntry(word.load());
+                if entry.tag() != self.tag
+                    || entry.is_empty()
+                    || word.compare_exchange(entry.0, entry.marked_ambiguous().0)
+                {
+                    break;
+                }
+            }
+        }
+    }
+
     /// Whether a new flow has no room here.
     #[inline(always)]
     pub fn is_full(&self) -> bool {

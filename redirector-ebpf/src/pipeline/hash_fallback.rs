@@ -16,7 +16,7 @@ use crate::verifier::barrier_index;
 /// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
 /// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
 #[inline(always)]
-pub fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+pub(super) fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     can_reach_owner(tables, context) == Some(false) && follows_hash(tables, context) == Some(true)
 }
 

@@ -12,8 +12,8 @@ use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
 use super::verdict::finish;
 use super::{
-    client_sequence, drill, established, flow, fragment, headless, heartbeat, link_echo, maglev, neighbour, old_flow,
-    parse, passive_check, path, queue, schedule, service, snat, transmit,
+    client_sequence, drill, established, flow, fragment, hash_fallback, headless, heartbeat, link_echo, maglev,
+    neighbour, old_flow, parse, passive_check, path, queue, schedule, service, snat, transmit,
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
@@ -56,7 +56,7 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
     client_sequence::record(frame, tables, context);
     let context = barrier_ref(context);
     if context.service.is_some() && matches!(Destination::from_word(context.destination), Destination::Node(..)) {
-        established::distrust_replica(tables, &context.packet, context.hash);
+        tables.distrust_replica(context);
     }
     let context = barrier_ref(context);
     context.verdict = match send(frame, tables, context) {
@@ -202,7 +202,7 @@ fn serve<T: Subprograms>(
         return forward_headless(tables, node, service, context, target);
     }
     context.follows_ended_connection = tables.follows_ended_connection(&context.packet);
-    context.is_served_here = tables.is_served_here(context) || tables.bypasses_owner(context);
+    context.is_served_here = tables.is_served_here(context);
     let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
     let packet = &context.packet;
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
@@ -227,7 +227,11 @@ fn serve<T: Subprograms>(
     };
     // A final packet stays on this node.
     let sender = || {
-        Some(if context.is_served_here { ForwardedBy::forwarded_final(node.id) } else { context.forwarded_by(tables) })
+        Some(if context.is_served_here != 0 {
+            ForwardedBy::forwarded_final(node.id)
+        } else {
+            context.forwarded_by(tables)
+        })
     };
     let decision =
         decide(tables, node, &lookup, context.hash, &context.packet, sender, is_valid).ok_or(Reason::TablesMissing)?;
@@ -289,6 +293,12 @@ fn serve<T: Subprograms>(
     context.owner = via;
     context.backend = 0;
     Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
+}
+
+/// Whether this node serves a packet even if another one owns its slot.
+#[inline(always)]
+pub fn is_served_here<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
+    established::applies(tables, context) || hash_fallback::bypasses_owner(tables, context)
 }
 
 /// Drops a packet of a TCP connection whose backend is paused, instead of resetting the connection.

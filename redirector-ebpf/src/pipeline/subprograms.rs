@@ -57,10 +57,10 @@ pub trait Subprograms: Tables {
     fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict>;
     /// [`fast_path::tracking::run`](super::fast_path::tracking::run), likewise.
     fn track<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
-    /// [`is_served_here`](super::established::is_served_here).
-    fn is_served_here(&self, context: &PacketContext) -> bool;
-    /// [`bypasses_owner`](super::hash_fallback::bypasses_owner).
-    fn bypasses_owner(&self, context: &PacketContext) -> bool;
+    /// [`is_served_here`](super::slow_path::is_served_here), as 0 or 1.
+    fn is_served_here(&self, context: &PacketContext) -> u8;
+    /// [`distrust_replica`](super::established::distrust_replica).
+    fn distrust_replica(&self, context: &PacketContext);
     /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
     fn evict_redundant_flow(&self, context: &PacketContext) -> bool;
     /// [`snat::translates`](super::snat::translates).

@@ -260,7 +260,7 @@ fn owner_reason(tables: &MemoryTables, slot: &Slot, context: &PacketContext, loo
     if context.is_served_here != 0 && !context.has_flow_entry {
         return format!("{needed}; this node cannot send the packet to the slot's owner, so it serves it");
     }
-    if context.owner != first && context.is_served_here && slot.previous != me {
+    if context.owner != first && context.is_served_here != 0 && slot.previous != me {
         return format!("{needed}; the flow is established, so this node serves it from its copy");
     }
     if context.owner != first {

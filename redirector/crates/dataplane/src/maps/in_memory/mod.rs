@@ -17,7 +17,8 @@ use redirector_ebpf::pipeline::fast_path;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
     PacketContext, admission, backend_search, canary, client_sequence, established, hash_fallback, headless, mark, nat,
-    neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service, snat, transmit_packet,
+    neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service, slow_path, snat,
+    transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
@@ -559,12 +560,12 @@ impl Subprograms for MemoryTables {
         fast_path::tracking::run(frame, self, service)
     }
 
-    fn is_served_here(&self, context: &PacketContext) -> bool {
-        established::is_served_here(self, context)
+    fn is_served_here(&self, context: &PacketContext) -> u8 {
+        slow_path::is_served_here(self, context).into()
     }
 
-    fn bypasses_owner(&self, context: &PacketContext) -> bool {
-        hash_fallback::bypasses_owner(self, context)
+    fn distrust_replica(&self, context: &PacketContext) {
+        established::distrust_replica(self, &context.packet, context.hash);
     }
 
     fn evict_redundant_flow(&self, context: &PacketContext) -> bool {
