@@ -170,7 +170,12 @@ impl Tree {
         };
         // The modes differ if some backends run on nodes.
         let modes: BTreeSet<&str> = backends.iter().filter_map(|backend| Some(&*backend.path.first()?.mode)).collect();
-        let mode = Vec::from_iter(modes).join("/") + if service.stateful { " stateful" } else { "" };
+        let unusual_tracking = match (protocol == "tcp", service.stateful) {
+            (true, false) => " stateless",
+            (false, true) => " stateful",
+            _ => "",
+        };
+        let mode = Vec::from_iter(modes).join("/") + unusual_tracking;
         let state = ServiceState::on_node(service.is_up, service.is_panic_mode).as_str();
         let row = cells![name, format!("{protocol} {address}"), mode.trim(), scheduler, state, "", "", ""];
         self.add_row(row, name, service.connections.is_some());
