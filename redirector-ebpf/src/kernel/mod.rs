@@ -45,7 +45,7 @@ pub(crate) fn redirector(ctx: XdpContext) -> u32 {
 #[inline(always)]
 pub(crate) fn redirector_owner(ctx: XdpContext) -> u32 {
     let Some(service) = maps::PACKET_CONTEXT.get(0).and_then(|context| context.service.as_ref()) else {
-        return XDP_ABORTED;
+        return leave_fast_path(&ctx);
     };
     match pipeline::fast_path::tracking::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), service) {
         Some(verdict) => xdp_action(verdict),

@@ -2,7 +2,6 @@
 //! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
 
 use super::context::PacketContext;
-use super::owner::Owners;
 use super::transmit::Link;
 use super::{flow, maglev};
 use crate::flow_hash::{DestinationHash, FlowHash};
@@ -10,21 +9,14 @@ use crate::packet::{PacketKind, protocol};
 use crate::reason::Reason;
 use crate::tables::flow::{FlowEntry, WAYS};
 use crate::tables::service::{option, tracking};
-use crate::tables::{Service, Tables, service_cache};
+use crate::tables::{Path, Service, Tables, service_cache};
 use crate::verifier::barrier_index;
 
 /// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
 /// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
 #[inline(always)]
-pub(super) fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext) -> bool {
-    can_reach_owner(tables, context) == Some(false) && follows_hash(tables, context) == Some(true)
-}
-
-#[inline(always)]
-fn can_reach_owner<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
-    let node = tables.node()?;
-    let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
-    Some(owners.is_own() || Link::of(tables, &context.packet, tables.peer(owners.owner)?).is_ok())
+pub(super) fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext, path_to_owner: &Path) -> bool {
+    Link::of(tables, &context.packet, path_to_owner).is_err() && follows_hash(tables, context) == Some(true)
 }
 
 /// Whether the packet is a segment that would need no owner with `stateful = false`.

@@ -8,6 +8,7 @@ use super::context::PacketContext;
 use super::decide::{Decision, backend_without_entry, commit, decide, follow_backend_state};
 use super::destination::{Destination, select_path};
 use super::flow::FoundFlow;
+use super::owner::Owners;
 use super::reply::{self, Reply};
 use super::subprograms::Subprograms;
 use super::verdict::finish;
@@ -295,10 +296,19 @@ fn serve<T: Subprograms>(
     Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }
 
-/// Whether this node serves a packet even if another one owns its slot.
+/// Whether this node serves a packet although another one owns its slot.
 #[inline(always)]
 pub fn is_served_here<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
-    established::applies(tables, context) || hash_fallback::bypasses_owner(tables, context)
+    let Some(path) = path_to_owner(tables, context) else { return false };
+    hash_fallback::bypasses_owner(tables, context, path) || established::applies(tables, context)
+}
+
+/// Returns the path to the owner of a packet's slot. `None` if that is this node.
+#[inline(always)]
+fn path_to_owner<'a, T: Subprograms>(tables: &'a T, context: &PacketContext) -> Option<&'a Path> {
+    let node = tables.node()?;
+    let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
+    if owners.is_own() { None } else { tables.peer(owners.owner) }
 }
 
 /// Drops a packet of a TCP connection whose backend is paused, instead of resetting the connection.

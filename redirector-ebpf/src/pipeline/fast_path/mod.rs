@@ -14,7 +14,7 @@ pub mod snat;
 pub mod tracking;
 
 use super::decide::{Decision, commit};
-use super::established::EstablishedFlow;
+use super::established::{EstablishedFlow, opens_or_closes};
 use super::path::{Target, select_target};
 use super::subprograms::Subprograms;
 use super::transmit::{self, Link};
@@ -63,7 +63,7 @@ fn serve<F: Frame, T: Subprograms>(
     // miss the CPU's cache.
     let source = &node.first_sources[usize::from(v6)];
     if source.words[0] == packet.tuple.dst.words[0] && (!v6 || source.same(&packet.tuple.dst)) {
-        return tables.snat_reply(frame);
+        return if opens_or_closes(packet) { None } else { tables.snat_reply(frame) };
     }
     let destination_hash = DestinationHash::of(&node.hash_key, &packet.tuple, v6);
     // With NAT, half of all packets are replies. They skip the service cache for the same reason.
