@@ -84,6 +84,8 @@ fn replica_of_a_restarted_agent_loses_against_the_next_connection_from_its_port(
     site.change(|layout| layout.pools[0].draining = [1].into())?;
 
     let flows = close_all(&mut site);
+    // The clients ignore tickles. After a response, the flow would not be idle long enough to leave its backend.
+    site.closed.clear();
     site.run_for(4)?;
     assert!(!reopen(&mut site, &flows).contains(&1));
     site.run_for(2)?;
