@@ -47,6 +47,9 @@ pub enum ClientError {
     /// The connection has failed, or the time limit is over.
     #[error("the agent does not respond; the request may have been done")]
     NoResponse(#[from] io::Error),
+    /// The agent has only an earlier state, and the client [needs the current one](Client::current_only).
+    #[error("the agent is busy")]
+    Busy,
     /// The response is not the expected JSON.
     #[error("cannot read the agent's response: if the agent is of an older version, run `redirector upgrade`")]
     Unreadable(#[from] serde_json::Error),
@@ -59,18 +62,25 @@ type Result<T> = std::result::Result<T, ClientError>;
 pub struct Client {
     socket: PathBuf,
     timeout: Duration,
+    needs_current_state: bool,
 }
 
 impl Client {
     /// Creates a client. It connects for each request.
     pub fn new(socket: PathBuf) -> Self {
-        Self { socket, timeout: RESPONSE_TIMEOUT }
+        Self { socket, timeout: RESPONSE_TIMEOUT, needs_current_state: false }
     }
 
     /// Returns a client with another time limit for each response.
     #[must_use]
     pub fn within(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Returns a client that rejects the earlier state with which a busy agent responds.
+    #[must_use]
+    pub fn current_only(self) -> Self {
+        Self { needs_current_state: true, ..self }
     }
 
     /// Reads a path, such as `/v1/version`.
@@ -153,6 +163,9 @@ impl Client {
             return Err(ClientError::Rejected(serde_json::from_slice(&collect(body).await?)?));
         }
         if let Some(age) = head.headers.get(AGE_HEADER).and_then(|age| age.to_str().ok()?.parse().ok()) {
+            if self.needs_current_state {
+                return Err(ClientError::Busy);
+            }
             eprintln!("warning: the agent is busy. This is its state of {:.1?} ago", Duration::from_millis(age));
         }
         Ok(body)

@@ -48,6 +48,14 @@ pub(super) struct NotApplied {
     nodes: String,
 }
 
+/// Asks an agent for the state of consensus.
+pub(super) fn read_consensus(client: &Client) -> Result<ConsensusStatus> {
+    match client.status::<NodesStatus>()?.consensus {
+        Some(consensus) => Ok(*consensus),
+        None => bail!("consensus does not run on this node: the agent's log says why"),
+    }
+}
+
 impl NodeAgent {
     pub(super) fn client(&self) -> Client {
         Client::new(api::path(&self.0))
@@ -60,10 +68,7 @@ impl NodeAgent {
 
     /// Returns the state of consensus.
     pub(super) fn consensus(&self) -> Result<ConsensusStatus> {
-        match self.client().status::<NodesStatus>()?.consensus {
-            Some(consensus) => Ok(*consensus),
-            None => bail!("consensus does not run on this node: the agent's log says why"),
-        }
+        read_consensus(&self.client())
     }
 
     /// Returns the running version, and its text.

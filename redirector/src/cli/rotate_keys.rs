@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use redirector_policy::state::MemberState;
 
-use super::connect::NodeAgent;
+use super::connect::{NodeAgent, read_consensus};
 use super::output::duration;
 use super::target::Node;
-use super::wait::poll;
+use super::wait::poll_agent;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct RotateKeys {
@@ -21,7 +21,9 @@ pub(super) struct RotateKeys {
 
 impl RotateKeys {
     fn wait_for_end(&self, agent: &NodeAgent) -> Result<()> {
-        poll(self.wait, || Ok((!agent.consensus()?.rotates_keys).then_some(())))?.with_context(|| {
+        let ended =
+            poll_agent(agent.client(), self.wait, read_consensus, |state| Ok((!state.rotates_keys).then_some(())))?;
+        ended.with_context(|| {
             format!(
                 "not all members use the new keys after {}, and the cluster continues: `redirector get nodes` shows \
                  which one is unreachable, and `redirector get events` on a member shows why it cannot follow",

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
+use crate::api::{Client, ClientError};
+
 /// Most waits are short, so the pause between two checks starts small, and doubles.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -26,17 +28,24 @@ pub(super) fn poll<T>(timeout: Duration, mut check: impl FnMut() -> Result<Optio
     }
 }
 
-/// As [`poll`], for a check of what `read` gets from the agent. It outlasts a restart of the agent.
+/// As [`poll`], for a check of what `read` gets from the agent. It outlasts a restart of the agent, and skips
+/// the state of a busy one, which may be older than the change that the command waits for.
 pub(super) fn poll_agent<S, T>(
+    client: Client,
     timeout: Duration,
-    read: impl Fn() -> Result<S>,
+    read: impl Fn(&Client) -> Result<S>,
     mut check: impl FnMut(S) -> Result<Option<T>>,
 ) -> Result<Option<T>> {
+    let client = client.current_only();
     let mut last_response = Instant::now();
-    poll(timeout, || match read() {
+    poll(timeout, || match read(&client) {
         Ok(state) => {
             last_response = Instant::now();
             check(state)
+        }
+        Err(error) if matches!(error.downcast_ref::<ClientError>(), Some(ClientError::Busy)) => {
+            last_response = Instant::now();
+            Ok(None)
         }
         Err(error) if last_response.elapsed() > AGENT_TIMEOUT => Err(error),
         Err(_) => Ok(None),

@@ -9,6 +9,7 @@ use redirector_config::{EditAction, ObjectEdit, ObjectKind, configured_name};
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::time::Time;
 
+use crate::api::Client;
 use crate::api::view::{Backend, Drain};
 use crate::cli::connect::NodeAgent;
 use crate::cli::output::{duration, print_line};
@@ -49,7 +50,7 @@ fn wait_until_drained(agent: &NodeAgent, name: &str, timeout: Duration) -> Resul
         // The agent lists a drain shortly after it has applied the change.
         None => Ok(None),
     };
-    match poll_agent(timeout, || read(agent, name), check)? {
+    match poll_agent(agent.client(), timeout, |client| read(client, name), check)? {
         Some(Ok(progress)) => print_line(format!("{name} is drained: {progress}")),
         Some(Err(risk)) => bail!("{name} may not be safe to stop: {risk}"),
         None => bail!(
@@ -61,12 +62,12 @@ fn wait_until_drained(agent: &NodeAgent, name: &str, timeout: Duration) -> Resul
 }
 
 /// Returns the progress of a backend's drain. `None`: it does not drain.
-fn read(agent: &NodeAgent, name: &str) -> Result<Option<DrainStatus>> {
-    let mut drains: Vec<Drain> = agent.client().get("/v1/drains")?;
+fn read(client: &Client, name: &str) -> Result<Option<DrainStatus>> {
+    let mut drains: Vec<Drain> = client.get("/v1/drains")?;
     drains.retain(|drain| is_named(name, &drain.pool, &drain.name));
     // A backend with a DNS name is drained when all its addresses are. The finished drain of a former address must not
     // count while that of the current one has not begun.
-    let backends: Vec<Backend> = agent.client().get("/v1/backends")?;
+    let backends: Vec<Backend> = client.get("/v1/backends")?;
     let current =
         backends.iter().find(|backend| backend.address.is_some() && is_named(name, &backend.pool, &backend.name));
     if current.is_some_and(|current| drains.iter().all(|drain| drain.name != current.name)) {

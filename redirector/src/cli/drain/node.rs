@@ -9,7 +9,7 @@ use redirector_types::node::NodeId;
 
 use crate::api::DrainOptions;
 use crate::cli::cluster::{find_member, member};
-use crate::cli::connect::NodeAgent;
+use crate::cli::connect::{NodeAgent, read_consensus};
 use crate::cli::output::{duration, print_line};
 use crate::cli::wait::poll_agent;
 
@@ -48,7 +48,7 @@ pub(in crate::cli) fn wait_until_drained(agent: &NodeAgent, id: NodeId, name: &s
                 "{name} is down: other nodes have taken over. It stays drained when it is back, until \
                  `redirector undrain {name}`"
             ),
-            // A busy agent responds with an earlier state, in which the node was still up.
+            // A restarted agent may respond with an earlier state, in which the node was still up.
             Some(MemberState::Up) if draining_at.is_some_and(|index| applied > index) => {
                 bail!("{name} is no longer draining: someone has undrained it")
             }
@@ -58,7 +58,7 @@ pub(in crate::cli) fn wait_until_drained(agent: &NodeAgent, id: NodeId, name: &s
         }
         Ok(None)
     };
-    if let Some(members) = poll_agent(timeout, || agent.consensus(), check)? {
+    if let Some(members) = poll_agent(agent.client(), timeout, read_consensus, check)? {
         return print_line(format!("{name} is drained: {}", if_stopped(&members, id)));
     }
     bail!(
