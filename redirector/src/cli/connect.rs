@@ -100,10 +100,21 @@ impl NodeAgent {
     /// As [`NodeAgent::apply`].
     pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
         let edits = Edits { edits, expect: None, force };
-        let done = poll(APPLY_TIMEOUT, || match self.client().edit(&edits) {
-            Err(ClientError::Rejected(Problem { present: Some(_), .. })) => Ok(None),
-            done => Ok(Some(done?)),
-        })?;
+        let mut lost_to = None;
+        let done = loop {
+            let before = lost_to;
+            let done = poll(APPLY_TIMEOUT, || match self.client().edit(&edits) {
+                Err(ClientError::Rejected(Problem { present: Some(present), .. })) => {
+                    lost_to = Some(present);
+                    Ok(None)
+                }
+                done => Ok(Some(done?)),
+            })?;
+            // Each new version is another command's success, so concurrent commands all get their turn.
+            if done.is_some() || lost_to == before {
+                break done;
+            }
+        };
         print_changes(done.context("nothing was changed: another change came first each time, so try again")?)
     }
 
