@@ -34,7 +34,8 @@ const SASL: u32 = 10;
 const SASL_FINAL: u32 = 12;
 
 /// PgBouncer has one SQLSTATE for all errors. These parts of its messages stand for the states of PostgreSQL.
-const PGBOUNCER_ERRORS: [(&str, &str); 7] = [
+const PGBOUNCER_ERRORS: [(&str, &str); 8] = [
+    ("is disabled", "55000"),
     ("no more connections allowed", "53300"),
     ("query_wait_timeout", "53300"),
     ("no such database", "3D000"),
@@ -161,6 +162,7 @@ fn server_error(fields: &str) -> Error {
         ("53300", _) => return server_full(),
         ("57P03", _) => (ErrorKind::Other, "the server is starting, recovering or stopping"),
         ("08006", _) => (ErrorKind::Other, "the pooler cannot reach its server"),
+        ("55000", _) => (ErrorKind::Other, "the database accepts no connections"),
         ("3D000", _) => (ErrorKind::PermissionDenied, "the probe's database does not exist: set its `name`"),
         (_, "28") => (ErrorKind::PermissionDenied, "the server denied the login"),
         // A lack of resources, a shutdown, an I/O error or damaged data.

@@ -17,6 +17,7 @@ async fn postgres_probe_tells_a_denied_login_from_a_broken_server() {
     for (fields, is_denial, reason) in [
         ("C08P01\0Mno such database: postgres\0\0", true, "set its `name`"),
         ("C08P01\0Mpgbouncer cannot connect to server\0\0", false, "cannot reach its server"),
+        ("C08P01\0Mdatabase \"app\" is disabled\0\0", false, "accepts no connections"),
         ("C53100\0Mcould not write init file\0\0", false, "53100"),
     ] {
         let response = [&[b'E', 0, 0, 0, 4 + fields.len() as u8], fields.as_bytes()].concat();
