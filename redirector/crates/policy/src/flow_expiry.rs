@@ -32,6 +32,8 @@ pub enum EntryNeed {
     /// Without it, they would reach another one, or a drain would miss the flow. Its pool promises idle connections their
     /// backend for this long.
     Needed(Duration),
+    /// A peer has missed its end, and would send it back as open.
+    Unreplicated,
 }
 
 /// The timeouts of a flow table.
@@ -70,10 +72,13 @@ impl FlowExpiry {
                 (closing >> self.halvings(CLOSED_PRESSURE_BEGINS)).max(CLOSED_MIN_S).min(closing)
             }
             EntryNeed::Redundant if entry.is_closed() => closing,
+            EntryNeed::Unreplicated if entry.is_closed() => adaptive.max(closing),
             EntryNeed::Needed(_) if entry.is_reset() => closing,
             EntryNeed::Needed(promise) if entry.is_closed() => adaptive.min(promise.as_secs()).max(closing),
             EntryNeed::Redundant => adaptive.max(REQUEST_DELAY_S).min(established),
-            EntryNeed::Needed(_) => adaptive.max(self.timeout(FlowState::SynSent)).min(established),
+            EntryNeed::Needed(_) | EntryNeed::Unreplicated => {
+                adaptive.max(self.timeout(FlowState::SynSent)).min(established)
+            }
         }
     }
 }
@@ -97,8 +102,9 @@ pub fn fill_by_service(usage: BTreeMap<u16, f64>) -> BTreeMap<u16, u32> {
 /// Returns the timeouts after which no node keeps a flow, given the configured ones.
 pub fn longest_timeouts(timeouts: &[u32; 8]) -> [u32; 8] {
     let mut longest = *timeouts;
-    longest[FlowState::Closing as usize] =
-        timeouts[FlowState::Closing as usize].max(timeouts[FlowState::Established as usize]);
+    for closed in [FlowState::Closing, FlowState::Reset] {
+        longest[closed as usize] = timeouts[closed as usize].max(timeouts[FlowState::Established as usize]);
+    }
     longest
 }
 
@@ -119,6 +125,7 @@ mod tests {
             (FlowState::Midstream, needed, [7500, 7500, 117, 20]),
             (FlowState::Closing, EntryNeed::Redundant, [30, 2, 2, 2]),
             (FlowState::Closing, needed, [3600, 3600, 117, 30]),
+            (FlowState::Reset, EntryNeed::Unreplicated, [7500, 7500, 117, 30]),
             (FlowState::Reset, needed, [30, 30, 30, 30]),
         ] {
             let entry = FlowEntry::first(1, 1, state, false, 0).refreshed(state, true, 0);

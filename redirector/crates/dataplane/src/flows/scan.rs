@@ -5,7 +5,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
@@ -147,7 +146,7 @@ impl ScanTask {
     fn need(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> EntryNeed {
         let service = ServiceId(flow.record.service);
         if self.waits_for_peer(flow) {
-            return EntryNeed::Needed(Duration::MAX);
+            return EntryNeed::Unreplicated;
         }
         // With source NAT, an entry is closed only after the backend has sent its FIN.
         if flow.record.binding.is_bound() {
