@@ -142,6 +142,18 @@ impl ScanTask {
             && self.overlay.state(backend).keeps_connections()
     }
 
+    /// Returns whether a flow's backend is in mode `snat`. A connection from before that mode has no binding, and is lost.
+    fn has_source_nat(&self, flow: &Flow) -> bool {
+        let backend = self.registry.backends.get(&flow.entry.backend());
+        let path = backend.and_then(|backend| self.registry.paths.get(&backend.paths[0]));
+        flow.record.binding.is_bound() || path.is_some_and(|path| path.kind == kind::SNAT)
+    }
+
+    /// Returns whether a flow's client has sent a FIN, and this node would not see the backend's.
+    fn may_be_half_closed(&self, flow: &Flow) -> bool {
+        has_sent_fin(flow.entry) && !self.has_source_nat(flow)
+    }
+
     /// Returns whether a flow needs its entry: to reach its backend, or to be counted by a drain.
     fn need(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> EntryNeed {
         let service = ServiceId(flow.record.service);
@@ -149,7 +161,7 @@ impl ScanTask {
             return EntryNeed::Unreplicated;
         }
         // With source NAT, an entry is closed only after the backend has sent its FIN.
-        if flow.record.binding.is_bound() {
+        if self.has_source_nat(flow) {
             return EntryNeed::Redundant;
         }
         let backend = BackendId(flow.entry.backend());
@@ -432,11 +444,6 @@ fn has_sent_fin(entry: FlowEntry) -> bool {
     entry.is_assured() && entry.is_closed() && !entry.is_reset()
 }
 
-/// Returns whether a flow's client has sent a FIN, and this node would not see the backend's.
-fn may_be_half_closed(flow: &Flow) -> bool {
-    has_sent_fin(flow.entry) && !flow.record.binding.is_bound()
-}
-
 /// Decides which flows one step of a scan deletes or asks about, and collects what follows from that.
 struct FlowRules<'a> {
     task: &'a ScanTask,
@@ -461,7 +468,7 @@ impl FlowRules<'_> {
     fn holds_up_drain(&self, flow: &Flow) -> bool {
         let backend = flow.entry.backend();
         let may_be_open =
-            may_be_half_closed(flow) || matches!(flow.state(), FlowState::Established | FlowState::Midstream);
+            self.task.may_be_half_closed(flow) || matches!(flow.state(), FlowState::Established | FlowState::Midstream);
         may_be_open && self.task.draining.contains(&backend) && self.task.is_draining(BackendId(backend))
     }
 
@@ -472,7 +479,7 @@ impl FlowRules<'_> {
             Some(Doubt::Unanswered)
         } else if self.holds_up_drain(flow) {
             Some(Doubt::Draining)
-        } else if may_be_half_closed(flow) {
+        } else if self.task.may_be_half_closed(flow) {
             let is_overdue = flow.entry.expired(&task.node.idle, self.snat.now) || inquiries.contains(flow);
             let is_kept = is_overdue && task.need(flow, &mut self.tables.borrow_mut(), maps) != EntryNeed::Redundant;
             (is_kept && !task.waits_for_peer(flow)).then_some(Doubt::Closing)
@@ -514,10 +521,12 @@ impl FlowRules<'_> {
         match finding {
             // No packet can end it any more, and it would keep its port for hours.
             Finding::Unresponsive if doubt == Doubt::Unanswered => result.resets.extend(self.snat.abort(flow)),
-            Finding::Unresponsive if may_be_half_closed(flow) && flow.entry.idle_s(now) > UNRESPONSIVE_CLOSE_S => {
+            Finding::Unresponsive
+                if self.task.may_be_half_closed(flow) && flow.entry.idle_s(now) > UNRESPONSIVE_CLOSE_S =>
+            {
                 flows.mark_as_reset(flow, now);
             }
-            Finding::Open if may_be_half_closed(flow) => {
+            Finding::Open if self.task.may_be_half_closed(flow) => {
                 flows.shared_record(flow.v6, flow.index())?.replace_binding(Binding::NONE, Binding::HALF_CLOSED);
             }
             _ => {}
