@@ -282,7 +282,9 @@ fn connections_that_close_while_an_agent_is_stopped_do_not_return() -> Result {
             site.kill_agent(node);
             site.run_for(2)?;
             (1..=4).for_each(|server| close_all_on(&mut site, server));
-            site.wait(100)?;
+            // The connections to that agent must time out before the closed flows do. A leap would end both at once.
+            site.run_for(10)?;
+            site.wait(90)?;
             site.repair_nodes()?;
             site.run_for(10)?;
         }
