@@ -39,6 +39,22 @@ fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
 }
 
 #[test]
+fn flapping_backend_stays_a_problem_between_its_failures() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |_| {})?;
+    for is_repeated in [false, true] {
+        site.set_health(1, Health::Dead);
+        site.await_problem(ProblemKind::BackendDown)?;
+        site.run_for(1)?;
+        site.set_health(1, Health::Up);
+        site.run_for(2)?;
+        assert_eq!(site.is_well(), !is_repeated, "{:?}", site.problems());
+    }
+    site.settle()?;
+    assert!(site.is_well(), "{:?}", site.problems());
+    Ok(())
+}
+
+#[test]
 fn backend_with_another_role_gets_no_client_and_is_no_problem() -> Result {
     let mut site = start(Kind::Tier, 3, 3, |layout| layout.pools[0].settings = "health.probe_selects_role = true")?;
     site.set_health(1, Health::FailsProbe);

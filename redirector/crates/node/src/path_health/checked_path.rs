@@ -159,8 +159,8 @@ impl<P: SharedProbe> CheckedPath<P> {
             && !self.services.has_failure()
             && self.closed.is_empty()
             && self.busy_since().is_none();
-        // Nothing announces a missed heartbeat, so such a path must be polled.
-        self.health.admitted && is_healthy && self.tracking.monitor.is_none()
+        // Nothing announces a missed heartbeat or the end of flapping, so such a path must be polled.
+        self.health.admitted && is_healthy && !self.health.is_flapping && self.tracking.monitor.is_none()
     }
 
     /// Returns whether it is out, and stays so until a check has another result.

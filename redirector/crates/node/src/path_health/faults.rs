@@ -16,11 +16,11 @@ pub struct FaultyPath {
     pub path: u16,
     /// Id of its backend.
     pub backend: u16,
-    /// Why it is out, or why some of its services are closed.
+    /// Why it is out, why some of its services are closed, or why it flaps.
     pub failure: Option<String>,
     /// Whether it is out, and another path of the backend serves.
     pub is_replaced: bool,
-    /// Whether it passes its checks again, and only waits for the end of its hold-down.
+    /// Whether it passes its checks again, and only waits for the end of its hold-down or of its flapping.
     pub is_recovering: bool,
     /// Whether its end does not respond to L4 checks.
     pub is_unreachable: bool,
@@ -37,17 +37,22 @@ impl FaultyPath {
     /// path.
     pub fn of<P: SharedProbe, M: PathTables>(states: &PathSet<P, M>, path: u16) -> Option<Self> {
         let checked = states.paths().get(&path)?;
-        let failure = if checked.health.admitted {
-            states.why_closed(&[path])
-        } else {
+        let health = &checked.health;
+        // A backend with further paths stays reachable while one of them flaps.
+        let is_flapping = health.admitted && health.is_flapping && states.with_ids(&checked.siblings).count() == 1;
+        let failure = if !health.admitted {
             Some(checked.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
+        } else if is_flapping {
+            health.why.map(|why| format!("it is back, but keeps failing: {why}"))
+        } else {
+            states.why_closed(&[path])
         };
         Some(Self {
             path,
             backend: checked.backend.0,
             failure,
-            is_replaced: !checked.health.admitted && !states.are_down(&checked.siblings),
-            is_recovering: checked.health.state == PathState::Recovering,
+            is_replaced: !health.admitted && !states.are_down(&checked.siblings),
+            is_recovering: is_flapping || health.state == PathState::Recovering,
             is_unreachable: checked.is_host_unreachable(),
             ..Self::default()
         })
