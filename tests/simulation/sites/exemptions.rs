@@ -16,7 +16,7 @@ const UDP_IDLE_MAX: u64 = 20 * SECOND;
 pub(super) const UDP_MIGRATION_TIME: u64 = 10 * SECOND;
 
 /// The defaults of `tcp_established`, and of `tcp_close` and `udp` with the time until the next scan.
-const OPEN_FLOW_TIMEOUT: u64 = 125 * 60 * SECOND;
+pub(super) const OPEN_FLOW_TIMEOUT: u64 = 125 * 60 * SECOND;
 const CLOSED_FLOW_TIMEOUT: u64 = 35 * SECOND;
 
 /// Slots move for up to this long after a node or its agent has left or returned.

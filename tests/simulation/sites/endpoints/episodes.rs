@@ -268,6 +268,7 @@ impl Endpoints {
     }
 
     fn isolate(&mut self, node: NodeId) {
+        self.partitioned_at = Some(self.site.world.now);
         if self.site.world.script.once_in(2) {
             self.site.isolate(node.0);
         } else {
@@ -277,6 +278,7 @@ impl Endpoints {
 
     fn repair_nodes(&mut self) -> Result<(), Failure> {
         self.note_disturbance();
+        self.partitioned_at = None;
         self.site.agents_died_at.clear();
         self.site.world.heal();
         self.advance_until("the cluster is whole", |site| site.reports_recovery())?;

@@ -28,6 +28,7 @@ pub use hostile::Attack;
 use hostile::Scanner;
 use promises::Exemption;
 
+use super::exemptions::OPEN_FLOW_TIMEOUT;
 use super::layout::port;
 use super::{Flow, STEP, Site};
 use crate::{Failure, SECOND, VIP};
@@ -55,6 +56,8 @@ struct Endpoints {
     ecmp_seed: usize,
     /// Whether a fault is active. New connections may then get no replica, or have a backend that is about to go.
     has_fault: bool,
+    /// When the present partition began.
+    partitioned_at: Option<u64>,
     /// Until then, a flood may leave no room for new flows.
     crowded_until: u64,
     /// The source addresses and ports that the client in `SIM_FLOW` has had.
@@ -73,6 +76,7 @@ impl Endpoints {
             scanner: Scanner::default(),
             ecmp_seed: 0,
             has_fault: false,
+            partitioned_at: None,
             crowded_until: 0,
             traced_ports: BTreeSet::new(),
         }
@@ -100,7 +104,9 @@ impl Endpoints {
         self.site.world.checks.guaranteed_clients = lasting.map(|client| client.address().into()).collect();
         self.site.advance_cluster(STEP)?;
         self.draw_client();
-        self.ecmp_seed += usize::from(self.site.world.random.once_in(STEPS_PER_REHASH));
+        if self.site.world.random.once_in(STEPS_PER_REHASH) {
+            self.rehash();
+        }
 
         let now = self.site.world.now;
         let mut packets = Vec::new();
@@ -119,6 +125,15 @@ impl Endpoints {
         match self.site.world.checks.violation.take() {
             Some(violation) => Err(self.site.world.failure(violation)),
             None => Ok(()),
+        }
+    }
+
+    /// Lets the router move its clients to other nodes.
+    fn rehash(&mut self) {
+        self.ecmp_seed += 1;
+        // A node must forget a connection that it has not heard of for its timeout: the port may have another client now.
+        if self.partitioned_at.is_some_and(|at| self.site.world.now - at > OPEN_FLOW_TIMEOUT) {
+            self.end_promises(Exemption::CUT_OFF, |_| true);
         }
     }
 
