@@ -15,7 +15,7 @@ use redirector_policy::state::VipMove;
 use redirector_types::time::Time;
 
 use super::announcements::{AnnouncementSchedule, Repetition};
-use super::election::{Timing, VipAction, VipStateMachine};
+use super::election::{VipAction, VipStateMachine};
 use super::floating::groups::FloatingGroups;
 use super::floating::{FloatingGroup, HostEligibility};
 use super::foreign::{ForeignClaims, Mac};
@@ -108,7 +108,7 @@ impl AddressHolder {
         let mut announcements = AnnouncementSchedule::new(now);
         announcements.repetitions = settings.repetitions(None);
         Self {
-            election: VipStateMachine::new(settings.me, Timing::default(), &settings.plan, held),
+            election: VipStateMachine::new(settings.me, &settings.plan, held),
             floating: FloatingGroups::new(settings.me, held & &settings.floating),
             watch: HolderWatch::new(now),
             announcements,

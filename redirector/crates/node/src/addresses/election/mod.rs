@@ -48,25 +48,17 @@ pub use self::rules::should_hold;
 use self::rules::{has_new_failure, has_quorum, is_first_only_without_agent, may_be_unannounced, watcher};
 use super::liveness::{ClusterLiveness, Eligibility};
 
-/// Timing of the state machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// Number of probes that must time out.
-    pub probes: u8,
-    /// How long to wait for the response to a probe.
-    pub response: Duration,
-    /// Hold-down: how long a better-ranked node must be back before it gets the VIP back.
-    pub damping: Duration,
-}
+/// Number of probes that must time out before a VIP counts as free.
+const PROBES: u8 = 3;
 
-impl Default for Timing {
-    fn default() -> Self {
-        Self { probes: 3, response: Duration::from_millis(10), damping: Duration::from_secs(1) }
-    }
-}
+/// How long to wait for the response to a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Without a quorum, a contested VIP is probed again after this many response timeouts.
-const CONTESTED_RETRY: u32 = 10;
+/// How long a better-ranked node must be back before it gets the VIP back.
+const HOLD_DOWN: Duration = Duration::from_secs(1);
+
+/// Without a quorum, a contested VIP is probed again after this time.
+const CONTESTED_RETRY: Duration = PROBE_TIMEOUT.saturating_mul(10);
 
 /// Factor on the number of probes if the holder is alive and only its agent is late. Probing repeats for as long as the
 /// agent is late, so with few probes a little loss would soon move the VIPs.
@@ -155,7 +147,6 @@ struct Defence {
 #[derive(Debug, Default)]
 pub(crate) struct VipStateMachine {
     me: NodeId,
-    timing: Timing,
     view: ClusterLiveness,
     vips: BTreeMap<IpAddr, (Vec<NodeId>, VipState)>,
     /// When a draining node releases its remaining VIPs.
@@ -178,12 +169,12 @@ pub(crate) struct VipStateMachine {
 impl VipStateMachine {
     /// Creates a state machine without a view. VIPs in `held` stay held. The caller must release those that are not in
     /// the plan.
-    pub(crate) fn new(me: NodeId, timing: Timing, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
+    pub(crate) fn new(me: NodeId, plan: &HolderPlan, held: &BTreeSet<IpAddr>) -> Self {
         let vips = plan.iter().map(|(vip, ranks)| {
             let state = if held.contains(vip) { VipState::Held } else { VipState::Off };
             (*vip, (ranks.clone(), state))
         });
-        Self { me, timing, vips: vips.collect(), taken: held.clone(), ..Self::default() }
+        Self { me, vips: vips.collect(), taken: held.clone(), ..Self::default() }
     }
 
     /// Returns the states of all VIPs.
@@ -202,7 +193,7 @@ impl VipStateMachine {
         let lost = has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.ineligible, &self.view.ineligible);
         let was_suspected = old.suspecting(self.me).ne(self.view.suspecting(self.me));
         let draining = self.view.eligibility == Eligibility::Draining;
-        self.release_at = if draining { self.release_at.or(Some(now + self.timing.damping)) } else { None };
+        self.release_at = if draining { self.release_at.or(Some(now + HOLD_DOWN)) } else { None };
         let mut actions = Vec::new();
         self.update_all(|machine, vip, ranks, state| {
             let next = machine.after_change(vip, ranks, state, lost, now, &mut actions);
@@ -274,7 +265,7 @@ impl VipStateMachine {
         self.foreign.remove(&vip);
         let next = match *state {
             VipState::Probing { .. } => match self.should_hold(ranks) {
-                ShouldHold::Mine => VipState::Contested { turn: ShouldHold::Mine, due: now + self.timing.damping },
+                ShouldHold::Mine => VipState::Contested { turn: ShouldHold::Mine, due: now + HOLD_DOWN },
                 // The response may come from a node without an agent, which cannot announce the VIP to the failed
                 // holder's clients.
                 ShouldHold::Perhaps
@@ -285,17 +276,14 @@ impl VipStateMachine {
                     hold(vip, &mut actions)
                 }
                 // Without a quorum, this node cannot know whether the other one is about to release the VIP.
-                turn => VipState::Contested { turn, due: now + CONTESTED_RETRY * self.timing.response },
+                turn => VipState::Contested { turn, due: now + CONTESTED_RETRY },
             },
-            VipState::TemporaryHolder { left, .. } if left < self.timing.probes => {
+            VipState::TemporaryHolder { left, .. } if left < PROBES => {
                 // The holder's interface works again, but may have missed this node's announcements. Announce once
                 // more: the holder then defends the VIP, which moves the clients back to it.
                 if self.release_at.is_none() && self.without_successor.remove(&vip) {
                     actions.push(VipAction::Announce(vip));
-                    VipState::TemporaryHolder {
-                        left: self.timing.probes,
-                        due: now + CONTESTED_RETRY * self.timing.response,
-                    }
+                    VipState::TemporaryHolder { left: PROBES, due: now + CONTESTED_RETRY }
                 } else {
                     actions.push(VipAction::Release(vip));
                     self.idle_state()
@@ -324,10 +312,7 @@ impl VipStateMachine {
             self.foreign.insert(vip);
             if matches!(state, VipState::Probing { .. }) {
                 let for_all = FOREIGN_PROBE_INTERVAL * self.foreign.len() as u32;
-                *state = VipState::Contested {
-                    turn: ShouldHold::Perhaps,
-                    due: now + for_all.max(CONTESTED_RETRY * self.timing.response),
-                };
+                *state = VipState::Contested { turn: ShouldHold::Perhaps, due: now + for_all.max(CONTESTED_RETRY) };
             }
         }
         Vec::new()
@@ -349,7 +334,7 @@ impl VipStateMachine {
 
     /// Announces a VIP in reply to a claim, at once or after the hold-down of the last reply.
     fn defend(&mut self, vip: IpAddr, now: Time, actions: &mut Vec<VipAction>) -> &mut Defence {
-        let next = Defence { until: now + self.timing.damping, must_repeat: false, has_foreign_rival: false };
+        let next = Defence { until: now + HOLD_DOWN, must_repeat: false, has_foreign_rival: false };
         let defence = self.defended.entry(vip).or_insert(Defence { until: now, ..next });
         if now < defence.until {
             defence.must_repeat = true;
@@ -375,7 +360,7 @@ impl VipStateMachine {
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.
     pub(crate) fn handle_unreachable_vip(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
-        *state = VipState::TemporaryHolder { left: self.timing.probes, due: now + self.timing.damping };
+        *state = VipState::TemporaryHolder { left: PROBES, due: now + HOLD_DOWN };
         self.without_successor.insert(vip);
         self.taken.insert(vip);
         self.foreign.remove(&vip);
@@ -455,7 +440,6 @@ impl VipStateMachine {
         now: Time,
         actions: &mut Vec<VipAction>,
     ) -> VipState {
-        let all = self.timing.probes;
         match (self.view.eligibility, state) {
             // Without a quorum, the successor takes the VIP only if its probes time out. So release it now.
             (Eligibility::Draining, state) if state.holds() && !has_quorum(&self.view) => {
@@ -468,18 +452,16 @@ impl VipStateMachine {
                 }
                 return VipState::Off;
             }
-            (Eligibility::Draining, VipState::Held) => return self.probe_before_releasing(vip, all, now, actions),
-            (Eligibility::Draining, VipState::TemporaryHolder { left, .. }) if left == all => {
-                return self.probe_before_releasing(vip, all, now, actions);
+            (Eligibility::Draining, VipState::Held) => return probe_before_releasing(vip, PROBES, now, actions),
+            (Eligibility::Draining, VipState::TemporaryHolder { left, .. }) if left == PROBES => {
+                return probe_before_releasing(vip, PROBES, now, actions);
             }
             (Eligibility::Draining, VipState::TemporaryHolder { .. }) => return state,
             (Eligibility::Draining, _) => return VipState::Off,
             (Eligibility::Ready | Eligibility::LastResort, _) => {}
         }
         match (state, self.should_hold(ranks)) {
-            (VipState::Held, ShouldHold::Other) => {
-                VipState::TemporaryHolder { left: all, due: now + 2 * self.timing.damping }
-            }
+            (VipState::Held, ShouldHold::Other) => VipState::TemporaryHolder { left: PROBES, due: now + 2 * HOLD_DOWN },
             (VipState::TemporaryHolder { .. }, ShouldHold::Perhaps | ShouldHold::Mine) => {
                 // Clients may have the address of the node that was about to take over.
                 actions.push(VipAction::Announce(vip));
@@ -508,7 +490,6 @@ impl VipStateMachine {
         now: Time,
         actions: &mut Vec<VipAction>,
     ) -> VipState {
-        let all = self.timing.probes;
         match state {
             VipState::Probing { left: 0, .. } => hold(vip, actions),
             VipState::Probing { left, .. } => self.probe_before_holding(vip, left, now, actions),
@@ -525,17 +506,17 @@ impl VipStateMachine {
             }
             // No successor has answered yet.
             VipState::TemporaryHolder { left: 0, .. } if self.release_at.is_some() => {
-                self.probe_before_releasing(vip, all, now, actions)
+                probe_before_releasing(vip, PROBES, now, actions)
             }
             VipState::TemporaryHolder { left: 0, .. } => {
-                VipState::TemporaryHolder { left: all, due: now + self.timing.damping }
+                VipState::TemporaryHolder { left: PROBES, due: now + HOLD_DOWN }
             }
             VipState::TemporaryHolder { left, .. } => {
                 // A holder whose interface works again must learn that clients have this node's address.
-                if left == all && self.without_successor.contains(&vip) {
+                if left == PROBES && self.without_successor.contains(&vip) {
                     actions.push(VipAction::Announce(vip));
                 }
-                self.probe_before_releasing(vip, left, now, actions)
+                probe_before_releasing(vip, left, now, actions)
             }
             other => other,
         }
@@ -549,24 +530,24 @@ impl VipStateMachine {
     /// Returns how many probes must time out.
     fn probes_before_holding(&self, ranks: &[NodeId]) -> u8 {
         let is_holder_alive = is_first_only_without_agent(&self.view, self.me, ranks);
-        self.timing.probes.saturating_mul(if is_holder_alive { LIVE_HOLDER_FACTOR } else { 1 })
+        if is_holder_alive { PROBES * LIVE_HOLDER_FACTOR } else { PROBES }
     }
 
     fn probe_before_holding(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
         actions.push(VipAction::Probe(vip));
         // A foreign host does not answer in XDP, so it may be late.
-        let responses = if self.foreign.contains(&vip) { CONTESTED_RETRY } else { 1 };
-        VipState::Probing { left: left.saturating_sub(1), due: now + responses * self.timing.response }
-    }
-
-    fn probe_before_releasing(&self, vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
-        actions.push(VipAction::Probe(vip));
-        VipState::TemporaryHolder { left: left.saturating_sub(1), due: now + self.timing.response }
+        let timeout = if self.foreign.contains(&vip) { CONTESTED_RETRY } else { PROBE_TIMEOUT };
+        VipState::Probing { left: left.saturating_sub(1), due: now + timeout }
     }
 
     fn should_hold(&self, ranks: &[NodeId]) -> ShouldHold {
         should_hold(&self.view, self.me, ranks)
     }
+}
+
+fn probe_before_releasing(vip: IpAddr, left: u8, now: Time, actions: &mut Vec<VipAction>) -> VipState {
+    actions.push(VipAction::Probe(vip));
+    VipState::TemporaryHolder { left: left.saturating_sub(1), due: now + PROBE_TIMEOUT }
 }
 
 fn hold(vip: IpAddr, actions: &mut Vec<VipAction>) -> VipState {

@@ -24,7 +24,7 @@ impl Cluster {
     fn new(count: u8, vips: u8) -> Self {
         let members: Vec<(NodeId, u32)> = NodeId::up_to(count).map(|id| (id, 1)).collect();
         let plan = plan((1..=vips).map(|last| IpAddr::from([192, 0, 2, last])), &members);
-        let machine = |id| VipStateMachine::new(id, TIMING, &plan, &BTreeSet::new());
+        let machine = |id| VipStateMachine::new(id, &plan, &BTreeSet::new());
         let count = usize::from(count);
         Self {
             machines: NodeId::up_to(count as u8).map(machine).collect(),
@@ -144,8 +144,8 @@ proptest! {
         let mut cluster = Cluster::new(count as u8, 4);
         // A view arrives within one step. Then a node may probe in vain, perhaps just before the holder releases the
         // VIP.
-        let max_gap = 2 * u32::from(TIMING.probes) * (TIMING.response + STEP) + CONTESTED_RETRY * TIMING.response;
-        cluster.run(3 * TIMING.damping);
+        let max_gap = 2 * u32::from(PROBES) * (PROBE_TIMEOUT + STEP) + CONTESTED_RETRY;
+        cluster.run(3 * HOLD_DOWN);
         for (change, millis) in changes_and_times {
             match change {
                 Change::Cut(parts) => cluster.part = parts[..count].to_vec(),
@@ -158,7 +158,7 @@ proptest! {
         cluster.part = vec![0; count];
         cluster.eligibility = vec![Eligibility::Ready; count];
         cluster.stale = (0..count).collect();
-        cluster.run(6 * TIMING.damping);
+        cluster.run(6 * HOLD_DOWN);
         prop_assert_eq!(cluster.vips_by_holders(|holders| holders != 1), BTreeSet::new());
         for (vip, (ranks, _)) in &cluster.machines[0].vips {
             prop_assert!(cluster.holds(usize::from(ranks[0]) - 1, *vip), "{vip} is not held by its first node");

@@ -28,7 +28,7 @@ fn foreign_host_delays_no_failover_of_a_vip_that_the_cluster_holds() {
 fn new_vip_is_probed_for_at_a_failover_unless_a_peer_has_announced_it() {
     let now = Time::from_secs(1000);
     for (is_announced, expected) in [(false, "P"), (true, "HA")] {
-        let mut machine = VipStateMachine::new(ME, TIMING, &HolderPlan::new(), &BTreeSet::new());
+        let mut machine = VipStateMachine::new(ME, &HolderPlan::new(), &BTreeSet::new());
         machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
         machine.handle_plan(&[(VIP, vec![NodeId(1), ME, NodeId(3)])].into(), now);
         if is_announced {

@@ -10,7 +10,6 @@ use super::*;
 
 const ME: NodeId = NodeId(2);
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-const TIMING: Timing = Timing { probes: 3, response: Duration::from_millis(10), damping: Duration::from_secs(1) };
 
 fn nodes(ids: impl IntoIterator<Item = u8>) -> NodeSet {
     let mut set = NodeSet::default();
@@ -190,7 +189,7 @@ fn initials(actions: &[VipAction]) -> String {
 
 fn machine(name: Named, now: Time) -> VipStateMachine {
     let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME, NodeId(3)])]);
-    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    let mut machine = VipStateMachine::new(ME, &plan, &BTreeSet::new());
     machine.view = view(&[1, 2, 3], &[1, 2, 3]);
     machine.vips.insert(VIP, (vec![NodeId(1), ME, NodeId(3)], state(name, now)));
     machine
@@ -240,7 +239,7 @@ fn without_quorum_a_node_holds_the_vip_after_three_unanswered_probes() {
     let begin = now;
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "HA"]);
-    assert_eq!(now - begin, 3 * TIMING.response);
+    assert_eq!(now - begin, 3 * PROBE_TIMEOUT);
 }
 
 #[test]
@@ -258,19 +257,19 @@ fn without_quorum_a_node_leaves_an_answered_vip() {
 fn better_ranked_node_takes_the_vip_back_after_hold_down() {
     let mut now = Time::from_secs(1000);
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
-    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    let mut machine = VipStateMachine::new(ME, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
     machine.handle_response(VIP, now);
     let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "HA");
-    assert_eq!(now - begin, TIMING.damping);
+    assert_eq!(now - begin, HOLD_DOWN);
 }
 
 #[test]
 fn new_quorum_does_not_shorten_the_hold_down() {
     let mut now = Time::from_secs(1000);
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
-    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &BTreeSet::new());
+    let mut machine = VipStateMachine::new(ME, &plan, &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
     machine.handle_response(VIP, now);
     let begin = now;
@@ -278,7 +277,7 @@ fn new_quorum_does_not_shorten_the_hold_down() {
     assert_eq!(wait(&mut machine, &mut now), "P", "it was contested while there was no quorum");
     machine.handle_response(VIP, now);
     assert_eq!(wait(&mut machine, &mut now), "HA");
-    assert!(now - begin >= TIMING.damping);
+    assert!(now - begin >= HOLD_DOWN);
 }
 
 #[test]
@@ -289,7 +288,7 @@ fn holder_of_a_new_plan_waits_for_the_hold_down() {
     machine.handle_response(VIP, now);
     let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "HA");
-    assert_eq!(now - begin, TIMING.damping);
+    assert_eq!(now - begin, HOLD_DOWN);
 }
 
 #[test]
@@ -299,7 +298,7 @@ fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
     machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
     let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "P");
-    assert_eq!(now - begin, 2 * TIMING.damping);
+    assert_eq!(now - begin, 2 * HOLD_DOWN);
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "A"]);
     assert!(machine.vips[&VIP].1.holds(), "no node answers");
     assert_eq!(wait(&mut machine, &mut now), "AP");
@@ -321,7 +320,7 @@ fn draining_node_releases_the_vip_on_response_or_timeout() {
     machine.handle_view(drained, now);
     let last = std::iter::from_fn(|| machine.due().map(|_| wait(&mut machine, &mut now))).last();
     assert_eq!(last.as_deref(), Some("R"));
-    assert!(now - begin >= TIMING.damping && now - begin < 2 * TIMING.damping);
+    assert!(now - begin >= HOLD_DOWN && now - begin < 2 * HOLD_DOWN);
 }
 
 #[test]
@@ -350,7 +349,7 @@ fn new_plan_moves_its_vips_and_releases_the_others() {
 fn vip_held_before_the_start_stays_held() {
     let now = Time::from_secs(1000);
     let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME])]);
-    let mut machine = VipStateMachine::new(ME, TIMING, &plan, &[VIP].into());
+    let mut machine = VipStateMachine::new(ME, &plan, &[VIP].into());
     assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
     assert!(machine.vips[&VIP].1.holds());
 }
@@ -445,7 +444,7 @@ fn holder_announces_again_whenever_another_may_have() {
     machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "A", "it was suspected");
     assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
-    let claims = [now, now, now + TIMING.damping].map(|at| initials(&machine.handle_response(VIP, at)));
+    let claims = [now, now, now + HOLD_DOWN].map(|at| initials(&machine.handle_response(VIP, at)));
     assert_eq!(claims, ["A", "", "A"], "another node announces it");
 }
 
