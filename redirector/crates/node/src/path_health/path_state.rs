@@ -19,8 +19,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::flap_damping::FlapDamping;
 
-/// The longest hold-down, as a multiple of the configured one.
-const HOLD_DOWN_FACTOR_MAX: u32 = 128;
+/// Number of replies in a row that a suspect path needs to be used again.
+const RISE: u32 = 3;
+
+/// The hold-down after a single failure: the path is back within a second. Each further failure doubles it.
+const HOLD_DOWN: Duration = Duration::from_millis(250);
+
+/// Limit for the doubled hold-down.
+const HOLD_DOWN_MAX: Duration = HOLD_DOWN.saturating_mul(128);
 
 /// A path's state as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -57,20 +63,6 @@ pub struct Observation {
     pub flows: CheckResult,
     /// Whether its backend has several paths and none of them is used.
     pub is_needed: bool,
-}
-
-/// When a suspect path is used again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecoveryPolicy {
-    /// Required number of replies in a row.
-    pub rise: u32,
-    /// The hold-down after the first failure.
-    pub hold_down: Duration,
-}
-
-impl RecoveryPolicy {
-    /// A path is back within a second after a single failure. Flap damping doubles the hold-down after each further one.
-    pub const STANDARD: Self = Self { rise: 3, hold_down: Duration::from_millis(250) };
 }
 
 /// What the caller must do with the path's alive bit.
@@ -115,11 +107,11 @@ impl PathStateMachine {
     }
 
     /// Restores a path that was not alive when the agent started. `why` is the reason, if known.
-    pub fn adopt_down(&mut self, now: Time, rules: &RecoveryPolicy, why: Option<PathFault>) {
+    pub fn adopt_down(&mut self, now: Time, why: Option<PathFault>) {
         self.admitted = false;
         self.state = PathState::Suspect;
         self.why = why.or(Some(PathFault::DownBefore));
-        self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HOLD_DOWN_FACTOR_MAX));
+        self.damping.record_failure(now, HOLD_DOWN, HOLD_DOWN_MAX);
     }
 
     /// Returns whether the path is out because of this fault.
@@ -128,7 +120,7 @@ impl PathStateMachine {
     }
 
     /// Processes one observation and returns what to do.
-    pub fn observe(&mut self, now: Time, rules: &RecoveryPolicy, seen: &Observation) -> Option<PathAction> {
+    pub fn observe(&mut self, now: Time, seen: &Observation) -> Option<PathAction> {
         self.damping.decay(now);
         self.is_flapping = self.damping.is_flapping(now);
         let failure = self.first_failure(seen);
@@ -143,7 +135,7 @@ impl PathStateMachine {
                 self.enter(if has_replied(seen) { PathState::Alive } else { PathState::Unchecked }, now);
                 return None;
             };
-            self.mark_down(now, rules, why);
+            self.mark_down(now, why);
             return Some(PathAction::ClearAlive);
         }
         if failure.is_some() {
@@ -158,7 +150,7 @@ impl PathStateMachine {
             self.enter(PathState::Suspect, now);
             return None;
         }
-        if seen.streak.is_some_and(|streak| streak < rules.rise) || self.is_held_down(now, rules, seen) {
+        if seen.streak.is_some_and(|streak| streak < RISE) || self.is_held_down(now, seen) {
             self.enter(PathState::Recovering, now);
             return None;
         }
@@ -191,15 +183,15 @@ impl PathStateMachine {
     }
 
     /// Whether the hold-down still applies. If none of the backend's paths is used, it is as long as after one failure.
-    fn is_held_down(&self, now: Time, rules: &RecoveryPolicy, seen: &Observation) -> bool {
-        self.damping.holds(now) && !(seen.is_needed && self.damping.is_hold_down_over(now, rules.hold_down))
+    fn is_held_down(&self, now: Time, seen: &Observation) -> bool {
+        self.damping.holds(now) && !(seen.is_needed && self.damping.is_hold_down_over(now, HOLD_DOWN))
     }
 
-    fn mark_down(&mut self, now: Time, rules: &RecoveryPolicy, why: PathFault) {
+    fn mark_down(&mut self, now: Time, why: PathFault) {
         self.admitted = false;
         self.why = Some(why);
         self.falls += 1;
-        self.damping.record_failure(now, rules.hold_down, rules.hold_down.saturating_mul(HOLD_DOWN_FACTOR_MAX));
+        self.damping.record_failure(now, HOLD_DOWN, HOLD_DOWN_MAX);
         self.enter(PathState::Suspect, now);
     }
 
@@ -249,7 +241,6 @@ mod tests {
         ("passive check fails", Observation { flows: CheckResult::Unhealthy, ..GOOD }),
     ];
 
-    const RULES: RecoveryPolicy = RecoveryPolicy::STANDARD;
     const T: Time = Time::from_secs(100);
 
     /// Returns a path in this state.
@@ -257,13 +248,11 @@ mod tests {
         let mut path = PathStateMachine::new(T);
         match state {
             PathState::Unchecked => {}
-            PathState::Alive => assert_eq!(path.observe(T, &RULES, &GOOD), None),
-            PathState::Suspect => {
-                assert_eq!(path.observe(T, &RULES, &OFF), Some(PathAction::ClearAlive));
-            }
+            PathState::Alive => assert_eq!(path.observe(T, &GOOD), None),
+            PathState::Suspect => assert_eq!(path.observe(T, &OFF), Some(PathAction::ClearAlive)),
             PathState::Recovering => {
-                path.observe(T, &RULES, &OFF);
-                assert_eq!(path.observe(T, &RULES, &Observation { on: false, ..GOOD }), None);
+                path.observe(T, &OFF);
+                assert_eq!(path.observe(T, &Observation { on: false, ..GOOD }), None);
             }
         }
         assert_eq!(path.state, state);
@@ -290,7 +279,7 @@ mod tests {
         for state in [Unchecked, Alive, Suspect, Recovering] {
             for (name, seen) in KINDS {
                 let mut path = in_state(state);
-                let action = path.observe(T + Duration::from_secs(1), &RULES, &seen);
+                let action = path.observe(T + Duration::from_secs(1), &seen);
                 let expected = if matches!(state, Unchecked | Alive) { used(name) } else { unused(name) };
                 assert_eq!((path.state, action), expected, "{state:?} on {name}");
                 assert_eq!(path.admitted, matches!(path.state, Unchecked | Alive), "{state:?} on {name}");
@@ -309,7 +298,7 @@ mod tests {
             ("off", PathFault::Unreachable),
         ] {
             let (_, seen) = KINDS.iter().find(|(kind, _)| *kind == name).unwrap();
-            path.observe(T, &RULES, seen);
+            path.observe(T, seen);
             assert_eq!(path.why, Some(why), "{name}");
         }
     }
@@ -322,12 +311,12 @@ mod tests {
         assert_eq!([0, PathFault::ALL.len() as u64 + 1].map(PathFault::from_number), [None; 2]);
         for why in [None, Some(PathFault::ProbesFail)] {
             let mut path = PathStateMachine::new(T);
-            path.adopt_down(T, &RULES, why);
+            path.adopt_down(T, why);
             assert!(!path.admitted && path.state == PathState::Suspect && path.why.is_some());
             assert_eq!(path.is_out_for(PathFault::ProbesFail), why.is_some());
-            assert_eq!(path.observe(T, &RULES, &GOOD), None, "the hold-down applies");
-            assert_eq!(path.observe(T + RULES.hold_down, &RULES, &LATE), None, "it must reply first");
-            assert_eq!(path.observe(T + RULES.hold_down, &RULES, &GOOD), Some(PathAction::MarkAlive));
+            assert_eq!(path.observe(T, &GOOD), None, "the hold-down applies");
+            assert_eq!(path.observe(T + HOLD_DOWN, &LATE), None, "it must reply first");
+            assert_eq!(path.observe(T + HOLD_DOWN, &GOOD), Some(PathAction::MarkAlive));
             assert!(!path.is_out_for(PathFault::ProbesFail));
         }
     }
@@ -335,8 +324,8 @@ mod tests {
     #[test]
     fn hold_down_is_not_doubled_if_all_paths_are_suspect() {
         let needed = Observation { is_needed: true, ..GOOD };
-        let soon = T + RULES.hold_down / 2;
-        let after_hold_down = T + RULES.hold_down;
+        let soon = T + HOLD_DOWN / 2;
+        let after_hold_down = T + HOLD_DOWN;
         for (name, now, seen, action) in [
             ("it replies", after_hold_down, needed, Some(PathAction::MarkAlive)),
             ("it has just failed", soon, needed, None),
@@ -347,9 +336,9 @@ mod tests {
             let mut path = PathStateMachine::new(T);
             for _ in 0..5 {
                 path.admitted = true;
-                assert_eq!(path.observe(T, &RULES, &OFF), Some(PathAction::ClearAlive));
+                assert_eq!(path.observe(T, &OFF), Some(PathAction::ClearAlive));
             }
-            assert_eq!(path.observe(now, &RULES, &seen), action, "{name}");
+            assert_eq!(path.observe(now, &seen), action, "{name}");
         }
     }
 
@@ -359,21 +348,21 @@ mod tests {
         let mut now = T;
         let mut hold_downs = Vec::new();
         for _ in 0..10 {
-            assert_eq!(path.observe(now, &RULES, &Observation { on: false, ..GOOD }), Some(PathAction::ClearAlive));
+            assert_eq!(path.observe(now, &Observation { on: false, ..GOOD }), Some(PathAction::ClearAlive));
             let fell = now;
-            while path.observe(now, &RULES, &GOOD) != Some(PathAction::MarkAlive) {
+            while path.observe(now, &GOOD) != Some(PathAction::MarkAlive) {
                 now += Duration::from_millis(10);
             }
             hold_downs.push(now - fell);
         }
         assert_eq!(hold_downs[..3], [250, 500, 1000].map(Duration::from_millis));
-        assert!(hold_downs.iter().all(|wait| *wait <= RULES.hold_down * 128), "{hold_downs:?}");
+        assert!(hold_downs.iter().all(|wait| *wait <= HOLD_DOWN * 128), "{hold_downs:?}");
         assert_eq!(path.falls, 10);
         for minute in 1..=20 {
-            assert_eq!(path.observe(now + FORGIVEN * minute, &RULES, &GOOD), None);
+            assert_eq!(path.observe(now + FORGIVEN * minute, &GOOD), None);
         }
         let later = now + FORGIVEN * 21;
-        path.observe(later, &RULES, &OFF);
-        assert_eq!(path.observe(later + RULES.hold_down, &RULES, &GOOD), Some(PathAction::MarkAlive));
+        path.observe(later, &OFF);
+        assert_eq!(path.observe(later + HOLD_DOWN, &GOOD), Some(PathAction::MarkAlive));
     }
 }

@@ -21,7 +21,6 @@ use crate::path_health::checked_path::CheckedPath;
 use crate::path_health::monitor_ids;
 use crate::path_health::monitor_plan::{MonitorTarget, PathMonitorPlan};
 use crate::path_health::passive_check::replies::ReplyRoute;
-use crate::path_health::path_state::RecoveryPolicy;
 use crate::path_health::service_results::ServiceResults;
 use crate::path_health::shared_probe::SharedProbe;
 use crate::path_health::tracking::Tracking;
@@ -193,7 +192,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             let has_answered =
                 tracking.monitor.is_some_and(|monitor| self.maps.monitor_rx(monitor).answered.load() != 0);
             let why = PathFault::from_number(latch.why.load()).or(has_answered.then_some(PathFault::Unreachable));
-            health.adopt_down(now, &RecoveryPolicy::STANDARD, why);
+            health.adopt_down(now, why);
         }
     }
 }

@@ -23,7 +23,7 @@ use self::passive::PassiveRounds;
 use super::backends::PathChecks;
 use super::checked_path::CheckedPath;
 use super::passive_check::Scope;
-use super::path_state::{Observation, PathAction, PathState, RecoveryPolicy};
+use super::path_state::{Observation, PathAction, PathState};
 use super::shared_probe::SharedProbe;
 use crate::flow_report::PeerFlowReports;
 
@@ -169,7 +169,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         let state_before = path.health.state;
         let why_before = path.health.why;
         let was_flapping = path.health.is_flapping;
-        let action = path.health.observe(now, &RecoveryPolicy::STANDARD, &seen);
+        let action = path.health.observe(now, &seen);
         let has_stopped_flapping = was_flapping && !path.health.is_flapping;
         closed.retain(|_| path.health.admitted);
         let has_other_services = closed != path.closed;
