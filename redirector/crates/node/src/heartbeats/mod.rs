@@ -19,8 +19,7 @@ mod tests;
 
 use std::time::Duration;
 
-/// Time limit for a heartbeat reply, as a fraction of the interval.
-pub const REPLY_TIMEOUT_DIVISOR: u32 = 4;
-
-/// Shortest time limit for a heartbeat reply.
-pub const REPLY_TIMEOUT_MIN: Duration = Duration::from_micros(500);
+/// Returns the time limit for the reply to a heartbeat that is sent once per `interval`.
+pub(crate) fn reply_timeout(interval: Duration) -> Duration {
+    (interval / 4).max(Duration::from_micros(500))
+}

@@ -31,9 +31,9 @@ use self::port_sync::{PortSync, quarantine_boot_range};
 use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState, is_up_as};
 use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
 use super::incarnation::Incarnation;
+use super::reply_timeout;
 use super::schedule::idle_round;
 use super::schedule::{HeartbeatPlan, LinkPlan};
-use super::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
 use crate::addresses::liveness::{ClusterLiveness, Eligibility, OwnLink};
 use crate::committed_view::CommittedView;
 use crate::eligibility::meter::LinkReading;
@@ -160,7 +160,7 @@ impl LivenessController {
             keys: [0, 1].map(|index| keys.get(index).map_or([0; 2], |key| key.words())),
             boot_id: host.boot_id,
             interval: interval.as_nanos() as u64,
-            reply_timeout_ns: (interval / REPLY_TIMEOUT_DIVISOR).max(REPLY_TIMEOUT_MIN).as_nanos() as u64,
+            reply_timeout_ns: reply_timeout(interval).as_nanos() as u64,
             incarnation,
             multiplier: config.liveness.heartbeat.multiplier,
             key_ids: [0, 1].map(|index| keys.get(index).map_or(0, |key| key.number())),

@@ -16,7 +16,7 @@ use redirector_tables::paths::PathTables;
 use redirector_types::time::Time;
 
 use super::PathSet;
-use crate::heartbeats::{REPLY_TIMEOUT_DIVISOR, REPLY_TIMEOUT_MIN};
+use crate::heartbeats::reply_timeout;
 use crate::path_health::checked_path::CheckedPath;
 use crate::path_health::monitor_ids;
 use crate::path_health::monitor_plan::{MonitorTarget, PathMonitorPlan};
@@ -104,9 +104,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
     /// Writes a path monitor's interval, in ns, and what follows from it to the maps.
     fn set_timing(&self, monitor: u16, interval: u64, multiplier: u32) {
         let tx = self.maps.monitor_tx(monitor);
-        let reply_timeout = Duration::from_nanos(interval / u64::from(REPLY_TIMEOUT_DIVISOR)).max(REPLY_TIMEOUT_MIN);
         tx.interval.store(interval);
-        tx.reply_timeout_ns.store(reply_timeout.as_nanos() as u64);
+        tx.reply_timeout_ns.store(reply_timeout(Duration::from_nanos(interval)).as_nanos() as u64);
         tx.multiplier.store(multiplier.into());
     }
 
