@@ -174,12 +174,8 @@ impl CommittedPool<'_> {
             };
             backends.push(Backend { name, weight: self.weight(backend), verdict });
         }
-        match evaluate(backends, self.pool.rules.panic_threshold) {
-            PoolDecision::Out(out) => DownBackends { out, ..DownBackends::default() },
-            PoolDecision::Panic(share, out) => {
-                DownBackends { out, panic_share: Some(share), ..DownBackends::default() }
-            }
-        }
+        let PoolDecision { out, panic_share } = evaluate(backends, self.pool.rules.panic_threshold);
+        DownBackends { out, panic_share, ..DownBackends::default() }
     }
 
     /// Returns the weight of a backend in this node's Maglev table. It differs from the committed weight if this node

@@ -17,13 +17,12 @@ pub struct Backend<'a> {
 
 /// The decision for a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PoolDecision {
-    /// These backends get no new flows. The set is often empty.
-    Out(BTreeSet<String>),
-    /// Panic mode: too few backends are healthy. Either they could not carry the load, or the checks are wrong, so
-    /// unhealthy backends are used too. Holds the healthy share of the weight in per cent, and the backends that stay
-    /// out even so.
-    Panic(u8, BTreeSet<String>),
+pub struct PoolDecision {
+    /// The backends that get no new flows. The set is often empty.
+    pub out: BTreeSet<String>,
+    /// The healthy share of the weight in per cent, if the pool is in panic mode: too few backends are healthy. Either
+    /// they could not carry the load, or the checks are wrong, so unhealthy backends are used too.
+    pub panic_share: Option<u8>,
 }
 
 /// Decides for a pool. Panic mode starts when less than `panic_threshold` per cent of the weight is healthy.
@@ -53,9 +52,9 @@ pub fn evaluate<'a>(backends: impl IntoIterator<Item = Backend<'a>>, panic_thres
     }
     assert!(usable > 0 || total == 0, "a pool must keep a backend for its Maglev table");
     if percent(healthy, usable) < panic_threshold.max(1) {
-        PoolDecision::Panic(percent(healthy, total), dead)
+        PoolDecision { out: dead, panic_share: Some(percent(healthy, total)) }
     } else {
-        PoolDecision::Out(out)
+        PoolDecision { out, panic_share: None }
     }
 }
 
@@ -84,7 +83,7 @@ mod tests {
     #[test]
     fn down_backends_are_out_unless_too_few_remain() {
         // Backends, threshold, the healthy share in panic mode, and the backends that are out.
-        for (backends, threshold, panic_threshold, out) in [
+        for (backends, threshold, panic_share, out) in [
             ("", 50, None, ""),
             ("h1 h2", 50, None, ""),
             ("u1 h1", 50, None, "u1"),
@@ -106,10 +105,7 @@ mod tests {
             ("s1 s2", 50, Some(0), ""),
         ] {
             let out = out.split_whitespace().map(str::to_owned).collect();
-            let expected = match panic_threshold {
-                Some(share) => PoolDecision::Panic(share, out),
-                None => PoolDecision::Out(out),
-            };
+            let expected = PoolDecision { out, panic_share };
             assert_eq!(evaluate(backends.split_whitespace().map(backend), threshold), expected, "{backends}");
         }
     }

@@ -77,17 +77,12 @@ impl Planner {
         let mut pools_in_panic = BTreeMap::new();
         for name in self.vote_cache.take_due_pools(state, failing)? {
             let pool = &state.pools[name];
-            let out = match self.decide_pool(input, name, nodes, now) {
-                PoolDecision::Out(out) if must_stay_closed(input, name, &out) => {
-                    pools_in_panic.insert(name.clone(), 0);
-                    out
-                }
-                PoolDecision::Out(out) => out,
-                PoolDecision::Panic(healthy, useless) => {
-                    pools_in_panic.insert(name.clone(), self.panic_share(state, name, healthy));
-                    useless
-                }
-            };
+            let PoolDecision { out, panic_share } = self.decide_pool(input, name, nodes, now);
+            if let Some(healthy) = panic_share {
+                pools_in_panic.insert(name.clone(), self.panic_share(state, name, healthy));
+            } else if must_stay_closed(input, name, &out) {
+                pools_in_panic.insert(name.clone(), 0);
+            }
             if out != pool.down && pool.accepts_change() {
                 changed.insert(name.clone(), out);
             }

@@ -10,7 +10,7 @@ use redirector_types::time::Time;
 use super::BackendPolicy;
 use crate::backend::catalog::{BackendId, BackendSpec, Location};
 use crate::backend::findings::Failure;
-use crate::backend::pool_verdict::{Backend, PoolDecision, evaluate};
+use crate::backend::pool_verdict::{Backend, evaluate};
 use crate::backend::record::{BackendPhase, BackendRecord};
 use crate::backend::summary::BackendSummary;
 use crate::backend::trust::Trust;
@@ -112,10 +112,7 @@ impl BackendPolicy {
                 .and_then(|record| record.failure)
                 .map_or(BackendVerdict::Up, |it| it.verdict),
         });
-        match evaluate(backends, next.health.panic_threshold) {
-            PoolDecision::Panic(share, _) => Some(share),
-            PoolDecision::Out(_) => None,
-        }
+        evaluate(backends, next.health.panic_threshold).panic_share
     }
 
     fn has_one_active(&self) -> bool {
