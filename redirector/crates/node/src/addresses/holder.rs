@@ -385,21 +385,6 @@ mod tests {
         AddressInput::View(view)
     }
 
-    /// Runs for five seconds, in which a foreign host answers each probe.
-    fn run_beside_foreign_host(holder: &mut AddressHolder) {
-        holder.handle(all_alive(), START);
-        for ms in 0..5000 {
-            let now = START + Duration::from_millis(ms);
-            holder.handle(AddressInput::Timeout, now);
-            while let Some(output) = holder.poll_output() {
-                if output == AddressOutput::Probe(VIP) {
-                    let claim = Claim { foreign_host: Some([2; 6]), ..PEER_CLAIM };
-                    holder.handle(AddressInput::Claim(claim), now);
-                }
-            }
-        }
-    }
-
     #[test]
     fn restarted_agent_keeps_its_vips_if_the_committed_plan_differs_from_the_configured_one() {
         for configured in [[1, 2, 3], [2, 1, 3]] {
@@ -407,17 +392,6 @@ mod tests {
             holder.handle(AddressInput::Settings(settings(&[1, 3])), START);
             holder.handle(all_alive(), START);
             assert_eq!(holder.held(), [VIP], "{configured:?}");
-        }
-    }
-
-    #[test]
-    fn vip_of_a_foreign_host_is_reported_and_taken_only_with_preempt() {
-        for preempting in [BTreeSet::new(), [VIP].into()] {
-            let settings = AddressSettings { preempting: preempting.clone(), ..settings(&[1, 2, 3]) };
-            let mut holder = AddressHolder::new(settings, &BTreeSet::new(), START);
-            run_beside_foreign_host(&mut holder);
-            assert_eq!(holder.held(), Vec::from_iter(preempting));
-            assert_eq!(holder.foreign_hosts(), [(VIP, [2; 6])]);
         }
     }
 

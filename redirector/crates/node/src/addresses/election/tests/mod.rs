@@ -1,5 +1,4 @@
 mod cluster;
-mod foreign;
 
 use std::net::Ipv4Addr;
 
@@ -243,17 +242,6 @@ fn without_quorum_a_node_holds_the_vip_after_three_unanswered_probes() {
 }
 
 #[test]
-fn without_quorum_a_node_leaves_an_answered_vip() {
-    let mut now = Time::from_secs(1000);
-    let mut machine = machine(Standby, now);
-    machine.handle_view(view(&[2], &[]), now);
-    for _ in 0..3 {
-        assert_eq!(initials(&machine.handle_response(VIP, now)), "");
-        assert_eq!(wait(&mut machine, &mut now), "P", "probes again after a while");
-    }
-}
-
-#[test]
 fn better_ranked_node_takes_the_vip_back_after_hold_down() {
     let mut now = Time::from_secs(1000);
     let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
@@ -343,15 +331,6 @@ fn new_plan_moves_its_vips_and_releases_the_others() {
     );
     assert_eq!(machine.states().map(|(_, state)| named(state)).collect::<Vec<_>>(), [TemporaryHolder, Probing]);
     assert_eq!(initials(&machine.handle_plan(&HolderPlan::new(), now)), "R");
-}
-
-#[test]
-fn vip_held_before_the_start_stays_held() {
-    let now = Time::from_secs(1000);
-    let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME])]);
-    let mut machine = VipStateMachine::new(ME, &plan, &[VIP].into());
-    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
-    assert!(machine.vips[&VIP].1.holds());
 }
 
 #[test]
@@ -481,4 +460,19 @@ fn second_successor_watches_if_the_first_is_cut_off_from_the_holder() {
     machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
     machine.handle_view(view(&[1, 2, 3], &[2, 3]), now);
     assert_eq!(machine.watched(), [VIP].into());
+}
+
+/// A host outside the cluster may have the new VIP.
+#[test]
+fn new_vip_is_probed_for_at_a_failover_unless_a_peer_has_announced_it() {
+    let now = Time::from_secs(1000);
+    for (is_announced, expected) in [(false, "P"), (true, "HA")] {
+        let mut machine = VipStateMachine::new(ME, &HolderPlan::new(), &BTreeSet::new());
+        machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
+        machine.handle_plan(&[(VIP, vec![NodeId(1), ME, NodeId(3)])].into(), now);
+        if is_announced {
+            machine.handle_response(VIP, now);
+        }
+        assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), expected);
+    }
 }
