@@ -9,6 +9,7 @@ use super::*;
 
 const ME: NodeId = NodeId(2);
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const START: Time = Time::from_secs(1000);
 
 fn nodes(ids: impl IntoIterator<Item = u8>) -> NodeSet {
     let mut set = NodeSet::default();
@@ -25,6 +26,14 @@ fn view(alive: &[u8], seen_by_3: &[u8]) -> ClusterLiveness {
         eligibility: Eligibility::Ready,
         ..ClusterLiveness::default()
     }
+}
+
+fn all_alive() -> ClusterLiveness {
+    view(&[1, 2, 3], &[1, 2, 3])
+}
+
+fn plan_with(ranks: &[u8]) -> HolderPlan {
+    [(VIP, ranks.iter().copied().map(NodeId).collect())].into()
 }
 
 /// Events of the table, for a VIP with the ranks 1, 2, 3.
@@ -186,38 +195,32 @@ fn initials(actions: &[VipAction]) -> String {
     actions.iter().map(initial).collect()
 }
 
-fn machine(name: Named, now: Time) -> VipStateMachine {
-    let plan = HolderPlan::from([(VIP, vec![NodeId(1), ME, NodeId(3)])]);
-    let mut machine = VipStateMachine::new(ME, &plan, &BTreeSet::new());
-    machine.view = view(&[1, 2, 3], &[1, 2, 3]);
-    machine.vips.insert(VIP, (vec![NodeId(1), ME, NodeId(3)], state(name, now)));
+/// Returns the state machine of node 2, which has seen all nodes alive. Its timer, if it has one, expires at [`START`].
+fn machine(ranks: &[u8], name: Named) -> VipStateMachine {
+    let mut machine = VipStateMachine::new(ME, &plan_with(ranks), &BTreeSet::new());
+    machine.view = all_alive();
+    machine.vips.get_mut(&VIP).unwrap().1 = state(name, START);
     machine
 }
 
 #[test]
 fn state_machine_matches_the_table() {
-    let now = Time::from_secs(1000);
     for (event, expected) in TABLE {
         for (before, (after, actions)) in STATES.into_iter().zip(expected) {
-            let mut machine = machine(before, now);
+            let mut machine = machine(&[1, 2, 3], before);
+            let with_eligibility = |eligibility| ClusterLiveness { eligibility, ..all_alive() };
             let done = match event {
-                Event::AllIn => machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now),
-                Event::Suspect => machine.handle_view(view(&[2, 3], &[2, 3]), now),
-                Event::SuspectToMe => machine.handle_view(view(&[2, 3], &[1, 2, 3]), now),
+                Event::AllIn => machine.handle_view(all_alive(), START),
+                Event::Suspect => machine.handle_view(view(&[2, 3], &[2, 3]), START),
+                Event::SuspectToMe => machine.handle_view(view(&[2, 3], &[1, 2, 3]), START),
                 Event::PeerIneligible => {
-                    machine.handle_view(ClusterLiveness { ineligible: nodes([1]), ..view(&[1, 2, 3], &[1, 2, 3]) }, now)
+                    machine.handle_view(ClusterLiveness { ineligible: nodes([1]), ..all_alive() }, START)
                 }
-                Event::Alone => machine.handle_view(view(&[2], &[1, 2, 3]), now),
-                Event::Drain => machine.handle_view(
-                    ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) },
-                    now,
-                ),
-                Event::Ineligible => machine.handle_view(
-                    ClusterLiveness { eligibility: Eligibility::Ineligible, ..view(&[1, 2, 3], &[1, 2, 3]) },
-                    now,
-                ),
-                Event::Response => machine.handle_response(VIP, now),
-                Event::Due => machine.handle_time(now),
+                Event::Alone => machine.handle_view(view(&[2], &[1, 2, 3]), START),
+                Event::Drain => machine.handle_view(with_eligibility(Eligibility::Draining), START),
+                Event::Ineligible => machine.handle_view(with_eligibility(Eligibility::Ineligible), START),
+                Event::Response => machine.handle_response(VIP, START),
+                Event::Due => machine.handle_time(START),
             };
             let found = (named(machine.vips[&VIP].1), initials(&done));
             assert_eq!(found, (after, actions.to_owned()), "{before:?} on {event:?}");
@@ -233,60 +236,53 @@ fn wait(machine: &mut VipStateMachine, now: &mut Time) -> String {
 
 #[test]
 fn without_quorum_a_node_holds_the_vip_after_three_unanswered_probes() {
-    let mut now = Time::from_secs(1000);
-    let mut machine = machine(Standby, now);
-    let begin = now;
+    let mut now = START;
+    let mut machine = machine(&[1, 2, 3], Standby);
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "HA"]);
-    assert_eq!(now - begin, 3 * PROBE_TIMEOUT);
+    assert_eq!(now - START, 3 * PROBE_TIMEOUT);
 }
 
 #[test]
 fn better_ranked_node_takes_the_vip_back_after_hold_down() {
-    let mut now = Time::from_secs(1000);
-    let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
-    let mut machine = VipStateMachine::new(ME, &plan, &BTreeSet::new());
-    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "P");
+    let mut now = START;
+    let mut machine = VipStateMachine::new(ME, &plan_with(&[2, 1, 3]), &BTreeSet::new());
+    assert_eq!(initials(&machine.handle_view(all_alive(), now)), "P");
     machine.handle_response(VIP, now);
-    let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "HA");
-    assert_eq!(now - begin, HOLD_DOWN);
+    assert_eq!(now - START, HOLD_DOWN);
 }
 
 #[test]
 fn new_quorum_does_not_shorten_the_hold_down() {
-    let mut now = Time::from_secs(1000);
-    let plan = HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]);
-    let mut machine = VipStateMachine::new(ME, &plan, &BTreeSet::new());
+    let mut now = START;
+    let mut machine = VipStateMachine::new(ME, &plan_with(&[2, 1, 3]), &BTreeSet::new());
     assert_eq!(initials(&machine.handle_view(view(&[2], &[]), now)), "P");
     machine.handle_response(VIP, now);
-    let begin = now;
-    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "");
+    assert_eq!(initials(&machine.handle_view(all_alive(), now)), "");
     assert_eq!(wait(&mut machine, &mut now), "P", "it was contested while there was no quorum");
     machine.handle_response(VIP, now);
     assert_eq!(wait(&mut machine, &mut now), "HA");
-    assert!(now - begin >= HOLD_DOWN);
+    assert!(now - START >= HOLD_DOWN);
 }
 
 #[test]
 fn holder_of_a_new_plan_waits_for_the_hold_down() {
-    let mut now = Time::from_secs(1000);
-    let mut machine = machine(Standby, now);
-    assert_eq!(initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![ME, NodeId(1), NodeId(3)])]), now)), "P");
+    let mut now = START;
+    let mut machine = machine(&[1, 2, 3], Standby);
+    assert_eq!(initials(&machine.handle_plan(&plan_with(&[2, 1, 3]), now)), "P");
     machine.handle_response(VIP, now);
-    let begin = now;
     assert_eq!(wait(&mut machine, &mut now), "HA");
-    assert_eq!(now - begin, HOLD_DOWN);
+    assert_eq!(now - START, HOLD_DOWN);
 }
 
 #[test]
 fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
-    let mut now = Time::from_secs(1000);
-    let mut machine = machine(Held, now);
-    machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
-    let begin = now;
+    let mut now = START;
+    let mut machine = machine(&[1, 2, 3], Held);
+    machine.handle_view(all_alive(), now);
     assert_eq!(wait(&mut machine, &mut now), "P");
-    assert_eq!(now - begin, 2 * HOLD_DOWN);
+    assert_eq!(now - START, 2 * HOLD_DOWN);
     assert_eq!([(); 3].map(|()| wait(&mut machine, &mut now)), ["P", "P", "A"]);
     assert!(machine.vips[&VIP].1.holds(), "no node answers");
     assert_eq!(wait(&mut machine, &mut now), "AP");
@@ -297,40 +293,35 @@ fn holder_keeps_the_vip_until_the_better_ranked_node_answers() {
 
 #[test]
 fn draining_node_releases_the_vip_on_response_or_timeout() {
-    let begin = Time::from_secs(1000);
-    let drained = ClusterLiveness { eligibility: Eligibility::Draining, ..view(&[1, 2, 3], &[1, 2, 3]) };
-    let mut machine = machine(Held, begin);
-    assert_eq!(initials(&machine.handle_view(drained.clone(), begin)), "P");
-    assert_eq!(initials(&machine.handle_response(VIP, begin)), "R");
+    let drained = ClusterLiveness { eligibility: Eligibility::Draining, ..all_alive() };
+    let mut machine = machine(&[1, 2, 3], Held);
+    assert_eq!(initials(&machine.handle_view(drained.clone(), START)), "P");
+    assert_eq!(initials(&machine.handle_response(VIP, START)), "R");
 
-    let mut machine = self::machine(Held, begin);
-    let mut now = begin;
+    let mut machine = self::machine(&[1, 2, 3], Held);
+    let mut now = START;
     machine.handle_view(drained, now);
     let last = std::iter::from_fn(|| machine.due().map(|_| wait(&mut machine, &mut now))).last();
     assert_eq!(last.as_deref(), Some("R"));
-    assert!(now - begin >= HOLD_DOWN && now - begin < 2 * HOLD_DOWN);
+    assert!(now - START >= HOLD_DOWN && now - START < 2 * HOLD_DOWN);
 }
 
 #[test]
 fn holder_announces_again_when_a_node_returns() {
-    let now = Time::from_secs(1000);
-    let mut machine = machine(Held, now);
-    machine.handle_view(view(&[2], &[]), now);
-    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), "A");
+    let mut machine = machine(&[1, 2, 3], Held);
+    machine.handle_view(view(&[2], &[]), START);
+    assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), START)), "A");
 }
 
 #[test]
 fn new_plan_moves_its_vips_and_releases_the_others() {
-    let now = Time::from_secs(1000);
-    let mut machine = machine(Held, now);
-    machine.handle_view(view(&[2, 3], &[2, 3]), now);
+    let mut machine = machine(&[1, 2, 3], Held);
+    machine.handle_view(view(&[2, 3], &[2, 3]), START);
     let other = IpAddr::from([192, 0, 2, 2]);
-    assert_eq!(
-        initials(&machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(3), ME]), (other, vec![ME])]), now)),
-        "P"
-    );
+    let plan = HolderPlan::from([(VIP, vec![NodeId(3), ME]), (other, vec![ME])]);
+    assert_eq!(initials(&machine.handle_plan(&plan, START)), "P");
     assert_eq!(machine.states().map(|(_, state)| named(state)).collect::<Vec<_>>(), [TemporaryHolder, Probing]);
-    assert_eq!(initials(&machine.handle_plan(&HolderPlan::new(), now)), "R");
+    assert_eq!(initials(&machine.handle_plan(&HolderPlan::new(), START)), "R");
 }
 
 #[test]
@@ -339,20 +330,20 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
     let all = &[1, 2, 3][..];
     // Node 3 always reports that all nodes are alive.
     for (label, ranks, alive, without_agent, eligibility, expected) in [
-        ("the frozen view of node 3 has no vote", &[1, ME.0, 3][..], &[2, 3][..], Some(3), Ready, Probing),
-        ("node 3 cannot take over", &[1, 3, ME.0], &[2, 3], Some(3), Ready, Probing),
-        ("node 1 may still hold it", &[1, ME.0, 3], all, Some(1), Ready, Probing),
-        ("the holder is well", &[1, 3, ME.0], all, Some(3), Ready, Standby),
+        ("the frozen view of node 3 has no vote", &[1, 2, 3][..], &[2, 3][..], Some(3), Ready, Probing),
+        ("node 3 cannot take over", &[1, 3, 2], &[2, 3], Some(3), Ready, Probing),
+        ("node 1 may still hold it", &[1, 2, 3], all, Some(1), Ready, Probing),
+        ("the holder is well", &[1, 3, 2], all, Some(3), Ready, Standby),
         ("drained, and alone", &[1, 3], &[2], None, LastResort, Probing),
         ("drained, and the last agent", &[1, 3], &[2, 3], Some(3), LastResort, Probing),
         ("drained, and node 3 is well", &[1, 3], &[2, 3], None, LastResort, Off),
         ("removed, and alone", &[1, 3], &[2], None, Draining, Off),
     ] {
-        let now = Time::from_secs(1000);
-        let mut machine = machine(Standby, now);
-        machine.vips.insert(VIP, (ranks.iter().copied().map(NodeId).collect(), VipState::Standby));
-        machine
-            .handle_view(ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) }, now);
+        let mut machine = machine(ranks, Standby);
+        machine.handle_view(
+            ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) },
+            START,
+        );
         assert_eq!(named(machine.vips[&VIP].1), expected, "{label}");
     }
 }
@@ -360,9 +351,7 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
 /// Node 4 may still answer for the VIP, but clients have the address of node 1.
 #[test]
 fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
-    let now = Time::from_secs(1000);
-    let mut machine = machine(Standby, now);
-    machine.vips.insert(VIP, (vec![NodeId(1), NodeId(4), ME, NodeId(3), NodeId(5)], VipState::Standby));
+    let mut machine = machine(&[1, 4, 2, 3, 5], Standby);
     let alive = nodes(2..=5);
     let view = ClusterLiveness {
         members: NodeId::up_to(5).collect(),
@@ -371,16 +360,14 @@ fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
         without_agent: nodes([4]),
         ..view(&[], &[])
     };
-    assert_eq!(initials(&machine.handle_view(view, now)), "HA");
+    assert_eq!(initials(&machine.handle_view(view, START)), "HA");
 }
 
 /// Nodes 1, 3 and 5 are dead. Node 4 answers for the VIP, but clients have the address of node 1.
 #[test]
 fn failed_holder_is_replaced_without_a_quorum_if_a_node_without_an_agent_may_answer() {
     for (alive, without_agent, expected) in [(&[2, 4][..], Some(4), "HA"), (&[2], Some(4), "HA"), (&[2, 4], None, "")] {
-        let now = Time::from_secs(1000);
-        let mut machine = machine(Standby, now);
-        machine.vips.insert(VIP, (vec![NodeId(1), ME, NodeId(4), NodeId(3), NodeId(5)], VipState::Standby));
+        let mut machine = machine(&[1, 2, 4, 3, 5], Standby);
         let alive = nodes(alive.iter().copied());
         let view = ClusterLiveness {
             members: NodeId::up_to(5).collect(),
@@ -389,8 +376,8 @@ fn failed_holder_is_replaced_without_a_quorum_if_a_node_without_an_agent_may_ans
             without_agent: nodes(without_agent),
             ..view(&[], &[])
         };
-        assert_eq!(initials(&machine.handle_view(view, now)), "P");
-        assert_eq!(initials(&machine.handle_response(VIP, now)), expected, "{alive:?}, {without_agent:?}");
+        assert_eq!(initials(&machine.handle_view(view, START)), "P");
+        assert_eq!(initials(&machine.handle_response(VIP, START)), expected, "{alive:?}, {without_agent:?}");
     }
 }
 
@@ -399,16 +386,14 @@ fn failed_holder_is_replaced_without_a_quorum_if_a_node_without_an_agent_may_ans
 fn new_holder_keeps_the_vip_if_its_agent_stalls_after_it_has_announced() {
     let soon = Duration::from_millis(300);
     for (is_heard, stalls_after, expected) in [(false, soon, "HA"), (true, soon, ""), (false, TAKEOVER_TIME, "")] {
-        let failed_at = Time::from_secs(1000);
-        let mut machine = machine(Standby, failed_at);
-        machine.vips.insert(VIP, (vec![NodeId(1), NodeId(3), ME], VipState::Standby));
-        machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), failed_at);
-        assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), failed_at)), "");
+        let mut machine = machine(&[1, 3, 2], Standby);
+        machine.handle_view(all_alive(), START);
+        assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), START)), "");
         if is_heard {
             machine.note_announcement(VIP);
         }
 
-        let now = failed_at + stalls_after;
+        let now = START + stalls_after;
         let stalled = ClusterLiveness { without_agent: nodes([3]), ..view(&[2, 3], &[2, 3]) };
         assert_eq!(initials(&machine.handle_view(stalled, now)), "P");
         assert_eq!(initials(&machine.handle_response(VIP, now)), expected, "after {stalls_after:?}");
@@ -417,20 +402,18 @@ fn new_holder_keeps_the_vip_if_its_agent_stalls_after_it_has_announced() {
 
 #[test]
 fn holder_announces_again_whenever_another_may_have() {
-    let now = Time::from_secs(1000);
-    let mut machine = machine(Held, now);
-    machine.vips.insert(VIP, (vec![ME, NodeId(1), NodeId(3)], VipState::Held));
-    machine.handle_view(view(&[1, 2, 3], &[1, 3]), now);
-    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "A", "it was suspected");
-    assert_eq!(initials(&machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now)), "", "nothing has changed");
-    let claims = [now, now, now + HOLD_DOWN].map(|at| initials(&machine.handle_response(VIP, at)));
+    let mut machine = machine(&[2, 1, 3], Held);
+    machine.handle_view(view(&[1, 2, 3], &[1, 3]), START);
+    assert_eq!(initials(&machine.handle_view(all_alive(), START)), "A", "it was suspected");
+    assert_eq!(initials(&machine.handle_view(all_alive(), START)), "", "nothing has changed");
+    let claims = [START, START, START + HOLD_DOWN].map(|at| initials(&machine.handle_response(VIP, at)));
     assert_eq!(claims, ["A", "", "A"], "another node announces it");
 }
 
 #[test]
 fn first_successor_holds_temporarily_until_the_holder_answers() {
-    let mut now = Time::from_secs(1000);
-    let mut machine = machine(Standby, now);
+    let mut now = START;
+    let mut machine = machine(&[1, 2, 3], Standby);
     assert_eq!(machine.watched(), [VIP].into());
     assert_eq!(initials(&machine.handle_unreachable_vip(VIP, now)), "HA");
     assert_eq!([(); 5].map(|()| wait(&mut machine, &mut now)), ["AP", "P", "P", "", "AP"]);
@@ -438,41 +421,38 @@ fn first_successor_holds_temporarily_until_the_holder_answers() {
     assert_eq!(initials(&machine.handle_response(VIP, now)), "", "it announces the VIP too");
     assert_eq!(wait(&mut machine, &mut now), "P");
     assert_eq!(initials(&machine.handle_response(VIP, now)), "R");
-    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
+    machine.handle_plan(&plan_with(&[1, 3, 2]), now);
     assert_eq!(machine.watched(), [].into());
 }
 
 #[test]
 fn node_that_is_cut_off_from_the_holder_does_not_watch_it() {
-    let now = Time::from_secs(1000);
-    let mut machine = machine(Standby, now);
-    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
-    machine.handle_view(view(&[2, 3], &[1, 2, 3]), now);
+    let mut machine = machine(&[1, 2, 3], Standby);
+    machine.handle_plan(&plan_with(&[1, 3, 2]), START);
+    machine.handle_view(view(&[2, 3], &[1, 2, 3]), START);
     assert_eq!(machine.watched(), [].into(), "only this node suspects it");
-    machine.handle_view(view(&[2, 3], &[2, 3]), now);
+    machine.handle_view(view(&[2, 3], &[2, 3]), START);
     assert_eq!(machine.watched(), [VIP].into(), "the majority suspects it, so node 3 is the holder");
 }
 
 #[test]
 fn second_successor_watches_if_the_first_is_cut_off_from_the_holder() {
-    let now = Time::from_secs(1000);
-    let mut machine = machine(Standby, now);
-    machine.handle_plan(&HolderPlan::from([(VIP, vec![NodeId(1), NodeId(3), ME])]), now);
-    machine.handle_view(view(&[1, 2, 3], &[2, 3]), now);
+    let mut machine = machine(&[1, 2, 3], Standby);
+    machine.handle_plan(&plan_with(&[1, 3, 2]), START);
+    machine.handle_view(view(&[1, 2, 3], &[2, 3]), START);
     assert_eq!(machine.watched(), [VIP].into());
 }
 
 /// A host outside the cluster may have the new VIP.
 #[test]
 fn new_vip_is_probed_for_at_a_failover_unless_a_peer_has_announced_it() {
-    let now = Time::from_secs(1000);
     for (is_announced, expected) in [(false, "P"), (true, "HA")] {
         let mut machine = VipStateMachine::new(ME, &HolderPlan::new(), &BTreeSet::new());
-        machine.handle_view(view(&[1, 2, 3], &[1, 2, 3]), now);
-        machine.handle_plan(&[(VIP, vec![NodeId(1), ME, NodeId(3)])].into(), now);
+        machine.handle_view(all_alive(), START);
+        machine.handle_plan(&plan_with(&[1, 2, 3]), START);
         if is_announced {
-            machine.handle_response(VIP, now);
+            machine.handle_response(VIP, START);
         }
-        assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), now)), expected);
+        assert_eq!(initials(&machine.handle_view(view(&[2, 3], &[2, 3]), START)), expected);
     }
 }
