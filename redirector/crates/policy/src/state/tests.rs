@@ -4,7 +4,6 @@ use redirector_types::node::NodeId;
 
 use super::*;
 use crate::slots::target;
-use crate::state::{Content, LogIndex};
 
 const SLOTS: u32 = 64;
 
@@ -19,7 +18,7 @@ fn cluster(nodes: u8) -> ClusterState {
         state.members.insert(id, member(id.0.into()));
     }
     let ranks = target(&state.weights(), SLOTS as usize);
-    state.apply(LogIndex(2), &Command::MoveSlots { first: 0, ranks }).unwrap();
+    state.commit(&Command::MoveSlots { first: 0, ranks });
     state.slots.iter_mut().for_each(|slot| slot.previous = NodeId::NONE);
     state
 }
@@ -28,15 +27,34 @@ fn definition(backends: &[(&str, u32)]) -> PoolWeights {
     PoolWeights(backends.iter().map(|(name, weight)| ((*name).to_owned(), *weight)).collect())
 }
 
-fn apply_pools(state: &mut ClusterState, index: u64, backends: &[(&str, u32)]) {
-    let pools = BTreeMap::from([("web".to_owned(), definition(backends))]);
-    state.apply(LogIndex(index), &Command::apply_text(&index.to_string(), None, pools)).unwrap();
-}
+/// Each of these applies the next entry of the log.
+impl ClusterState {
+    /// Applies a valid command. Returns its index.
+    #[track_caller]
+    fn commit(&mut self, command: &Command) -> LogIndex {
+        self.apply(self.index.next(), command).unwrap();
+        self.index
+    }
 
-fn step(state: &mut ClusterState, index: u64, advance: MigrationStep) -> Result<(), CommandError> {
-    let since = state.pools["web"].since;
-    state.skip(LogIndex(index));
-    apply_pools::pool_step(state, LogIndex(index), "web", since, &advance)
+    /// Applies an invalid command. Returns its error.
+    #[track_caller]
+    fn reject(&mut self, command: &Command) -> CommandError {
+        self.apply(self.index.next(), command).unwrap_err()
+    }
+
+    /// Applies a new version of the configuration, whose only pool, `web`, has these backends and weights.
+    fn configure_web(&mut self, backends: &[(&str, u32)]) -> LogIndex {
+        let pools = BTreeMap::from([("web".to_owned(), definition(backends))]);
+        self.commit(&Command::apply_text(&self.index.to_string(), None, pools))
+    }
+
+    /// Takes the migration of `web` one step further.
+    fn migrate(&mut self, advance: MigrationStep) -> Result<(), CommandError> {
+        let since = self.pools["web"].since;
+        let index = self.index.next();
+        self.skip(index);
+        apply_pools::pool_step(self, index, "web", since, &advance)
+    }
 }
 
 #[test]
@@ -45,18 +63,18 @@ fn managed_pool_outlives_versions_until_one_takes_its_name() {
     let bundle = redirector_config::Bundle::parse("[[pool]]\nname = 'web'").unwrap();
     let bundles = [("one".to_owned(), Some(Arc::new(bundle)))].into();
     let manage = Command::SetManagedObjects { version: ConfigVersion::FIRST, revision: 0, bundles };
-    state.apply(LogIndex(3), &manage).unwrap();
-    assert_eq!(state.apply(LogIndex(4), &manage), Err(CommandError::Revision { present: ConfigVersion::FIRST }));
+    state.commit(&manage);
+    assert_eq!(state.reject(&manage), CommandError::Revision { present: ConfigVersion::FIRST });
     assert_eq!(state.history, History::default());
 
-    state.apply(LogIndex(5), &Command::apply_text("other", None, BTreeMap::new())).unwrap();
+    state.commit(&Command::apply_text("other", None, BTreeMap::new()));
     assert!(state.pools.contains_key("web"));
 
     let mut after_lost_logs = cluster(1);
     after_lost_logs.adopt_managed(&state.managed, &BTreeMap::new());
     assert!(after_lost_logs.pools.contains_key("web") && after_lost_logs.managed.revision > state.managed.revision);
 
-    apply_pools(&mut state, 6, &[("a", 1)]);
+    state.configure_web(&[("a", 1)]);
     assert!(state.managed.bundles.is_empty());
     assert_eq!(state.pools["web"].configured, definition(&[("a", 1)]));
 }
@@ -65,16 +83,14 @@ fn managed_pool_outlives_versions_until_one_takes_its_name() {
 fn node_down_promotes_only_the_ranks_behind_it() {
     let before = cluster(4);
     let mut state = before.clone();
-    state.apply(LogIndex(9), &Command::NodeDown { id: NodeId(3), incarnation: 1 }).unwrap();
+    let down = Command::NodeDown { id: NodeId(3), incarnation: 1 };
+    let index = state.commit(&down);
     for (old, new) in before.slots.iter().zip(&state.slots) {
         assert_eq!(new.ranks, crate::slots::promote(old.ranks, NodeId(3)));
-        assert_eq!(new.since, if old.ranks.contains(&NodeId(3)) { LogIndex(9) } else { old.since });
+        assert_eq!(new.since, if old.ranks.contains(&NodeId(3)) { index } else { old.since });
         assert_eq!(new.previous, NodeId::NONE, "a node that is down is no previous owner");
     }
-    assert_eq!(
-        state.apply(LogIndex(10), &Command::NodeDown { id: NodeId(3), incarnation: 1 }),
-        Err(CommandError::Stale(NodeId(3)))
-    );
+    assert_eq!(state.reject(&down), CommandError::Stale(NodeId(3)));
     assert_eq!(state.members[&NodeId(3)].state(), MemberState::Down);
 }
 
@@ -83,12 +99,12 @@ fn move_keeps_live_primary_as_previous_owner() {
     let mut state = cluster(3);
     let old = state.slots[5];
     let ranks = [old.ranks[1], old.ranks[0], old.ranks[2], NodeId::NONE];
-    state.apply(LogIndex(9), &Command::MoveSlots { first: 5, ranks: vec![ranks] }).unwrap();
-    assert_eq!(state.slots[5], Slot { ranks, previous: old.ranks[0], since: LogIndex(9) });
-    state.apply(LogIndex(10), &Command::MoveSlots { first: 5, ranks: vec![ranks] }).unwrap();
-    assert_eq!(state.slots[5].since, LogIndex(9), "an unchanged slot keeps its index");
+    let moved = state.commit(&Command::MoveSlots { first: 5, ranks: vec![ranks] });
+    assert_eq!(state.slots[5], Slot { ranks, previous: old.ranks[0], since: moved });
+    state.commit(&Command::MoveSlots { first: 5, ranks: vec![ranks] });
+    assert_eq!(state.slots[5].since, moved, "an unchanged slot keeps its index");
 
-    state.apply(LogIndex(11), &Command::NodeDown { id: ranks[0], incarnation: 1 }).unwrap();
+    state.commit(&Command::NodeDown { id: ranks[0], incarnation: 1 });
     assert_eq!(state.slots[5].previous, NodeId::NONE, "the previous owner is the primary again");
 }
 
@@ -96,30 +112,23 @@ fn move_keeps_live_primary_as_previous_owner() {
 fn forget_clears_only_old_previous_owners() {
     let mut state = cluster(3);
     let [first, second, third, _] = state.slots[0].ranks;
-    state
-        .apply(LogIndex(9), &Command::MoveSlots { first: 0, ranks: vec![[second, first, third, NodeId::NONE]] })
-        .unwrap();
-    state
-        .apply(LogIndex(10), &Command::ClearPreviousOwners { unchanged_since: LogIndex(8), except: [].into() })
-        .unwrap();
+    let before = state.index;
+    let moved = state.commit(&Command::MoveSlots { first: 0, ranks: vec![[second, first, third, NodeId::NONE]] });
+    state.commit(&Command::ClearPreviousOwners { unchanged_since: before, except: [].into() });
     assert_eq!(state.slots[0].previous, first);
-    state
-        .apply(LogIndex(11), &Command::ClearPreviousOwners { unchanged_since: LogIndex(9), except: [].into() })
-        .unwrap();
-    assert_eq!((state.slots[0].previous, state.slots[0].since), (NodeId::NONE, LogIndex(11)));
+    let cleared = state.commit(&Command::ClearPreviousOwners { unchanged_since: moved, except: [].into() });
+    assert_eq!((state.slots[0].previous, state.slots[0].since), (NodeId::NONE, cleared));
 }
 
 #[test]
 fn apply_fails_if_version_differs() {
     let mut state = cluster(1);
     let apply = |text: &str, expect| Command::apply_text(text, expect, BTreeMap::new());
-    state.apply(LogIndex(3), &apply("a", Some(ConfigVersion(1)))).unwrap();
-    assert_eq!(
-        state.apply(LogIndex(4), &apply("b", Some(ConfigVersion(1)))),
-        Err(CommandError::Version { present: ConfigVersion(2), expected: ConfigVersion(1) })
-    );
+    state.commit(&apply("a", Some(ConfigVersion(1))));
+    let error = state.reject(&apply("b", Some(ConfigVersion(1))));
+    assert_eq!(error, CommandError::Version { present: ConfigVersion(2), expected: ConfigVersion(1) });
     assert_eq!(state.config, SharedConfig { version: ConfigVersion(2), content: Content::of_text("a") });
-    state.apply(LogIndex(5), &apply("a", None)).unwrap();
+    state.commit(&apply("a", None));
     assert_eq!(state.config.version, ConfigVersion(2), "the same text keeps the version");
     assert_eq!(state.index, LogIndex(5));
 }
@@ -127,50 +136,41 @@ fn apply_fails_if_version_differs() {
 #[test]
 fn node_without_maps_owns_nothing_until_it_is_up() {
     let mut state = cluster(3);
-    assert_eq!(
-        state.apply(LogIndex(5), &Command::NodeSyncing { id: NodeId(2), incarnation: 1 }),
-        Err(CommandError::Stale(NodeId(2)))
-    );
-    state.apply(LogIndex(6), &Command::NodeSyncing { id: NodeId(2), incarnation: 7 }).unwrap();
+    assert_eq!(state.reject(&Command::NodeSyncing { id: NodeId(2), incarnation: 1 }), CommandError::Stale(NodeId(2)));
+    state.commit(&Command::NodeSyncing { id: NodeId(2), incarnation: 7 });
     assert!(state.slots.iter().all(|slot| !slot.ranks.contains(&NodeId(2))));
     assert_eq!(state.members[&NodeId(2)].state(), MemberState::Syncing);
     assert!(state.has_two_owners_each());
-    assert_eq!(
-        state.apply(LogIndex(7), &Command::NodeUp { id: NodeId(2), incarnation: 1 }),
-        Err(CommandError::Stale(NodeId(2)))
-    );
-    state.apply(LogIndex(8), &Command::NodeUp { id: NodeId(2), incarnation: 7 }).unwrap();
+    assert_eq!(state.reject(&Command::NodeUp { id: NodeId(2), incarnation: 1 }), CommandError::Stale(NodeId(2)));
+    state.commit(&Command::NodeUp { id: NodeId(2), incarnation: 7 });
     assert_eq!(state.members[&NodeId(2)].state(), MemberState::Up);
 }
 
 #[test]
 fn last_voter_and_last_owner_cannot_leave() {
     let mut state = cluster(2);
-    state.apply(LogIndex(5), &Command::Drain(NodeId(1))).unwrap();
-    assert_eq!(state.apply(LogIndex(6), &Command::Drain(NodeId(2))), Err(CommandError::LastOwner(NodeId(2))));
-    state.apply(LogIndex(7), &Command::Leave(NodeId(1))).unwrap();
-    assert_eq!(state.apply(LogIndex(8), &Command::Leave(NodeId(2))), Err(CommandError::LastVoter(NodeId(2))));
-    assert_eq!(
-        state.apply(LogIndex(9), &Command::RemoveDisk { id: NodeId(2), disk: 2 }),
-        Err(CommandError::LastVoter(NodeId(2)))
-    );
+    state.commit(&Command::Drain(NodeId(1)));
+    assert_eq!(state.reject(&Command::Drain(NodeId(2))), CommandError::LastOwner(NodeId(2)));
+    state.commit(&Command::Leave(NodeId(1)));
+    assert_eq!(state.reject(&Command::Leave(NodeId(2))), CommandError::LastVoter(NodeId(2)));
+    assert_eq!(state.reject(&Command::RemoveDisk { id: NodeId(2), disk: 2 }), CommandError::LastVoter(NodeId(2)));
 }
 
 #[test]
 fn drain_completes_only_when_node_owns_nothing() {
     let mut state = cluster(3);
-    assert_eq!(state.apply(LogIndex(4), &Command::CompleteDrain(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
-    state.apply(LogIndex(5), &Command::Drain(NodeId(3))).unwrap();
-    assert_eq!(state.apply(LogIndex(6), &Command::CompleteDrain(NodeId(3))), Err(CommandError::Stale(NodeId(3))));
+    assert_eq!(state.reject(&Command::CompleteDrain(NodeId(3))), CommandError::Stale(NodeId(3)));
+    state.commit(&Command::Drain(NodeId(3)));
+    assert_eq!(state.reject(&Command::CompleteDrain(NodeId(3))), CommandError::Stale(NodeId(3)));
     let ranks = target(&state.weights(), SLOTS as usize);
-    state.apply(LogIndex(7), &Command::MoveSlots { first: 0, ranks }).unwrap();
+    state.commit(&Command::MoveSlots { first: 0, ranks });
     assert!(state.slots.iter().any(|slot| slot.previous == NodeId(3)));
     let others: Vec<NodeId> =
         state.slots.iter().map(|slot| slot.previous).filter(|&id| id != NodeId::NONE && id != NodeId(3)).collect();
-    state.apply(LogIndex(8), &Command::CompleteDrain(NodeId(3))).unwrap();
+    state.commit(&Command::CompleteDrain(NodeId(3)));
     let left: Vec<NodeId> = state.slots.iter().map(|slot| slot.previous).filter(|&id| id != NodeId::NONE).collect();
     assert_eq!((left, state.members[&NodeId(3)].state()), (others, MemberState::Drained));
-    state.apply(LogIndex(9), &Command::Undrain(NodeId(3))).unwrap();
+    state.commit(&Command::Undrain(NodeId(3)));
     assert_eq!(state.members[&NodeId(3)].state(), MemberState::Up);
 }
 
@@ -178,132 +178,111 @@ fn drain_completes_only_when_node_owns_nothing() {
 fn raft_role_is_bound_to_disk() {
     let mut state = cluster(3);
     let join = Command::Join { id: NodeId(2), disk: 22, address: "b".to_owned(), weight: 9, incarnation: 5 };
-    assert_eq!(state.apply(LogIndex(5), &join), Err(CommandError::AlreadyJoined(NodeId(2))));
-    assert_eq!(
-        state.apply(LogIndex(6), &Command::RemoveDisk { id: NodeId(2), disk: 7 }),
-        Err(CommandError::Stale(NodeId(2)))
-    );
-    state.apply(LogIndex(7), &Command::RemoveDisk { id: NodeId(2), disk: 2 }).unwrap();
-    state.apply(LogIndex(8), &join).unwrap();
+    assert_eq!(state.reject(&join), CommandError::AlreadyJoined(NodeId(2)));
+    assert_eq!(state.reject(&Command::RemoveDisk { id: NodeId(2), disk: 7 }), CommandError::Stale(NodeId(2)));
+    state.commit(&Command::RemoveDisk { id: NodeId(2), disk: 2 });
+    state.commit(&join);
     assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: 22, votes: false }));
     assert_eq!(state.members[&NodeId(2)].weight, 1, "a member keeps its weight");
-    assert_eq!(
-        state.apply(LogIndex(9), &Command::Promote { id: NodeId(2), disk: 2 }),
-        Err(CommandError::Stale(NodeId(2)))
-    );
-    state.apply(LogIndex(10), &Command::Promote { id: NodeId(2), disk: 22 }).unwrap();
+    assert_eq!(state.reject(&Command::Promote { id: NodeId(2), disk: 2 }), CommandError::Stale(NodeId(2)));
+    state.commit(&Command::Promote { id: NodeId(2), disk: 22 });
     assert!(state.members[&NodeId(2)].membership.unwrap().votes);
-    assert_eq!(
-        state.apply(LogIndex(11), &Command::Demote { id: NodeId(2), disk: 2 }),
-        Err(CommandError::Stale(NodeId(2)))
-    );
-    state.apply(LogIndex(12), &Command::Demote { id: NodeId(2), disk: 22 }).unwrap();
+    assert_eq!(state.reject(&Command::Demote { id: NodeId(2), disk: 2 }), CommandError::Stale(NodeId(2)));
+    state.commit(&Command::Demote { id: NodeId(2), disk: 22 });
     assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: 22, votes: false }));
-    state.apply(LogIndex(13), &Command::Demote { id: NodeId(3), disk: 3 }).unwrap();
-    assert_eq!(
-        state.apply(LogIndex(14), &Command::Demote { id: NodeId(1), disk: 1 }),
-        Err(CommandError::LastVoter(NodeId(1)))
-    );
+    state.commit(&Command::Demote { id: NodeId(3), disk: 3 });
+    assert_eq!(state.reject(&Command::Demote { id: NodeId(1), disk: 1 }), CommandError::LastVoter(NodeId(1)));
 }
 
 #[test]
 fn pool_migration_takes_its_steps_in_order() {
     let mut state = cluster(1);
     let id = |name: &str| name.len() as u16;
-    apply_pools(&mut state, 3, &[("a", 1), ("bb", 1)]);
+    state.configure_web(&[("a", 1), ("bb", 1)]);
     assert_eq!(state.pools["web"].phase(), MigrationPhase::Settled, "a new pool needs no migration");
     let before = state.pools["web"].maglev_entries(id);
 
-    apply_pools(&mut state, 4, &[("a", 1), ("ccc", 1)]);
+    state.configure_web(&[("a", 1), ("ccc", 1)]);
     assert_eq!(state.pools["web"].phase(), MigrationPhase::Announced);
     assert_eq!(state.pools["web"].latest().0["ccc"], 0, "an added backend waits for its first check");
-    state.apply(LogIndex(5), &Command::AdmitBackends([("web".to_owned(), ["ccc".to_owned()].into())].into())).unwrap();
-    assert_eq!(step(&mut state, 5, MigrationStep::Settle), Err(CommandError::Outdated));
-    step(&mut state, 6, MigrationStep::Switch).unwrap();
+    state.commit(&Command::AdmitBackends([("web".to_owned(), ["ccc".to_owned()].into())].into()));
+    assert_eq!(state.migrate(MigrationStep::Settle), Err(CommandError::Outdated));
+    state.migrate(MigrationStep::Switch).unwrap();
     let switched = state.pools["web"].maglev_entries(id);
     let migrating: Vec<usize> = (0..switched.len()).filter(|&entry| switched[entry].is_migrating()).collect();
     assert!(migrating.len() > switched.len() / 3);
     assert!(migrating.iter().all(|&entry| switched[entry].previous_backend() == before[entry].backend()));
 
+    let count_migrating = |state: &ClusterState| {
+        state.pools["web"].maglev_entries(id).iter().filter(|entry| entry.is_migrating()).count()
+    };
     let quiet: EntrySet = migrating[..10].iter().copied().collect();
-    step(&mut state, 7, MigrationStep::Agree(EntrySelection::Some(quiet))).unwrap();
-    assert_eq!(
-        state.pools["web"].maglev_entries(id).iter().filter(|entry| entry.is_migrating()).count(),
-        migrating.len()
-    );
-    step(&mut state, 8, MigrationStep::Settle).unwrap();
-    assert_eq!(
-        state.pools["web"].maglev_entries(id).iter().filter(|entry| entry.is_migrating()).count(),
-        migrating.len() - 10
-    );
+    state.migrate(MigrationStep::Agree(EntrySelection::Some(quiet))).unwrap();
+    assert_eq!(count_migrating(&state), migrating.len());
+    state.migrate(MigrationStep::Settle).unwrap();
+    assert_eq!(count_migrating(&state), migrating.len() - 10);
     let steps = state.pools["web"].steps.len();
-    step(&mut state, 9, MigrationStep::Agree(EntrySelection::Some(migrating[10..20].iter().copied().collect())))
-        .unwrap();
-    step(&mut state, 10, MigrationStep::Settle).unwrap();
+    state.migrate(MigrationStep::Agree(EntrySelection::Some(migrating[10..20].iter().copied().collect()))).unwrap();
+    state.migrate(MigrationStep::Settle).unwrap();
     assert_eq!(state.pools["web"].steps.len(), steps, "further partial ends add no step");
-    assert_eq!(
-        state.pools["web"].maglev_entries(id).iter().filter(|entry| entry.is_migrating()).count(),
-        migrating.len() - 20
-    );
+    assert_eq!(count_migrating(&state), migrating.len() - 20);
 
-    step(&mut state, 11, MigrationStep::Agree(EntrySelection::All)).unwrap();
-    step(&mut state, 12, MigrationStep::Settle).unwrap();
-    assert_eq!(*state.pools["web"], Pool::settled(definition(&[("a", 1), ("ccc", 1)]), LogIndex(12)));
-    assert!(
-        state.pools["web"].maglev_entries(id).iter().zip(&switched).all(|(now, then)| now.backend() == then.backend())
-    );
+    state.migrate(MigrationStep::Agree(EntrySelection::All)).unwrap();
+    state.migrate(MigrationStep::Settle).unwrap();
+    assert_eq!(*state.pools["web"], Pool::settled(definition(&[("a", 1), ("ccc", 1)]), state.index));
+    let settled = state.pools["web"].maglev_entries(id);
+    assert!(settled.iter().zip(&switched).all(|(now, then)| now.backend() == then.backend()));
 }
 
 #[test]
 fn second_change_keeps_first_previous_backend() {
     let mut state = cluster(1);
     let id = |name: &str| name.len() as u16;
-    apply_pools(&mut state, 3, &[("a", 1)]);
-    apply_pools(&mut state, 4, &[("bb", 1)]);
-    step(&mut state, 5, MigrationStep::Switch).unwrap();
-    apply_pools(&mut state, 6, &[("ccc", 1)]);
+    state.configure_web(&[("a", 1)]);
+    state.configure_web(&[("bb", 1)]);
+    state.migrate(MigrationStep::Switch).unwrap();
+    state.configure_web(&[("ccc", 1)]);
     assert_eq!(state.pools["web"].phase(), MigrationPhase::Announced);
-    step(&mut state, 7, MigrationStep::Switch).unwrap();
-    assert!(
-        state.pools["web"].maglev_entries(id).iter().all(|entry| (entry.backend(), entry.previous_backend()) == (3, 1))
-    );
+    state.migrate(MigrationStep::Switch).unwrap();
+    let entries = state.pools["web"].maglev_entries(id);
+    assert!(entries.iter().all(|entry| (entry.backend(), entry.previous_backend()) == (3, 1)));
 }
 
 #[test]
-fn backend_has_fallen_while_no_entry_names_it() {
+fn down_backend_is_unreferenced_while_no_entry_names_it() {
     let mut pool = Pool::settled(definition(&[("one", 1), ("two", 1), ("three", 1)]), LogIndex(1));
-    let fallen = |pool: &Pool| pool.unreferenced_backends().cloned().collect::<Vec<_>>();
+    let unreferenced = |pool: &Pool| pool.unreferenced_backends().cloned().collect::<Vec<_>>();
     let out = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     pool.set_down(&out(&["one"]), &BTreeMap::new(), LogIndex(2));
-    assert!(fallen(&pool).is_empty(), "entries still name it");
+    assert!(unreferenced(&pool).is_empty(), "entries still name it");
     pool.advance(&MigrationStep::Switch, LogIndex(3)).unwrap();
-    assert_eq!(fallen(&pool), ["one"]);
+    assert_eq!(unreferenced(&pool), ["one"]);
     pool.set_down(&out(&["one", "two"]), &BTreeMap::new(), LogIndex(4));
-    assert_eq!(fallen(&pool), ["one"]);
+    assert_eq!(unreferenced(&pool), ["one"]);
     pool.advance(&MigrationStep::Switch, LogIndex(5)).unwrap();
-    assert_eq!(fallen(&pool), ["one", "two"]);
+    assert_eq!(unreferenced(&pool), ["one", "two"]);
     pool.set_down(&out(&["two"]), &BTreeMap::new(), LogIndex(6));
-    assert_eq!(fallen(&pool), ["two"], "entries will name `one` again");
+    assert_eq!(unreferenced(&pool), ["two"], "entries will name `one` again");
     pool.set_down(&out(&["one", "two", "three"]), &BTreeMap::new(), LogIndex(7));
-    assert!(fallen(&pool).is_empty(), "if all are out, all are used");
+    assert!(unreferenced(&pool).is_empty(), "if all are out, all are used");
 }
 
 #[test]
 fn failure_of_a_backend_without_entries_outdates_earlier_tables() {
     for backend in ["draining", "removed"] {
         let mut state = cluster(1);
-        apply_pools(&mut state, 3, &[("active", 1), ("draining", 0)]);
+        let configured = state.configure_web(&[("active", 1), ("draining", 0)]);
         let out = Command::SetDownBackends([("web".to_owned(), [backend.to_owned()].into())].into());
-        state.apply(LogIndex(4), &out).unwrap();
-        assert!(state.has_failure_since(LogIndex(3)), "{backend}");
-        assert!(!state.has_failure_since(LogIndex(4)), "{backend}");
+        let failed = state.commit(&out);
+        assert!(state.has_failure_since(configured), "{backend}");
+        assert!(!state.has_failure_since(failed), "{backend}");
     }
 }
 
 #[test]
 fn weights_follow_slow_start_and_backends_out() {
     let mut state = cluster(1);
-    apply_pools(&mut state, 3, &[("a", 2), ("bb", 3)]);
+    state.configure_web(&[("a", 2), ("bb", 3)]);
     let weights = |state: &ClusterState| state.pools["web"].latest().0.values().copied().collect::<Vec<_>>();
     let set_slow_start = |steps: &[(&str, u8)]| {
         let steps = steps.iter().map(|(name, step)| ((*name).to_owned(), *step)).collect();
@@ -312,62 +291,57 @@ fn weights_follow_slow_start_and_backends_out() {
     let out = |names: &[&str]| {
         Command::SetDownBackends([("web".to_owned(), names.iter().map(|name| (*name).to_owned()).collect())].into())
     };
-    for (index, command, expected) in [
-        (4, out(&["bb"]), [2, 0]),
-        (5, set_slow_start(&[("bb", 1)]), [2, 0]),
-        (6, out(&[]), [16, 3]),
-        (7, set_slow_start(&[("bb", 2)]), [16, 6]),
-        (8, out(&["a"]), [0, 6]),
-        (9, set_slow_start(&[("a", 1), ("bb", 7)]), [0, 21]),
-        (10, out(&["a", "bb"]), [2, 3]),
-        (11, set_slow_start(&[("bb", 7)]), [2, 3]),
-        (12, out(&[]), [16, 21]),
-        (13, set_slow_start(&[]), [2, 3]),
+    for (command, expected) in [
+        (out(&["bb"]), [2, 0]),
+        (set_slow_start(&[("bb", 1)]), [2, 0]),
+        (out(&[]), [16, 3]),
+        (set_slow_start(&[("bb", 2)]), [16, 6]),
+        (out(&["a"]), [0, 6]),
+        (set_slow_start(&[("a", 1), ("bb", 7)]), [0, 21]),
+        (out(&["a", "bb"]), [2, 3]),
+        (set_slow_start(&[("bb", 7)]), [2, 3]),
+        (out(&[]), [16, 21]),
+        (set_slow_start(&[]), [2, 3]),
     ] {
-        state.apply(LogIndex(index), &command).unwrap();
+        state.commit(&command);
         assert_eq!(weights(&state), expected, "{command:?}");
     }
     assert!(state.slow_start.is_empty());
-    state.apply(LogIndex(14), &set_slow_start(&[("bb", 7)])).unwrap();
-    apply_pools(&mut state, 15, &[("a", 2)]);
+    state.commit(&set_slow_start(&[("bb", 7)]));
+    state.configure_web(&[("a", 2)]);
     assert!(state.slow_start.is_empty(), "a removed backend is not in slow start");
-    assert_eq!(
-        state.apply(LogIndex(16), &Command::SetSlowStart { pool: "x".to_owned(), steps: [].into() }),
-        Err(CommandError::Outdated)
-    );
+    let for_unknown_pool = state.reject(&Command::SetSlowStart { pool: "x".to_owned(), steps: [].into() });
+    assert_eq!(for_unknown_pool, CommandError::Outdated);
 }
 
 #[test]
 fn drain_time_restarts_with_each_drain() {
     let mut state = cluster(1);
-    apply_pools(&mut state, 3, &[("a", 2), ("bb", 3)]);
+    state.configure_web(&[("a", 2), ("bb", 3)]);
     let set_drain_progress = |version, parts: &[(&str, u8)]| {
         let parts = parts.iter().map(|(name, part)| ((*name).to_owned(), *part)).collect();
         Command::SetDrainProgress { pool: "web".to_owned(), version, parts }
     };
     let version = state.config.version;
-    assert_eq!(
-        state.apply(LogIndex(4), &set_drain_progress(version, &[("bb", 1)])),
-        Err(CommandError::Outdated),
-        "the backend is not draining"
-    );
-    apply_pools(&mut state, 5, &[("a", 2), ("bb", 0)]);
+    let early = state.reject(&set_drain_progress(version, &[("bb", 1)]));
+    assert_eq!(early, CommandError::Outdated, "the backend is not draining");
+    state.configure_web(&[("a", 2), ("bb", 0)]);
     let version = state.config.version;
     let drained = |state: &ClusterState| state.drained("web").cloned().collect::<Vec<_>>();
-    state.apply(LogIndex(6), &set_drain_progress(version, &[("bb", DRAIN_PARTS)])).unwrap();
+    state.commit(&set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
     assert!(drained(&state).is_empty(), "entries still name it");
-    step(&mut state, 7, MigrationStep::Switch).unwrap();
+    state.migrate(MigrationStep::Switch).unwrap();
     assert_eq!(drained(&state), ["bb"]);
-    apply_pools(&mut state, 8, &[("a", 3), ("bb", 0)]);
+    state.configure_web(&[("a", 3), ("bb", 0)]);
     assert_eq!(drained(&state), ["bb"], "another change does not restart its drain time");
-    apply_pools(&mut state, 9, &[("a", 3), ("bb", 1)]);
+    state.configure_web(&[("a", 3), ("bb", 1)]);
     assert!(state.drains.is_empty() && drained(&state).is_empty());
-    apply_pools(&mut state, 10, &[("a", 3), ("bb", 0)]);
-    let late = state.apply(LogIndex(11), &set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
-    assert_eq!(late, Err(CommandError::Outdated), "the command belongs to the drain before");
-    state.apply(LogIndex(12), &set_drain_progress(state.config.version, &[("bb", 3)])).unwrap();
+    state.configure_web(&[("a", 3), ("bb", 0)]);
+    let late = state.reject(&set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
+    assert_eq!(late, CommandError::Outdated, "the command belongs to the drain before");
+    state.commit(&set_drain_progress(state.config.version, &[("bb", 3)]));
     assert_eq!(state.drains["web"]["bb"], 3);
-    state.apply(LogIndex(13), &set_drain_progress(state.config.version, &[])).unwrap();
+    state.commit(&set_drain_progress(state.config.version, &[]));
     assert!(state.drains.is_empty());
 }
 
