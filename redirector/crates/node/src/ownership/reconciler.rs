@@ -274,12 +274,7 @@ impl Reconciler {
 
     /// Returns whether the last applied state lists this incarnation of the node as up.
     fn has_served(&self) -> bool {
-        self.followed().is_some_and(|followed| self.is_up_in(followed))
-    }
-
-    fn is_up_in(&self, state: &ClusterState) -> bool {
-        let member = state.members.get(&self.me);
-        member.is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == self.incarnation)
+        self.followed().is_some_and(|followed| followed.is_up_as(self.me, self.incarnation))
     }
 
     /// Adds the slots and Maglev entries of a state to the tables of its configuration. `before` are the tables in the
@@ -294,7 +289,7 @@ impl Reconciler {
             let has_removed = state.pools[name].removed_backends().next().is_some();
             before.pools.get(&id) != next.pools.get(&id) || self.has_changed(state, name) || has_removed
         }));
-        next.is_syncing = !self.is_up_in(state) && self.awaited.is_none();
+        next.is_syncing = !state.is_up_as(self.me, self.incarnation) && self.awaited.is_none();
     }
 
     /// Adds slots and Maglev entries to the tables of the configuration to which this node reverts by itself. `before` are
@@ -328,7 +323,7 @@ impl Reconciler {
         if self.followed().is_none_or(|followed| followed.slots != state.slots) || !changed.is_empty() {
             desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
             desired.committed_entries = Some(changed);
-            desired.is_syncing = !self.is_up_in(state);
+            desired.is_syncing = !state.is_up_as(self.me, self.incarnation);
             committed::follow(tables, desired)?;
             liveness.local_status().slots.store(controller::digest(&desired.slots));
             // Later calls write other changes only.

@@ -389,6 +389,11 @@ impl ClusterState {
         self.members.get(&id).is_some_and(|member| member.serving_state == ServingState::Up)
     }
 
+    /// Returns whether this incarnation of a node is up. A newer one has lost the flows, although the node is listed as up.
+    pub fn is_up_as(&self, id: NodeId, incarnation: impl Into<u64>) -> bool {
+        self.is_up(id) && self.members[&id].incarnation == incarnation.into()
+    }
+
     /// Returns whether a member has a data plane.
     pub fn is_node(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(|member| !member.is_witness())

@@ -7,7 +7,6 @@ use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::readiness::is_up_as;
 use super::{CommittedView, LivenessController, SelfReport, agent_active_at};
 use crate::eligibility::{LinkGrade, OwnCondition, PeerCondition, REPORT_LIFETIME, Verdict, are_all_lossier};
 
@@ -48,7 +47,7 @@ impl LivenessController {
                 // A healthy peer reports `syncing` whenever a node with a lossy link suspects it. Trust the committed
                 // state instead.
                 (state::SYNCING, CommittedView::Applied(state)) => {
-                    is_up_as(state, node, rx.incarnation.load() as u32)
+                    state.is_up_as(node, rx.incarnation.load() as u32)
                         && state.members.get(&node).is_some_and(|member| !member.draining)
                 }
                 _ => false,

@@ -28,7 +28,7 @@ use siphasher::sip128::SipHasher24 as SipHasher128;
 pub use self::events::ContactLoss;
 use self::headless::HeadlessPeers;
 use self::port_sync::{PortSync, quarantine_boot_range};
-use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState, is_up_as};
+use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState};
 use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
 use super::incarnation::Incarnation;
 use super::reply_timeout;
@@ -339,7 +339,7 @@ impl LivenessController {
             let Some(peer) = self.detector.peer_mut(node) else { continue };
             seen.is_committed = match committed {
                 CommittedView::Applied(state) if seen.incarnation == 0 => state.is_up(node),
-                CommittedView::Applied(state) => is_up_as(state, node, seen.incarnation),
+                CommittedView::Applied(state) => state.is_up_as(node, seen.incarnation),
                 // Alive peers stay alive. Others wait until this node knows the committed state.
                 CommittedView::Unknown => peer.admitted || !is_bootstrapped,
                 CommittedView::NoConsensus => true,

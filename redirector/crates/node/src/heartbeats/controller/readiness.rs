@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redirector_ebpf::tables::liveness::NodeStatus;
 use redirector_ebpf::tables::liveness::state::{DRAINING, SYNCING};
-use redirector_policy::state::{ClusterState, LogIndex, ServingState};
+use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -62,7 +62,7 @@ impl LivenessController {
         }
         let must_wait = match committed {
             CommittedView::Applied(state) => {
-                let serves = is_up_as(state, self.me, self.incarnation);
+                let serves = state.is_up_as(self.me, self.incarnation);
                 !serves && (self.is_starting(time) || self.hears_serving_peer(maps, state, time))
             }
             CommittedView::Unknown if is_bootstrapped => self.waits_for_committed_state(maps, time),
@@ -155,7 +155,7 @@ impl LivenessController {
             let status = NodeStatus::of(rx.node_status.load());
             let has_links = !LinkGrade::of(status.link_grade).may_lose_packets();
             // A peer that has booted waits for this node.
-            if has_links && status.state != DRAINING && is_up_as(state, node, rx.incarnation.load() as u32) {
+            if has_links && status.state != DRAINING && state.is_up_as(node, rx.incarnation.load() as u32) {
                 let has_peer = self.allowed.iter().any(|other| *other != node && view.is_alive(other.0));
                 let is_connected = has_peer || rx.applied.load() > state.index.0;
                 other_side = other_side.max(if is_connected { OtherSide::Connected } else { OtherSide::Serving });
@@ -200,7 +200,7 @@ impl LivenessController {
         booting_peers.retain(|_, heard_at| time - *heard_at < FLOW_SYNC_TIMEOUT);
         let mut hears_one = false;
         for (node, rx) in self.live_links(maps, time) {
-            let is_up = is_up_as(state, node, rx.incarnation.load() as u32);
+            let is_up = state.is_up_as(node, rx.incarnation.load() as u32);
             let is_ahead = rx.applied.load() > state.index.0;
             if !is_up && (!is_ahead || NodeStatus::of(rx.node_status.load()).state == SYNCING) {
                 booting_peers.insert(node, time);
@@ -252,12 +252,4 @@ impl LivenessController {
         }
         false
     }
-}
-
-/// Returns whether the committed state lists a node as up, with this incarnation. With a newer incarnation, it has lost
-/// its flows.
-pub(super) fn is_up_as(committed: &ClusterState, node: NodeId, incarnation: u32) -> bool {
-    let member = committed.members.get(&node);
-    member
-        .is_some_and(|member| member.serving_state == ServingState::Up && member.incarnation == u64::from(incarnation))
 }

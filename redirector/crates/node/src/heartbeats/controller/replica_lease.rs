@@ -10,7 +10,6 @@ use redirector_policy::state::ClusterState;
 use redirector_types::time::Time;
 
 use super::LivenessController;
-use super::readiness::is_up_as;
 use crate::committed_view::CommittedView;
 use crate::flow_sync::FlowSyncStatus;
 use crate::heartbeats::detector::PeerState;
@@ -43,7 +42,7 @@ impl LivenessController {
             let is_in_sync = delivered.to.contains(id) && delivered.from.contains(id);
             allows_lease(peer.state, state.is_up(*id), is_in_sync)
         });
-        is_ready && is_up_as(state, self.me, self.incarnation) && has_all_changes
+        is_ready && state.is_up_as(self.me, self.incarnation) && has_all_changes
     }
 }
 
