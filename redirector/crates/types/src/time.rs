@@ -38,6 +38,11 @@ impl Time {
     pub const fn as_millis(self) -> u64 {
         self.0.as_millis() as u64
     }
+
+    /// Returns the whole seconds since the boot.
+    pub const fn as_secs(self) -> u64 {
+        self.0.as_secs()
+    }
 }
 
 impl Add<Duration> for Time {

@@ -33,7 +33,7 @@ impl IdleEntries {
     /// connections were opened in that time.
     pub fn note_table(&mut self, entries: &[MaglevEntry], now: Time) {
         for (known, &entry) in self.0.iter_mut().zip(entries).filter(|(known, entry)| known.entry != **entry) {
-            *known = IdleEntry { entry, since_s: (now - Time::ZERO).as_secs() as u32 };
+            *known = IdleEntry { entry, since_s: now.as_secs() as u32 };
         }
     }
 
@@ -46,7 +46,7 @@ impl IdleEntries {
         idle_time: Duration,
         now: Time,
     ) -> Vec<usize> {
-        let now_s = (now - Time::ZERO).as_secs() as u32;
+        let now_s = now.as_secs() as u32;
         if self.0.len() != scanned.len() {
             self.0 = scanned.iter().map(|scanned| IdleEntry { entry: scanned.entry, since_s: now_s }).collect();
         }

@@ -90,7 +90,7 @@ pub(super) fn quarantine_boot_range(status: &LocalStatus, node: &LocalNode, inca
     if node.snat_sources.of(node.id).is_some() {
         tracing::warn!(?remaining, "node restarted too often: it gives no source ports to UDP flows for a while");
     }
-    let until_s = Duration::from_nanos((now + remaining).as_nanos()).as_secs() + 1;
+    let until_s = (now + remaining).as_secs() + 1;
     for quarantine_until_s in &status.udp_quarantine_until_s {
         quarantine_until_s.store(until_s);
     }
@@ -100,7 +100,7 @@ impl PortSync {
     fn update(&mut self, status: &LocalStatus, node: &LocalNode, delivered: Option<&FlowSyncStatus>, now: Time) {
         let position = self.sources.position_of(node.id);
         if self.sources != node.snat_sources {
-            self.follow_sources(status, node, Duration::from_nanos(now.as_nanos()).as_secs());
+            self.follow_sources(status, node, now.as_secs());
         }
         // Sync again in two cases. With a new hash key, lookups miss the existing port claims. At a new position among
         // the members, this node would repeat a peer's fragment identifications.
@@ -113,7 +113,7 @@ impl PortSync {
             return;
         }
 
-        let synced_s = Duration::from_nanos(now.as_nanos()).saturating_sub(SYNC_LAG).as_secs();
+        let synced_s = (now - SYNC_LAG).as_secs();
         let mut has_all_flows = true;
         for (source, peer_synced_s) in self.sources.0.iter().zip(&status.peers_synced_s) {
             let peer = NodeId(source.member);
@@ -136,7 +136,7 @@ impl PortSync {
         if std::mem::replace(&mut self.knows_used_sources, true) {
             return;
         }
-        let until_s = Duration::from_nanos(now.as_nanos()).as_secs() + PortRange::udp_timeout_s(&node.idle);
+        let until_s = now.as_secs() + PortRange::udp_timeout_s(&node.idle);
         for &source in &state.used_sources {
             if node.snat_sources.member_of(&address(source), source.is_ipv6()).is_none() {
                 self.foreign_until_s.insert(address(source), until_s);
