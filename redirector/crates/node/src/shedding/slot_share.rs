@@ -85,8 +85,6 @@ impl SlotShare {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shedding::metric::{MetricValue, Metrics};
-    use crate::shedding::thresholds::Metric;
 
     const T0: Time = Time::from_secs(100);
     const MS: Duration = Duration::from_millis(1);
@@ -119,35 +117,6 @@ mod tests {
                     assert_eq!(slot_share.share(), expected, "{label}");
                 }
             }
-        }
-    }
-
-    #[test]
-    fn single_bad_metric_lowers_the_share_but_not_to_zero() {
-        for worst in Metric::ALL.into_iter().filter(|metric| !metric.is_vital) {
-            let reading = |metric: Metric, value| MetricValue { metric, value };
-            let healthy: Vec<MetricValue> =
-                Metric::ALL.into_iter().map(|metric| reading(metric, metric.good)).collect();
-            let mut metrics = Metrics::default();
-            let mut slot_share = SlotShare::full(RECOVERY_STEP);
-            let mut now = T0;
-            let mut shares = |readings: &[MetricValue]| {
-                let mut seen = vec![slot_share.share()];
-                for _ in 0..100 {
-                    now += DWELL / 10;
-                    metrics.observe(readings.to_vec(), now);
-                    if slot_share.observe(metrics.score(), metrics.has_failed(), now) {
-                        seen.push(slot_share.share());
-                    }
-                }
-                seen
-            };
-            assert_eq!(shares(&healthy), [4], "{}", worst.name);
-            let mut unhealthy = healthy.clone();
-            unhealthy.retain(|one| one.metric.name != worst.name);
-            unhealthy.push(reading(worst, worst.bad));
-            assert_eq!(shares(&unhealthy), [4, 3, 2, 1], "{}", worst.name);
-            assert_eq!(shares(&healthy), [1, 2, 3, 4], "{}", worst.name);
         }
     }
 

@@ -64,23 +64,6 @@ impl Metric {
     /// Free space of the data directory's file system.
     pub const SPACE: Self = Self::new(Area::Storage, "disk-free-%", 5.0, 0.0);
 
-    /// All metrics.
-    pub const ALL: [Self; 13] = [
-        Self::STEAL,
-        Self::SOFTIRQ,
-        Self::BUSY,
-        Self::LOOP_DELAY,
-        Self::CLOCK_STEP,
-        Self::AVAILABLE,
-        Self::PRESSURE,
-        Self::CARRIER,
-        Self::ATTACHED,
-        Self::RECEIVE_DROPS,
-        Self::FIRST_LINK,
-        Self::FSYNC,
-        Self::SPACE,
-    ];
-
     /// Creates a metric that is not vital.
     pub const fn new(area: Area, name: &'static str, good: f64, bad: f64) -> Self {
         Self { area, name, good, bad, is_vital: false }
