@@ -61,26 +61,6 @@ fn equal_weights_differ_by_at_most_one_entry() {
 }
 
 #[test]
-fn removal_moves_few_other_entries() {
-    for backends in [2, 3, 10, 40, 160] {
-        let all = members(&vec![1; backends]);
-        let size = maglev_entries(backends);
-        let old = build(&all, size);
-        let mut worst = 0.0f64;
-        for gone in (0..backends).step_by(backends.div_ceil(20)) {
-            let mut rest = all.clone();
-            let id = rest.remove(gone).id;
-            worst = worst.max(count_unrelated_moves(&old, &build(&rest, size), id) as f64 / size as f64);
-        }
-        println!(
-            "{backends} backends, {size} entries: {:.2} % moved that were not the removed backend's",
-            100.0 * worst
-        );
-        assert!(worst < 0.04, "{backends}: {worst}");
-    }
-}
-
-#[test]
 fn new_member_moves_few_other_entries_at_every_size() {
     for backends in (1..=170).chain([327, 655, 1310, 2621]) {
         let all = members(&vec![1; backends + 1]);

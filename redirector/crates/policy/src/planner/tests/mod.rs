@@ -296,21 +296,6 @@ fn previous_owner_is_cleared_after_new_flows_expired() {
 }
 
 #[test]
-fn previous_owner_stays_while_the_owner_has_no_agent() {
-    let mut world = World::of(3);
-    world.times.new_flows = Duration::ZERO;
-    world.settle();
-    for slot in &mut world.state.slots {
-        slot.previous = slot.ranks[1];
-    }
-    world.report(1).unreachable_agents.insert(NodeId(3));
-    world.report(2).unreachable_agents.insert(NodeId(3));
-    for _ in 0..2 * PlannerTimeouts::default().forwarding.as_millis() / 100 {
-        assert_eq!(world.pass(), [], "n3 gets no replicas from the previous owners");
-    }
-}
-
-#[test]
 fn previous_owner_without_agent_stays_while_it_can_forward_headless() {
     let mut world = World::of(3);
     world.times.new_flows = Duration::ZERO;

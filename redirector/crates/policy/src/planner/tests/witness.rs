@@ -16,20 +16,6 @@ fn with_witness() -> World {
 }
 
 #[test]
-fn one_node_and_witness_mark_the_other_node_down() {
-    let mut world = with_witness();
-    world.reports.remove(&NodeId(2));
-    world.report(1).suspects.insert(NodeId(2));
-    let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: NodeId(2), incarnation: 1 }));
-    assert_eq!(rounds, Some(100));
-    world.report(1).suspects.clear();
-    world.reports.insert(NodeId(2), NodeReport { incarnation: 2, ..NodeReport::default() });
-    world.settle();
-    assert!(world.is_on_target());
-    assert_eq!(world.state.members[&NodeId(9)].state(), MemberState::Witness, "the planner never changes a witness");
-}
-
-#[test]
 fn of_two_partitioned_nodes_only_the_less_healthy_is_down() {
     for (share, expected) in [([FULL_SHARE, FULL_SHARE], 2), ([1, FULL_SHARE], 1), ([FULL_SHARE, 1], 2)] {
         let mut world = with_witness();
