@@ -9,7 +9,7 @@ const ALL: &[u8] = &[1, 2, 3];
 fn with_slow_start(nodes: u8, backends: &[&str], weight: u32, ms: u64) -> World {
     let mut world = World::settled(nodes);
     world.set_backends("a", backends.iter().map(|name| (*name, weight)));
-    world.times.slow_starts = BTreeMap::from([("web".to_owned(), Duration::from_millis(ms))]);
+    world.times.slow_starts = for_web(Duration::from_millis(ms));
     world
 }
 
@@ -17,7 +17,7 @@ fn with_slow_start(nodes: u8, backends: &[&str], weight: u32, ms: u64) -> World 
 fn report_down(world: &mut World, dead: &[(&[u8], &str)]) {
     for (id, report) in &mut world.reports {
         let own = dead.iter().filter(|(nodes, _)| nodes.contains(&id.0)).map(|(_, name)| (*name).to_owned());
-        report.backends = failing(BTreeMap::from([("web".to_owned(), own.collect())]));
+        report.backends = failing(for_web(own.collect()));
     }
 }
 
@@ -71,7 +71,7 @@ fn nodes_that_reach_no_backend_do_not_outvote_one_that_does() {
     let find = |world: &mut World, node: u8, dead: &[&str]| {
         let report = world.report(node);
         let names = dead.iter().map(|name| (*name).to_owned()).collect();
-        report.backends = failing(BTreeMap::from([("web".to_owned(), names)]));
+        report.backends = failing(for_web(names));
         report.abstains = dead.len() == 2;
     };
     find(&mut world, 2, &["one", "two"]);
@@ -109,11 +109,7 @@ fn slow_start_moves_entries_only_to_the_returning_backend() {
             began = if levels.is_empty() { world.now } else { began };
             levels.push((share(&now), (world.now - began).as_millis()));
             let moved_between_others = last.iter().zip(&now).filter(|(old, new)| old != new && **new != 1).count();
-            assert!(
-                moved_between_others * 25 < now.len(),
-                "{moved_between_others} of {} entries moved between others",
-                now.len()
-            );
+            assert!(moved_between_others * 25 < now.len(), "{moved_between_others} of {} entries", now.len());
             last = now;
         }
     }
@@ -184,21 +180,17 @@ fn failed_backend_waits_one_second_for_late_nodes() {
 #[test]
 fn new_weight_does_not_wait_for_long_for_late_nodes() {
     for (is_suspect, expected) in [(false, 100), (true, 10)] {
-        new_weight_waits_for_node_3(is_suspect, expected);
+        let mut world = with_slow_start(3, &["one", "two"], 1, 0);
+        let late = world.reports.remove(&NodeId(3)).unwrap();
+        world.reports.values_mut().for_each(|report| report.suspects.extend(is_suspect.then_some(NodeId(3))));
+        world.set_backends("a", [("one", 5), ("two", 1)]);
+        let waits = (0..300).position(|_| find(&mut world, 1, &[]) == MigrationPhase::Switched);
+        assert_eq!(waits, Some(expected));
+        assert_eq!(find(&mut world, 50, &[]), MigrationPhase::Switched, "it must not end without node 3");
+        world.reports.values_mut().for_each(|report| report.suspects.clear());
+        world.reports.insert(NodeId(3), late);
+        assert!((0..10).any(|_| find(&mut world, 1, &[]) == MigrationPhase::Settled));
     }
-}
-
-fn new_weight_waits_for_node_3(is_suspect: bool, expected: usize) {
-    let mut world = with_slow_start(3, &["one", "two"], 1, 0);
-    let late = world.reports.remove(&NodeId(3)).unwrap();
-    world.reports.values_mut().for_each(|report| report.suspects.extend(is_suspect.then_some(NodeId(3))));
-    world.set_backends("a", [("one", 5), ("two", 1)]);
-    let waits = (0..300).position(|_| find(&mut world, 1, &[]) == MigrationPhase::Switched);
-    assert_eq!(waits, Some(expected));
-    assert_eq!(find(&mut world, 50, &[]), MigrationPhase::Switched, "it must not end without node 3");
-    world.reports.values_mut().for_each(|report| report.suspects.clear());
-    world.reports.insert(NodeId(3), late);
-    assert!((0..10).any(|_| find(&mut world, 1, &[]) == MigrationPhase::Settled));
 }
 
 /// The data plane of node 3 serves, and still sends new flows to the failed backend.
@@ -208,7 +200,7 @@ fn failed_backend_moves_slots_of_node_without_agent_early() {
         let mut world = with_slow_start(3, &["one", "two", "three"], 1, 0);
         world.settle();
         world.reports.remove(&NodeId(3));
-        let dead = BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
+        let dead = for_web(BTreeSet::from(["one".to_owned()]));
         for report in world.reports.values_mut() {
             report.unreachable_agents.insert(NodeId(3));
             report.backends = failing(if is_down { dead.clone() } else { BTreeMap::new() });
@@ -234,7 +226,7 @@ fn drain_for(world: &mut World, ms: usize) -> Option<u8> {
 #[test]
 fn drain_time_survives_a_change_of_leader() {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);
-    world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(32))]);
+    world.times.drains = for_web(Duration::from_secs(32));
     assert_eq!(drain_for(&mut world, 5_000), None, "no backend drains");
     world.set_backends("b", [("one", 0), ("two", 1)]);
     assert_eq!(drain_for(&mut world, 16_200), Some(8));
@@ -251,19 +243,19 @@ fn drain_time_survives_a_change_of_leader() {
     assert_eq!(drain_for(&mut world, 2_200), Some(1), "a new drain has its full time");
     world.times.drains.clear();
     assert_eq!(drain_for(&mut world, 500), None, "no drain timeout any more");
-    world.times.out = BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
+    world.times.out = for_web(BTreeSet::from(["one".to_owned()]));
     assert_eq!(drain_for(&mut world, 500), Some(DRAIN_PARTS), "it is out, without time to drain");
 }
 
 #[test]
 fn follower_does_not_count_drain_time() {
     let mut world = with_slow_start(1, &["one", "two"], 1, 0);
-    world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(1))]);
+    world.times.drains = for_web(Duration::from_secs(1));
     world.set_backends("b", [("one", 0), ("two", 1)]);
     let rounds = (0..100).find(|_| drain_for(&mut world, 100) == Some(DRAIN_PARTS));
     assert!((9..=12).contains(&rounds.unwrap()), "{rounds:?} x 100 ms");
     let mut world = with_slow_start(1, &["one", "two"], 1, 0);
-    world.times.drains = BTreeMap::from([("web".to_owned(), Duration::from_secs(64))]);
+    world.times.drains = for_web(Duration::from_secs(64));
     world.set_backends("b", [("one", 0), ("two", 1)]);
     assert_eq!(drain_for(&mut world, 4_200), Some(1));
     world.now += MINUTE;
@@ -276,7 +268,7 @@ fn follower_does_not_count_drain_time() {
 #[test]
 fn panic_mode_uses_all_backends_and_pauses_slow_start() {
     let mut world = with_slow_start(3, &["one", "two", "three"], 1, 16_000);
-    world.times.panics = BTreeMap::from([("web".to_owned(), 50)]);
+    world.times.panics = for_web(50);
     let parts = |world: &World| {
         let weights = world.state.pools["web"].latest().0.clone();
         ["one", "two", "three"].map(|name| weights[name] * u32::from(SLOW_START_STEPS) / weights["three"])
@@ -284,7 +276,7 @@ fn panic_mode_uses_all_backends_and_pauses_slow_start() {
     find(&mut world, 50, &[(ALL, "one")]);
     assert_eq!((parts(&world), world.state.pools_in_panic.len()), ([0, 8, 8], 0));
     find(&mut world, 10, &[(ALL, "one"), (ALL, "two")]);
-    assert_eq!(world.state.pools_in_panic, BTreeMap::from([("web".to_owned(), 33)]));
+    assert_eq!(world.state.pools_in_panic, for_web(33));
     assert_eq!(parts(&world), [1, 8, 8], "all backends are used");
     find(&mut world, 300, &[(ALL, "one"), (ALL, "two")]);
     assert_eq!(parts(&world), [1, 8, 8], "slow start is paused while the backend is down");
@@ -305,7 +297,7 @@ fn panic_threshold_counts_backends_down_on_quorum() {
     let views: [(&[u8], &str); 3] = [(&[1, 3], "one"), (&[1, 2], "two"), (&[2, 3], "three")];
     for (panic, out, panicking) in [(50, 0, Some(25)), (26, 0, Some(25)), (25, 3, None), (0, 3, None)] {
         let mut world = with_slow_start(3, &["one", "two", "three", "four"], 1, 0);
-        world.times = PoolTimers { panics: BTreeMap::from([("web".to_owned(), panic)]), ..PoolTimers::default() };
+        world.times = PoolTimers { panics: for_web(panic), ..PoolTimers::default() };
         find(&mut world, 50, &views);
         let found = world.state.pools["web"].down.len();
         let committed = world.state.pools_in_panic.get("web").copied();
@@ -318,11 +310,8 @@ fn panic_threshold_counts_backends_down_on_quorum() {
             assert_eq!(world.state.pools_in_panic.get("web").copied(), panicking, "at {panic} %, with a new leader");
         }
         find(&mut world, 30, &views[..2]);
-        assert_eq!(
-            (world.state.pools["web"].down.len(), world.state.pools_in_panic.len()),
-            (2, 0),
-            "one backend is back"
-        );
+        assert_eq!(world.state.pools["web"].down.len(), 2, "one backend is back");
+        assert!(world.state.pools_in_panic.is_empty());
     }
 }
 
@@ -330,7 +319,7 @@ fn panic_threshold_counts_backends_down_on_quorum() {
 #[test]
 fn share_is_0_exactly_while_all_backends_are_down() {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);
-    world.times = PoolTimers { panics: BTreeMap::from([("web".to_owned(), 60)]), ..PoolTimers::default() };
+    world.times = PoolTimers { panics: for_web(60), ..PoolTimers::default() };
     let share = |world: &World| world.state.pools_in_panic.get("web").copied();
     find(&mut world, 20, &[(ALL, "one")]);
     assert_eq!(share(&world), Some(50));
@@ -348,7 +337,7 @@ fn share_is_0_exactly_while_all_backends_are_down() {
 #[test]
 fn second_failure_starts_panic_mode_at_once() {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);
-    world.times = PoolTimers { panics: BTreeMap::from([("web".to_owned(), 50)]), ..PoolTimers::default() };
+    world.times = PoolTimers { panics: for_web(50), ..PoolTimers::default() };
     find(&mut world, 20, &[(&[1, 2, 3], "one")]);
     assert_eq!(world.state.pools["web"].down.len(), 1);
     for _ in 0..60 {
@@ -364,7 +353,7 @@ fn second_failure_starts_panic_mode_at_once() {
 /// Removed backends are watched only by the nodes that may have flows on them.
 #[test]
 fn removed_backend_is_down_if_most_nodes_that_watch_it_say_so() {
-    let name = || BTreeMap::from([("web".to_owned(), BTreeSet::from(["one".to_owned()]))]);
+    let name = || for_web(BTreeSet::from(["one".to_owned()]));
     for (watched_by, dead_on, is_down) in [
         (&[1, 2, 3, 4][..], &[1, 2][..], false),
         (&[1, 2, 3, 4], &[1, 2, 3], true),

@@ -83,17 +83,16 @@ impl World {
     }
 
     fn status(&self) -> RaftStatus {
+        let index = self.state.index;
         RaftStatus {
             role: Role::Leader,
             term: 1,
             leader: Some(NodeId(1)),
-            commit: self.state.index,
-            applied: self.state.index,
-            last: self.state.index,
-            peers: Vec::new(),
-            rivals: BTreeSet::new(),
-            candidates: BTreeSet::new(),
+            commit: index,
+            applied: index,
+            last: index,
             has_quorum: true,
+            ..RaftStatus::default()
         }
     }
 
@@ -119,7 +118,7 @@ impl World {
         };
         let plans = self.planner.plan(&view, self.now);
         for (concern, command) in &plans {
-            self.state.apply(self.state.index.next(), command).unwrap();
+            self.commit(command);
             self.planner.finished(*concern);
         }
         plans.into_iter().map(|(_, command)| command).collect()
@@ -144,6 +143,14 @@ impl World {
         }
     }
 
+    /// Runs some passes, in which the planner must propose nothing.
+    #[track_caller]
+    fn assert_idle(&mut self, passes: u128, reason: &str) {
+        for _ in 0..passes {
+            assert_eq!(self.pass(), [], "{reason}");
+        }
+    }
+
     fn is_on_target(&self) -> bool {
         let target = target(&self.state.weights(), SLOTS as usize);
         self.state.slots.iter().zip(target).all(|(slot, target)| slot.ranks == target && slot.previous == NodeId::NONE)
@@ -155,9 +162,7 @@ fn node_suspected_by_quorum_is_marked_down() {
     let mut world = World::settled(3);
     world.reports.remove(&NodeId(3));
     world.report(1).suspects.insert(NodeId(3));
-    for _ in 0..300 {
-        assert!(world.pass().is_empty(), "one of two nodes is no quorum");
-    }
+    world.assert_idle(300, "one of two nodes is no quorum");
     world.report(2).suspects.insert(NodeId(3));
     let rounds = (0..300).position(|_| world.pass().contains(&Command::NodeDown { id: NodeId(3), incarnation: 1 }));
     assert_eq!(rounds, Some(100));
@@ -185,11 +190,10 @@ fn short_suspicion_changes_nothing() {
     let mut world = World::settled(3);
     for _ in 0..20 {
         for suspect in [true, false] {
-            for id in [1, 2].map(NodeId) {
-                world.reports.get_mut(&id).unwrap().suspects =
-                    if suspect { [NodeId(3)].into() } else { BTreeSet::new() };
+            for id in [1, 2] {
+                world.report(id).suspects = if suspect { [NodeId(3)].into() } else { BTreeSet::new() };
             }
-            (0..90).for_each(|_| assert!(world.pass().is_empty()));
+            world.assert_idle(90, "no suspicion lasts for 10 s");
         }
     }
 }
@@ -203,8 +207,8 @@ fn returning_node_gets_slots_only_with_their_flows() {
     world.reports.insert(NodeId(3), NodeReport { incarnation: 5, ..NodeReport::default() });
     for _ in 0..300 {
         let others = world.state.index;
-        for id in [1, 2].map(NodeId) {
-            let report = world.reports.get_mut(&id).unwrap();
+        for id in [1, 2] {
+            let report = world.report(id);
             report.installed = others;
             report.resynced = others;
         }
@@ -266,9 +270,7 @@ fn node_without_agent_loses_its_slots_until_agent_is_back() {
     world.report(1).unreachable_agents.insert(NodeId(3));
     world.report(2).unreachable_agents.insert(NodeId(3));
     let ticks = PlannerTimeouts::default().agent_down.as_millis() / 100;
-    for _ in 0..ticks {
-        assert_eq!(world.pass(), [], "the agent may only be restarting");
-    }
+    world.assert_idle(ticks, "the agent may only be restarting");
     world.settle();
     assert!(world.state.slots.iter().all(|slot| slot.ranks[0] != NodeId(3) && slot.ranks[1] != NodeId(3)));
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Up, "it still forwards packets");
@@ -287,9 +289,7 @@ fn previous_owner_is_cleared_after_new_flows_expired() {
         for slot in &mut world.state.slots {
             slot.previous = slot.ranks[1];
         }
-        for _ in 0..asked_for.as_millis() / 100 {
-            assert_eq!(world.pass(), [], "only the previous owners may know some flows");
-        }
+        world.assert_idle(asked_for.as_millis() / 100, "only the previous owners may know some flows");
         assert!(matches!(world.pass()[..], [Command::ClearPreviousOwners { .. }]));
         assert!(world.state.slots.iter().all(|slot| slot.previous == NodeId::NONE));
     }
@@ -303,8 +303,8 @@ fn previous_owner_without_agent_stays_while_it_can_forward_headless() {
     for slot in world.state.slots.iter_mut().filter(|slot| slot.ranks[0] != NodeId(3)) {
         slot.previous = slot.ranks[1];
     }
-    for id in [1, 2].map(NodeId) {
-        let report = world.reports.get_mut(&id).unwrap();
+    for id in [1, 2] {
+        let report = world.report(id);
         report.unreachable_agents.insert(NodeId(3));
         report.headless_capable.insert(NodeId(3));
     }
@@ -330,10 +330,10 @@ fn pool_step_waits_until_all_nodes_installed_the_last() {
     world.set_backends("b", [("two", 1)]);
     let phase = |world: &World| world.state.pools["web"].phase();
     let lag = |world: &mut World| {
-        for id in [1, 2].map(NodeId) {
-            world.reports.get_mut(&id).unwrap().installed = world.state.index;
+        for id in [1, 2] {
+            world.report(id).installed = world.state.index;
         }
-        (0..50).for_each(|_| assert_eq!(world.pass(), []));
+        world.assert_idle(50, "node 3 has not installed the last step");
     };
     lag(&mut world);
     assert_eq!(phase(&world), MigrationPhase::Announced);
@@ -341,10 +341,10 @@ fn pool_step_waits_until_all_nodes_installed_the_last() {
     assert_eq!(phase(&world), MigrationPhase::Switched);
     lag(&mut world);
     world.catch_up();
-    (0..50).for_each(|_| assert_eq!(world.pass(), []));
+    world.assert_idle(50, "no node has reported its old flows");
     world.report_old_flows(&EntrySet::default());
     world.report(2).entries_with_old_flows.insert("web".to_owned(), [5].into_iter().collect());
-    (0..100).for_each(|_| assert_eq!(world.pass(), [], "a migration ends partially only after a while"));
+    world.assert_idle(100, "a migration ends partially only after a while");
     world.wait(300);
     assert_eq!(phase(&world), MigrationPhase::Switched);
     let entries = world.state.pools["web"].maglev_entries(|name| u16::from(name == "two"));
@@ -361,7 +361,7 @@ fn pool_step_waits_until_all_nodes_installed_the_last() {
 fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
     let world = World::settled(3);
     let address = "192.0.2.2:4201".to_owned();
-    let stranger = JoinCandidate { disk: 77, incarnation: 1, address, weight: 1, witness: false, tick: 0 };
+    let candidate = JoinCandidate { disk: 77, incarnation: 1, address, weight: 1, witness: false, tick: 0 };
     let next_command = |state: &ClusterState, id: NodeId, welcome: &[NodeId]| {
         let mut status = world.status();
         let welcome = welcome.iter().copied().collect();
@@ -369,7 +369,7 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
         let view = PlannerInput {
             state,
             status: &status,
-            strangers: BTreeMap::from([(id, &stranger)]),
+            strangers: BTreeMap::from([(id, &candidate)]),
             allowed_members: &welcome,
             removed_members: BTreeSet::new(),
             vips: &world.vips,
@@ -386,7 +386,7 @@ fn lost_disk_is_replaced_and_unknown_node_is_not_added() {
         assert!(format!("{command:?}").starts_with(expected), "{command:?}");
         state.apply(state.index.next(), &command).unwrap();
     }
-    assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: stranger.disk, votes: true }));
+    assert_eq!(state.members[&NodeId(2)].membership, Some(RaftMembership { disk: candidate.disk, votes: true }));
 }
 
 #[test]
@@ -396,9 +396,7 @@ fn old_reports_are_ignored() {
     world.report(2).suspects.insert(NodeId(3));
     world.pass();
     world.reports.clear();
-    for _ in 0..300 {
-        assert_eq!(world.pass(), []);
-    }
+    world.assert_idle(300, "the reports expire before node 3 is down");
 }
 
 #[test]
@@ -425,7 +423,7 @@ fn vip_plan_waits_for_joining_nodes_and_changes_only_with_weights_or_pins() {
     let mut world = World::settled(3);
     world.vips.weights = NodeId::up_to(4).map(|id| (id, 1)).collect();
     world.vips.initial.insert(VIP.to_owned(), [4, 2, 3, 1].map(NodeId).to_vec());
-    (0..100).for_each(|_| assert_eq!(world.pass(), [], "node 4 may join yet"));
+    world.assert_idle(100, "node 4 may join yet");
     world.pass();
     assert_eq!(world.state.vips[VIP], [2, 3, 1].map(NodeId));
 
@@ -505,7 +503,7 @@ fn each_step_of_a_new_ca_waits_for_all_members() {
     let rotate = Command::RotateKeys { salt: 7, ca: Some(NewCa { certificate: String::new(), key }) };
     world.commit(&rotate);
     for step in [CaStep::TrustNew, CaStep::SignWithNew, CaStep::Renew, CaStep::DistrustOld] {
-        let restart = world.state.apply(world.state.index.next(), &rotate);
+        let restart = world.command(&rotate);
         assert_eq!(restart.is_ok(), step == CaStep::TrustNew, "a new rotation during {step:?}");
         let rotation = world.state.ca_rotation.clone().unwrap();
         assert_eq!(rotation.step, step);
@@ -529,6 +527,11 @@ fn members_have_the_names_that_they_report() {
         assert_eq!((world.state.name(NodeId(1)), world.state.name(NodeId(2))), ("n1".to_owned(), name.to_owned()));
     }
     assert!(world.state.names.is_empty());
+}
+
+/// Returns a map whose only key is the pool `web`.
+fn for_web<T>(value: T) -> BTreeMap<String, T> {
+    [("web".to_owned(), value)].into()
 }
 
 /// Returns the same report for each of these backends, which are given by pool.

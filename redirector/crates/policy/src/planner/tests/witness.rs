@@ -7,8 +7,8 @@ fn with_witness() -> World {
     let mut world = World::of(2);
     let disk = 9;
     let address = String::new();
-    world.state.apply(LogIndex(3), &Command::JoinWitness { id: NodeId(9), disk, address }).unwrap();
-    world.state.apply(LogIndex(4), &Command::Promote { id: NodeId(9), disk }).unwrap();
+    world.commit(&Command::JoinWitness { id: NodeId(9), disk, address });
+    world.commit(&Command::Promote { id: NodeId(9), disk });
     world.reports.insert(NodeId(9), NodeReport::default());
     world.settle();
     assert!(world.is_on_target() && world.state.weights().len() == 2);
