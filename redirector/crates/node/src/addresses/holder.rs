@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn stand_in_has_the_last_word_after_a_lost_member_stops_claiming_its_source_address() {
+    fn temporary_holder_has_the_last_word_after_a_lost_member_stops_claiming_its_source_address() {
         let settings = AddressSettings { sources: [(VIP, NodeId(2))].into(), ..settings(&[1, 3]) };
         let mut holder = AddressHolder::new(settings, &[VIP].into(), START);
         holder.handle(all_alive(), START);

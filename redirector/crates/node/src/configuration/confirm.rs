@@ -134,48 +134,44 @@ mod tests {
     use super::*;
 
     const WITHIN: Duration = Duration::from_secs(60);
+    const START: Time = Time::from_secs(1000);
 
     #[test]
     fn leader_proposes_the_old_version_once() {
         let mut leader = Confirmation::default();
         let mut follower = Confirmation::default();
-        let start = Time::from_secs(1000);
-        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start, Leader), None);
-        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start, Follower), None);
-        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, Leader), Some(Revert::Propose));
-        assert_eq!(leader.step(ConfigVersion(7), WITHIN, start + WITHIN, Leader), None);
-        assert_eq!(follower.step(ConfigVersion(7), WITHIN, start + WITHIN, Follower), None);
-        assert_eq!(
-            follower.step(ConfigVersion(7), WITHIN, start + WITHIN + PROPOSAL_TIMEOUT, Follower),
-            Some(Revert::Locally)
-        );
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, START, Leader), None);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, START, Follower), None);
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, START + WITHIN, Leader), Some(Revert::Propose));
+        assert_eq!(leader.step(ConfigVersion(7), WITHIN, START + WITHIN, Leader), None);
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, START + WITHIN, Follower), None);
+        let late = START + WITHIN + PROPOSAL_TIMEOUT;
+        assert_eq!(follower.step(ConfigVersion(7), WITHIN, late, Follower), Some(Revert::Locally));
     }
 
     #[test]
     fn node_without_quorum_reverts_by_itself() {
         let mut node = Confirmation::default();
-        let start = Time::from_secs(1000);
-        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, NoQuorum), None);
-        assert_eq!(node.step(ConfigVersion(7), WITHIN, start + WITHIN, NoQuorum), Some(Revert::Locally));
-        let left = |within, after| node.time_left(ConfigVersion(7), within, start + after);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, START, NoQuorum), None);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, START + WITHIN, NoQuorum), Some(Revert::Locally));
+        let left = |within, after| node.time_left(ConfigVersion(7), within, START + after);
         assert_eq!((left(WITHIN, WITHIN / 4), left(WITHIN, 2 * WITHIN)), (Some(WITHIN * 3 / 4), Some(Duration::ZERO)));
         assert_eq!(left(Duration::ZERO, Duration::ZERO), None);
-        let mut restarted = Confirmation::resume(ConfigVersion(7), WITHIN, Time::from_secs(1000));
-        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, Time::from_secs(1000), NoQuorum), Some(Revert::Locally));
+        let mut restarted = Confirmation::resume(ConfigVersion(7), WITHIN, START);
+        assert_eq!(restarted.step(ConfigVersion(7), WITHIN, START, NoQuorum), Some(Revert::Locally));
         // The confirmation comes first.
-        assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, start + WITHIN, NoQuorum), None);
+        assert_eq!(node.step(ConfigVersion(8), Duration::ZERO, START + WITHIN, NoQuorum), None);
     }
 
     #[test]
     fn each_version_has_its_full_time() {
         let mut node = Confirmation::default();
-        let start = Time::from_secs(1000);
-        assert_eq!(node.step(ConfigVersion(7), WITHIN, start, NoQuorum), None);
+        assert_eq!(node.step(ConfigVersion(7), WITHIN, START, NoQuorum), None);
         // No step has seen version 8, which confirmed version 7.
-        let next = start + WITHIN * 3 / 4;
+        let next = START + WITHIN * 3 / 4;
         assert_eq!(node.time_left(ConfigVersion(9), WITHIN, next), Some(WITHIN));
         assert_eq!(node.step(ConfigVersion(9), WITHIN, next, NoQuorum), None);
-        assert_eq!(node.step(ConfigVersion(9), WITHIN, start + WITHIN, NoQuorum), None);
+        assert_eq!(node.step(ConfigVersion(9), WITHIN, START + WITHIN, NoQuorum), None);
         assert_eq!(node.step(ConfigVersion(9), WITHIN, next + WITHIN, NoQuorum), Some(Revert::Locally));
     }
 }

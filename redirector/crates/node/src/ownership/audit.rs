@@ -313,56 +313,43 @@ mod tests {
 
     const RIGHT: TableDigests = TableDigests { applied: LogIndex(7), slots: 1, pools: 2 };
     const WRONG: TableDigests = TableDigests { applied: LogIndex(7), slots: 1, pools: 3 };
+    const ME: NodeId = NodeId(1);
 
-    fn peers(theirs: &[(NodeId, TableDigests)]) -> BTreeMap<NodeId, TableDigests> {
-        theirs.iter().copied().collect()
+    /// Assigns the digests to the nodes 2, 3 and so on.
+    fn peers(digests: &[TableDigests]) -> BTreeMap<NodeId, TableDigests> {
+        (2..=u8::MAX).map(NodeId).zip(digests.iter().copied()).collect()
     }
 
     #[test]
     fn lasting_difference_is_reported_once() {
         let mut audit = Audit::default();
-        let others = peers(&[(NodeId(2), RIGHT), (NodeId(3), WRONG)]);
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO), []);
-        let behind = peers(&[(NodeId(2), RIGHT), (NodeId(3), TableDigests { applied: LogIndex(6), ..WRONG })]);
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &behind, Time::ZERO + MIN_DIFFERING / 2), []);
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + MIN_DIFFERING), []);
+        let mut compare_with_node_3 = |theirs, after: Duration| {
+            audit.compare(RIGHT, Some(NodeId(2)), ME, &peers(&[RIGHT, theirs]), Time::ZERO + after)
+        };
+        assert_eq!(compare_with_node_3(WRONG, Duration::ZERO), []);
+        assert_eq!(compare_with_node_3(TableDigests { applied: LogIndex(6), ..WRONG }, MIN_DIFFERING / 2), []);
+        assert_eq!(compare_with_node_3(WRONG, MIN_DIFFERING), []);
         let differs = Finding::Differs { node: NodeId(3), applied: LogIndex(7), is_mine: false };
-        assert_eq!(
-            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + 2 * MIN_DIFFERING),
-            [differs]
-        );
-        assert_eq!(audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &others, Time::ZERO + 3 * MIN_DIFFERING), []);
-        let same = peers(&[(NodeId(2), RIGHT), (NodeId(3), RIGHT)]);
-        assert_eq!(
-            audit.compare(RIGHT, Some(NodeId(2)), NodeId(1), &same, Time::ZERO + 3 * MIN_DIFFERING),
-            [Finding::Agrees { node: NodeId(3) }]
-        );
+        assert_eq!(compare_with_node_3(WRONG, 2 * MIN_DIFFERING), [differs]);
+        assert_eq!(compare_with_node_3(WRONG, 3 * MIN_DIFFERING), []);
+        assert_eq!(compare_with_node_3(RIGHT, 3 * MIN_DIFFERING), [Finding::Agrees { node: NodeId(3) }]);
     }
 
     #[test]
     fn majority_wins_and_the_leader_breaks_ties() {
-        assert!(
-            is_wrong(WRONG, Some(NodeId(1)), NodeId(1), &peers(&[(NodeId(2), RIGHT), (NodeId(3), RIGHT)])),
-            "a leader alone is wrong"
-        );
-        assert!(!is_wrong(RIGHT, Some(NodeId(2)), NodeId(1), &peers(&[(NodeId(2), WRONG), (NodeId(3), RIGHT)])));
-        assert!(is_wrong(WRONG, Some(NodeId(2)), NodeId(1), &peers(&[(NodeId(2), RIGHT)])));
-        assert!(!is_wrong(RIGHT, Some(NodeId(1)), NodeId(1), &peers(&[(NodeId(2), WRONG)])));
-        assert!(!is_wrong(
-            RIGHT,
-            Some(NodeId(3)),
-            NodeId(1),
-            &peers(&[(NodeId(2), WRONG), (NodeId(3), TableDigests { applied: LogIndex(8), ..WRONG })])
-        ));
+        assert!(is_wrong(WRONG, Some(ME), ME, &peers(&[RIGHT, RIGHT])), "a leader alone is wrong");
+        assert!(!is_wrong(RIGHT, Some(NodeId(2)), ME, &peers(&[WRONG, RIGHT])));
+        assert!(is_wrong(WRONG, Some(NodeId(2)), ME, &peers(&[RIGHT])));
+        assert!(!is_wrong(RIGHT, Some(ME), ME, &peers(&[WRONG])));
+        let ahead = TableDigests { applied: LogIndex(8), ..WRONG };
+        assert!(!is_wrong(RIGHT, Some(NodeId(3)), ME, &peers(&[WRONG, ahead])));
     }
 
     #[test]
     fn nothing_is_compared_without_committed_state() {
         let mut audit = Audit::default();
         let own = TableDigests { applied: LogIndex::NONE, ..RIGHT };
-        let others = peers(&[(NodeId(2), TableDigests { applied: LogIndex::NONE, ..WRONG })]);
-        assert!(
-            (0..9).all(|at| audit.compare(own, None, NodeId(1), &others, Time::ZERO + at * MIN_DIFFERING).is_empty())
-        );
+        let others = peers(&[TableDigests { applied: LogIndex::NONE, ..WRONG }]);
+        assert!((0..9).all(|at| audit.compare(own, None, ME, &others, Time::ZERO + at * MIN_DIFFERING).is_empty()));
     }
 }

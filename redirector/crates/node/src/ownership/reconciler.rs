@@ -486,13 +486,8 @@ mod tests {
 
     fn committed(index: LogIndex, serving_state: ServingState, ranks: [Ranks; 2]) -> ClusterState {
         let member = |id: NodeId| Member {
-            address: String::new(),
-            weight: 1,
-            membership: None,
             serving_state: if id == NodeId(4) { serving_state } else { ServingState::Up },
-            draining: false,
-            drained: false,
-            incarnation: 1,
+            ..Member::voter(String::new(), 1, id.0.into(), 1)
         };
         ClusterState {
             index,
@@ -535,19 +530,11 @@ mod tests {
         let no_nodes = sees(&[]);
         let down = after(ServingState::Down);
         let returning = after(ServingState::Syncing);
-        assert!(
-            reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO)
-                && reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO + 2 * SYNCING_TIMEOUT)
-        );
-        assert_eq!(
-            reconciler.awaited().map(|(slots, ..)| slots[0].ranks),
-            Some([1, 2, 3, 0]),
-            "nodes that need its flows"
-        );
-        assert_eq!(
-            sync_targets([5, 4, 3, 1].map(NodeId), [1, 2, 3, 0].map(NodeId), NodeId(4)),
-            [1, 2, 5, 3].map(NodeId)
-        );
+        assert!(reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO));
+        assert!(reconciler.should_defer(&down, &slots, &no_nodes, Time::ZERO + 2 * SYNCING_TIMEOUT));
+        assert_eq!(reconciler.awaited().unwrap().0[0].ranks, [1, 2, 3, 0], "nodes that need its flows");
+        let targets = sync_targets([5, 4, 3, 1].map(NodeId), [1, 2, 3, 0].map(NodeId), NodeId(4));
+        assert_eq!(targets, [1, 2, 5, 3].map(NodeId));
         assert!(reconciler.blocks_new_peers(), "node 5 may not have sent its flows yet");
         let at = |reconciler: &mut Reconciler, time| reconciler.should_defer(&returning, &slots, &no_nodes, time);
         assert!(

@@ -6,8 +6,7 @@ use redirector_ebpf::tables::{HeldVip, NodeSet};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::FloatingGroup;
-use super::{GroupStateMachine, HostEligibility, Situation};
+use super::{FloatingGroup, GroupStateMachine, HostEligibility, Situation};
 use crate::addresses::liveness::{ClusterLiveness, Eligibility};
 
 struct Node {
@@ -113,6 +112,10 @@ impl Segment {
     }
 }
 
+fn eligible_node<'a>(id: u8, group: &'a FloatingGroup, view: &'a ClusterLiveness) -> Situation<'a> {
+    Situation { me: NodeId(id), group, view, host_eligibility: HostEligibility::Eligible }
+}
+
 #[test]
 fn best_node_gets_the_group_although_its_first_check_is_late() {
     let mut segment = Segment::starting(3, false);
@@ -150,8 +153,7 @@ fn lossy_node_holds_the_group_only_if_no_other_can() {
 fn takeover_needs_more_probes_after_a_lost_one() {
     let mut segment = Segment::new(2, false);
     let view = segment.view(1);
-    let situation =
-        Situation { me: NodeId(2), group: &segment.group, view: &view, host_eligibility: HostEligibility::Eligible };
+    let situation = eligible_node(2, &segment.group, &view);
     let machine = &mut segment.nodes[1].machine;
     for round in "+-+-----+----------".chars() {
         if round == '+' {
@@ -168,8 +170,7 @@ fn takeover_needs_more_probes_after_a_lost_one() {
 fn standby_that_loses_most_probes_leaves_the_group_to_its_holder() {
     let mut segment = Segment::new(2, false);
     let view = segment.view(1);
-    let situation =
-        Situation { me: NodeId(2), group: &segment.group, view: &view, host_eligibility: HostEligibility::Eligible };
+    let situation = eligible_node(2, &segment.group, &view);
     let machine = &mut segment.nodes[1].machine;
     let mut lost_in_a_row = 0;
     for _ in 0..50 {
@@ -271,9 +272,6 @@ fn unlisted_node_releases() {
     let view = segment.view(0);
     let group = FloatingGroup { nodes: vec![NodeId(2)], ..segment.group.clone() };
     let machine = &mut segment.nodes[0].machine;
-    machine.run_round(
-        Situation { me: NodeId(1), group: &group, view: &view, host_eligibility: HostEligibility::Eligible },
-        segment.now,
-    );
+    machine.run_round(eligible_node(1, &group, &view), segment.now);
     assert!(!machine.is_held());
 }

@@ -166,7 +166,7 @@ impl PortSync {
 
 #[cfg(test)]
 mod tests {
-    use redirector_policy::state::{Command, Content, Member, ServingState};
+    use redirector_policy::state::{Command, Content, Member};
 
     use super::*;
 
@@ -203,15 +203,7 @@ mod tests {
             interface = [{ name = 'eth0' }]
             member = [{ name = 'n1', address = '192.0.2.1', interface = 'eth0', source = '192.0.2.101' }]";
         let config = redirector_config::parse("test", text).unwrap();
-        let member = Member {
-            address: String::new(),
-            weight: 1,
-            membership: None,
-            serving_state: ServingState::Up,
-            draining: false,
-            drained: false,
-            incarnation: 1,
-        };
+        let member = Member::voter(String::new(), 1, 1, 1);
         let mut node = LocalNode { id: config.node.id.0, idle: [180; 8], ..LocalNode::default() };
         node.snat_sources.add(node.id, address(config.members[0].sources[0]), false);
         (ClusterState::genesis(config.node.id, member, config.cluster.slots, Content::of(&config, "")), node)

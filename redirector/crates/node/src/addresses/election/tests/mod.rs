@@ -340,10 +340,8 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
         ("removed, and alone", &[1, 3], &[2], None, Draining, Off),
     ] {
         let mut machine = machine(ranks, Standby);
-        machine.handle_view(
-            ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) },
-            START,
-        );
+        let view = ClusterLiveness { without_agent: nodes(without_agent), eligibility, ..view(alive, all) };
+        machine.handle_view(view, START);
         assert_eq!(named(machine.vips[&VIP].1), expected, "{label}");
     }
 }
