@@ -60,16 +60,15 @@ pub fn check_removed_members(state: &ClusterState, next: &Config, named: &[&str]
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use redirector_config::MemberConfig;
     use redirector_types::node::NodeId;
 
     use super::*;
+    use crate::state::ServingState::{Down, Up};
     use crate::state::{Content, Member, ServingState};
 
     /// Returns the configuration of node 1 with these members.
-    fn config(members: &[NodeId]) -> Config {
+    fn config(members: &[u8]) -> Config {
         let files = "ca = \"a\"\ncertificate = \"b\"\nprivate_key = \"c\"\nkey = \"000102030405060708090a0b0c0d0e0f\"";
         let mut text = format!("[node]\nid = 1\n[cluster]\n{files}\n[[interface]]\nname = \"eth0\"\n");
         for id in members {
@@ -79,39 +78,29 @@ mod tests {
     }
 
     /// Returns the state of a cluster that lists three nodes, of which these have entered it.
-    fn state(nodes: &[(NodeId, ServingState)]) -> ClusterState {
-        let member = |serving_state| Member {
-            address: String::new(),
-            weight: 1,
-            membership: None,
-            serving_state,
-            draining: false,
-            drained: false,
-            incarnation: 1,
-        };
-        let members: BTreeMap<NodeId, Member> =
-            nodes.iter().map(|&(id, serving_state)| (id, member(serving_state))).collect();
+    fn state(nodes: &[(u8, ServingState)]) -> ClusterState {
+        let member = |serving_state| Member { serving_state, ..Member::voter(String::new(), 1, 1, 1) };
+        let members = nodes.iter().map(|&(id, serving_state)| (NodeId(id), member(serving_state))).collect();
         let mut state = ClusterState { members, ..ClusterState::default() };
-        state.config.content = Content::of(&config(&[NodeId(1), NodeId(2), NodeId(3)]), "");
+        state.config.content = Content::of(&config(&[1, 2, 3]), "");
         state
     }
 
     #[test]
     fn only_one_node_that_serves_can_be_removed_at_a_time() {
-        use ServingState::{Down, Up};
-        let all_up = state(&[(NodeId(1), Up), (NodeId(2), Up), (NodeId(3), Up)]);
-        let one_down = state(&[(NodeId(1), Up), (NodeId(2), Down), (NodeId(3), Up)]);
-        let check = |members: &[NodeId], state| check_removed_members(state, &config(members), &["n2", "n3"]);
-        check(&[NodeId(1), NodeId(2)], &all_up).unwrap();
-        check(&[NodeId(1)], &one_down).unwrap();
-        let rejected = check(&[NodeId(1)], &all_up).unwrap_err().to_string();
+        let all_up = state(&[(1, Up), (2, Up), (3, Up)]);
+        let one_down = state(&[(1, Up), (2, Down), (3, Up)]);
+        let check = |members: &[u8], state| check_removed_members(state, &config(members), &["n2", "n3"]);
+        check(&[1, 2], &all_up).unwrap();
+        check(&[1], &one_down).unwrap();
+        let rejected = check(&[1], &all_up).unwrap_err().to_string();
         assert!(rejected.contains("n2 and n3"), "{rejected}");
-        assert!(matches!(check_members(&config(&[NodeId(1)]), &config(&[])), Err(UnsafeChange::NoMembers)));
+        assert!(matches!(check_members(&config(&[1]), &config(&[])), Err(UnsafeChange::NoMembers)));
     }
 
     #[test]
     fn node_cannot_become_a_witness() {
-        let running = config(&[NodeId(1), NodeId(2), NodeId(3)]);
+        let running = config(&[1, 2, 3]);
         let mut next = running.clone();
         let MemberConfig { name, id, address, .. } = next.members.remove(2);
         next.witnesses.push(redirector_config::WitnessConfig { name, id, address });
@@ -120,11 +109,10 @@ mod tests {
 
     #[test]
     fn only_a_member_that_is_named_can_be_removed() {
-        use ServingState::{Down, Up};
-        let next = config(&[NodeId(1), NodeId(2)]);
-        let two = [(NodeId(1), Up), (NodeId(2), Up)];
+        let next = config(&[1, 2]);
+        let two = [(1, Up), (2, Up)];
         for third in [Up, Down] {
-            let state = state(&[two[0], two[1], (NodeId(3), third)]);
+            let state = state(&[two[0], two[1], (3, third)]);
             check_removed_members(&state, &next, &["n3"]).unwrap();
             let checked = check_removed_members(&state, &next, &["n2"]);
             assert!(matches!(checked, Err(UnsafeChange::OmitsMembers(name)) if name == "n3"));
@@ -135,7 +123,7 @@ mod tests {
 
     #[test]
     fn member_keeps_its_name_and_its_id() {
-        let running = config(&[NodeId(1), NodeId(2)]);
+        let running = config(&[1, 2]);
         for (name, id, last, is_allowed) in
             [("n2", 2, 9, true), ("n3", 3, 3, true), ("n3", 3, 2, false), ("n2", 3, 9, false), ("n3", 2, 9, false)]
         {

@@ -12,6 +12,7 @@ use super::*;
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
+const N3: NodeId = NodeId(3);
 const LEASE: Duration = Duration::from_millis(500);
 
 fn take(record: &mut GroupRecord, node: NodeId, step: Step) -> Result<(), Refusal> {
@@ -24,6 +25,12 @@ fn claim(copy: u64) -> Step {
 
 fn view(record: &GroupRecord) -> View {
     View { record: record.clone(), lease: LEASE, port: 1, voters: BTreeMap::new(), hosts: BTreeMap::new() }
+}
+
+/// Returns the response of a voter that is current and grants nothing.
+fn response(index: u64, view: View) -> Response {
+    let view = Some(view);
+    Response { index, view, grant: None, is_holder_unreachable: false, is_current: true, copies: Copies::new() }
 }
 
 #[test]
@@ -39,13 +46,10 @@ fn only_copies_in_sync_are_promoted_unless_forced() {
     assert_eq!(record.apply(9, N2, &Change { revision: 1, step: claim(2) }), Err(Refusal::Outdated));
     assert_eq!(take(&mut record, N2, claim(2)), Ok(()));
     assert_eq!((record.token, record.is_serving, &record.unfenced), (Token(3), false, &[N1].into()));
-    assert_eq!(
-        record.switch_over(4, Successor { node: NodeId(3), force: Force::None }),
-        Err(Refusal::Stale(NodeId(3)))
-    );
-    assert_eq!(record.switch_over(4, Successor { node: NodeId(3), force: Force::Stale }), Ok(()));
-    assert_eq!(take(&mut record, NodeId(3), claim(4)), Ok(()));
-    assert_eq!((record.in_sync, record.successor), ([(NodeId(3), CopyId(4))].into(), None));
+    assert_eq!(record.switch_over(4, Successor { node: N3, force: Force::None }), Err(Refusal::Stale(N3)));
+    assert_eq!(record.switch_over(4, Successor { node: N3, force: Force::Stale }), Ok(()));
+    assert_eq!(take(&mut record, N3, claim(4)), Ok(()));
+    assert_eq!((record.in_sync, record.successor), ([(N3, CopyId(4))].into(), None));
 }
 
 #[test]
@@ -101,24 +105,10 @@ fn step_in_a_cut(instance: &mut Instance, own: (&GroupRecord, bool), newest: &Gr
     let address = Ipv6Addr::LOCALHOST;
     let now = Time::from_millis(at_ms);
     for (voter, (record, is_current)) in [(N1, own), (N2, (newest, true))] {
-        let view = Some(View {
-            voters: NodeId::up_to(3).map(|node| (node, SocketAddr::from((address, 1)))).collect(),
-            hosts: [(
-                N1,
-                Host { name: "n1".into(), address: address.into(), is_last_resort: false, is_draining: false },
-            )]
-            .into(),
-            ..view(record)
-        });
-        let response = Response {
-            index: record.revision,
-            view,
-            grant: None,
-            is_holder_unreachable: false,
-            is_current,
-            copies: Copies::new(),
-        };
-        instance.handle_response(voter, response, now);
+        let host = Host { name: "n1".into(), address: address.into(), is_last_resort: false, is_draining: false };
+        let voters = NodeId::up_to(3).map(|node| (node, SocketAddr::from((address, 1)))).collect();
+        let view = View { voters, hosts: [(N1, host)].into(), ..view(record) };
+        instance.handle_response(voter, Response { is_current, ..response(record.revision, view) }, now);
     }
     let local = Local { is_eligible: true, ..Local::default() };
     instance.update(&local, now);
@@ -160,15 +150,7 @@ fn seconds_until_handover(is_draining: bool) -> Option<u64> {
     let tenths = (0..600).find(|tenths| {
         let now = Time::from_millis(tenths * 100);
         let grant = Renewal { token: record.token, lease: LEASE, sent_at_ns: now.as_nanos(), is_established: true };
-        let response = Response {
-            index: 1,
-            view: Some(view.clone()),
-            grant: Some(grant),
-            is_holder_unreachable: false,
-            is_current: true,
-            copies: Copies::new(),
-        };
-        instance.handle_response(N1, response, now);
+        instance.handle_response(N1, Response { grant: Some(grant), ..response(1, view.clone()) }, now);
         instance.update(&local, now);
         instance.duty() == Duty::Leave(record.token)
     });
@@ -208,27 +190,12 @@ fn largest_messages_fit_into_a_datagram() {
     let change =
         Some(Change { revision: u64::MAX, step: Step::Update { is_serving: true, in_sync: in_sync.clone(), floor } });
     assert!(Request { group: "x".repeat(63), renewal, change, report }.encode().len() <= DATAGRAM_MAX);
+    let host = Host { name: "x".repeat(63), address: address.into(), is_last_resort: true, is_draining: true };
     let view = View {
         voters: NodeId::up_to(12).map(|node| (node, SocketAddr::from((address, u16::MAX)))).collect(),
-        hosts: nodes
-            .clone()
-            .map(|node| {
-                (node, Host { name: "x".repeat(63), address: address.into(), is_last_resort: true, is_draining: true })
-            })
-            .collect(),
+        hosts: nodes.clone().map(|node| (node, host.clone())).collect(),
         ..view(&GroupRecord { in_sync, floor, unfenced: nodes.collect(), ..GroupRecord::default() })
     };
-    assert!(
-        Response {
-            index: u64::MAX,
-            view: Some(view),
-            grant: renewal,
-            is_holder_unreachable: true,
-            is_current: true,
-            copies
-        }
-        .encode()
-        .len()
-            <= DATAGRAM_MAX - 50
-    );
+    let largest = Response { grant: renewal, is_holder_unreachable: true, copies, ..response(u64::MAX, view) };
+    assert!(largest.encode().len() <= DATAGRAM_MAX - 50);
 }
