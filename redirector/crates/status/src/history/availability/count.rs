@@ -186,13 +186,13 @@ fn outage(
     let cause = longest.map_or(OutageCause::NoBackend, |(_, outage)| outage.cause);
     let of_cause = reports.iter().filter(|(_, outage)| outage.cause == cause);
     let noticed_at_ms = of_cause.map(|(other, outage)| other.start + outage.detect_ms).min().unwrap_or(time.start);
-    let is_its_incident = |incident: &&Incident| {
+    // The latest incident that fits the outage's cause, time and service.
+    let incident = incidents.iter().rfind(|incident| {
         matches!(incident.kind, FaultKind::Node | FaultKind::Vip) == (cause == OutageCause::NoHolder)
             && incident.started_at_ms <= noticed_at_ms + SLACK_MS
             && incident.ended_at_ms.is_none_or(|end| time.start <= end + SLACK_MS)
             && incident.services.iter().any(|touched| touched == service)
-    };
-    let incident = incidents.iter().rfind(is_its_incident);
+    });
     Outage {
         started_at_ms,
         down_ms,
@@ -268,7 +268,6 @@ fn start_of_day(date: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::history::ObservedSpan;
     use crate::history::cluster::tests::{at, cluster};

@@ -36,7 +36,7 @@ pub(super) struct Fault<'a> {
 /// Something that has failed.
 #[derive(Default)]
 struct Subject<'a> {
-    /// The nodes that say so.
+    /// The nodes that have reported its failure.
     reporters: BTreeSet<&'a str>,
     back_at_ms: Option<u64>,
 }
@@ -64,6 +64,11 @@ fn subjects<'a>(seen: &'a Seen<'_>) -> Option<(Vec<(FaultKind, &'a str)>, bool)>
 fn fault_kind(seen: &Seen<'_>) -> Option<FaultKind> {
     let (subjects, _) = subjects(seen)?;
     subjects.first().map(|(kind, _)| *kind)
+}
+
+/// Returns whether the cluster has committed a failure. That may happen just after the return, and is no new failure then.
+fn is_commit(seen: &Seen<'_>) -> bool {
+    matches!(seen.kind, Transition::NodeDown | Transition::BackendDown)
 }
 
 impl<'a> Fault<'a> {
@@ -96,6 +101,10 @@ impl<'a> Fault<'a> {
         self.drill.is_none() && !stopped.is_empty() && self.names().all(|name| stopped.contains(name))
     }
 
+    fn is_running_drill_of(&self, node: &str) -> bool {
+        self.drill.is_some_and(|drill| drill.node == node) && self.first(Transition::DrillEnded).is_none()
+    }
+
     /// Adds a later transition of a drill. A drill that no other node has noticed ends when its node is reachable again.
     fn continue_drill(&mut self, seen: &'a Seen<'a>) {
         let subject = self.subjects.get_mut(&(FaultKind::Node, seen.node));
@@ -123,7 +132,7 @@ impl<'a> Fault<'a> {
         self.failed().filter(move |((kind, name), _)| *kind == own && !name.is_empty()).map(|((_, name), _)| *name)
     }
 
-    /// Returns when all was back.
+    /// Returns when the last failed subject was back. `None` while one still fails.
     pub(super) fn ended_at_ms(&self) -> Option<u64> {
         self.failed().try_fold(0, |last, (_, subject)| Some(subject.back_at_ms?.max(last)))
     }
@@ -166,9 +175,7 @@ impl<'a> Fault<'a> {
         if self.drill.is_some_and(|drill| drill.node == seen.node) && self.ended_at_ms().is_none() {
             return true;
         }
-        // A commit may arrive just after the return.
-        let is_commit = matches!(seen.kind, Transition::NodeDown | Transition::BackendDown);
-        let is_recent = |back_at_ms: u64| is_commit && seen.at_ms <= back_at_ms + TOGETHER_MS;
+        let is_recent = |back_at_ms: u64| is_commit(seen) && seen.at_ms <= back_at_ms + TOGETHER_MS;
         let is_known = |key| self.subjects.get(key).is_some_and(|subject| subject.back_at_ms.is_none_or(is_recent));
         if failed.iter().any(is_known)
             && (self.kind() != FaultKind::Node || self.names().any(|name| failed[0].1 == name))
@@ -189,7 +196,9 @@ impl<'a> Fault<'a> {
 pub(super) fn find<'a>(events: &'a [Seen<'a>]) -> Vec<Fault<'a>> {
     debug_assert!(events.is_sorted_by_key(|seen| seen.at_ms), "a return must follow its failure");
     let mut faults = group(events.iter().filter(|seen| fault_kind(seen) == Some(FaultKind::Node)));
-    let [mut of_backends, mut of_vips, mut of_quorum] = [const { Vec::new() }; 3];
+    let mut of_backends = Vec::new();
+    let mut of_vips = Vec::new();
+    let mut of_quorum = Vec::new();
     for seen in events.iter().filter(|seen| fault_kind(seen) != Some(FaultKind::Node)) {
         let is_back = subjects(seen).is_some_and(|(_, is_back)| is_back);
         // A return before the fault ends an earlier one.
@@ -199,7 +208,9 @@ pub(super) fn find<'a>(events: &'a [Seen<'a>]) -> Vec<Fault<'a>> {
             .filter(|fault| !is_back || fault.noticed_at_ms <= seen.at_ms)
             .find(|fault| fault.explains(seen));
         let is_separate = fault.is_none() || is_back;
-        fault.into_iter().for_each(|fault| fault.events.push(seen));
+        if let Some(fault) = fault {
+            fault.events.push(seen);
+        }
         match fault_kind(seen) {
             Some(FaultKind::Quorum) if is_separate => of_quorum.push(seen),
             Some(FaultKind::Vip) if is_separate => of_vips.push(seen),
@@ -221,11 +232,9 @@ fn group<'a>(events: impl Iterator<Item = &'a Seen<'a>>) -> Vec<Fault<'a>> {
     for seen in events {
         let Some((subjects, is_back)) = subjects(seen) else { continue };
         if matches!(seen.kind, Transition::DrillLoss | Transition::DrillEnded) {
-            let is_unreachable = |fault: &&mut Fault<'a>| {
-                fault.drill.is_some_and(|drill| drill.node == seen.node)
-                    && fault.first(Transition::DrillEnded).is_none()
-            };
-            faults.iter_mut().rfind(is_unreachable).into_iter().for_each(|fault| fault.continue_drill(seen));
+            if let Some(fault) = faults.iter_mut().rfind(|fault| fault.is_running_drill_of(seen.node)) {
+                fault.continue_drill(seen);
+            }
             continue;
         }
         if is_back {
@@ -249,8 +258,9 @@ fn group<'a>(events: impl Iterator<Item = &'a Seen<'a>>) -> Vec<Fault<'a>> {
             }
             let subject = faults[index].subjects.entry(key).or_default();
             subject.reporters.insert(seen.node);
-            subject.back_at_ms =
-                subject.back_at_ms.filter(|_| matches!(seen.kind, Transition::NodeDown | Transition::BackendDown));
+            if !is_commit(seen) {
+                subject.back_at_ms = None;
+            }
             last.insert(key, index);
         }
         faults[index].services.extend(seen.services.iter().map(String::as_str));

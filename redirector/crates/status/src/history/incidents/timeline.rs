@@ -74,11 +74,12 @@ pub(super) fn incident(fault: &Fault<'_>, others: &[ContextEvent<'_>]) -> Incide
 fn moved(outside: &[&Seen<'_>]) -> Vec<String> {
     let mut moves: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for seen in outside.iter().take_while(|seen| seen.kind != Transition::NodeBack) {
-        match (seen.kind, seen.subjects.first()) {
-            (Transition::NodeSuspected, _) => drop(moves.entry("slots").or_default().insert(seen.node)),
-            (Transition::VipAcquired, Some(vip)) => drop(moves.entry(vip).or_default().insert(seen.node)),
-            _ => {}
-        }
+        let what = match (seen.kind, seen.subjects.first()) {
+            (Transition::NodeSuspected, _) => "slots",
+            (Transition::VipAcquired, Some(vip)) => vip.as_str(),
+            _ => continue,
+        };
+        moves.entry(what).or_default().insert(seen.node);
     }
     moves.into_iter().map(|(what, nodes)| format!("{what} to {}", list(&nodes))).collect()
 }
