@@ -58,9 +58,8 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 pub use report::{BackendReport, BackendReports, NodeReport, TurnOutcome, TurnReport};
 
-use super::state::{ClusterState, Command};
+use super::state::{ClusterState, Command, LogIndex};
 use crate::raft_status::{JoinCandidate, RaftStatus, Role};
-use crate::state::LogIndex;
 use crate::vip_plan::DesiredHolders;
 
 /// Timeouts of the planner.

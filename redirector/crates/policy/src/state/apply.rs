@@ -8,9 +8,8 @@ use redirector_types::node::NodeId;
 
 use super::apply_pools::{self as pools, follow_one_active, set_backends, update_last_resort};
 use super::command::{Command, ConfigChange, PoolStep};
-use super::{ClusterState, CommandError, Member, ServingState, VipMove, apply_members as members, slots};
+use super::{ClusterState, CommandError, LogIndex, Member, ServingState, VipMove, apply_members as members, slots};
 use crate::slots::Ranks;
-use crate::state::LogIndex;
 
 /// Applies a command as a whole, or changes nothing.
 pub(super) fn apply(state: &mut ClusterState, index: LogIndex, command: &Command) -> Result<(), CommandError> {

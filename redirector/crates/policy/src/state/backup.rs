@@ -5,8 +5,7 @@ use redirector_config::ConfigVersion;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, MemberState};
-use crate::state::LogIndex;
+use super::{ClusterState, LogIndex, MemberState};
 
 /// Format of the file.
 const FORMAT: u32 = 1;

@@ -8,13 +8,12 @@ use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::pool::{MigrationStep, OneActive};
-use super::{ContentChange, Drill, DrillResult, NewCa, Origin, RolloutProgress, RolloutRequest};
+use super::{ContentChange, Drill, DrillResult, LogIndex, NewCa, Origin, RolloutProgress, RolloutRequest};
 use crate::access::KeyHash;
 use crate::codec;
 use crate::codec::{FrameError, Kind};
 use crate::lease::{Change, Successor};
 use crate::slots::Ranks;
-use crate::state::LogIndex;
 use crate::version::{ClusterVersion, SupportedVersions};
 
 /// A proposed change. The log stores the names of variants and fields, so they must not change.

@@ -3,9 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::CommandError;
+use super::{CommandError, LogIndex};
 use crate::access::KeyHash;
-use crate::state::LogIndex;
 
 /// The public inputs of a heartbeat key. Each node adds its secrets, so the Raft log contains no key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

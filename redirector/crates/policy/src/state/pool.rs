@@ -14,9 +14,8 @@ use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::path::WEIGHT_STEPS;
 use serde::{Deserialize, Serialize};
 
-use super::CommandError;
+use super::{CommandError, LogIndex};
 use crate::maglev::{Member, TableCache, migration, stable_hash};
-use crate::state::LogIndex;
 use crate::{codec, maglev};
 
 /// A pool with this many unfinished steps accepts no further change.

@@ -3,9 +3,8 @@
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::ClusterState;
+use super::{ClusterState, LogIndex};
 use crate::slots::{Ranks, promote};
-use crate::state::LogIndex;
 
 /// Ownership of one slot. It is stored without field names, so its layout is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use redirector_types::node::NodeId;
 
-use super::{ClusterState, ContentChange, Origin, RaftMembership, apply_members};
-use crate::state::LogIndex;
+use super::{ClusterState, ContentChange, LogIndex, Origin, RaftMembership, apply_members};
 
 /// The lost nodes may have committed configurations that this node does not know. This gap keeps versions unique.
 pub(super) const GAP: u64 = 1000;
