@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use redirector_config::{Config, MemberConfig};
+use redirector_config::Config;
 use redirector_types::net::interface::Interface;
-use redirector_types::node::name;
+use redirector_types::node::{NodeId, name};
 
 use crate::backend::BackendPolicy;
 
@@ -21,12 +21,13 @@ pub fn removals(running: &Config, next: &Config) -> Vec<String> {
     if next.members.is_empty() {
         return Vec::new();
     }
-    let removed = running.voters().filter(|(id, _)| next.voters().all(|(next, _)| next != *id));
-    let advice = |(id, _)| {
-        let node = name(id);
-        format!("if {node} still runs, stop its agent once it has left the cluster, and run `redirector unload` there")
-    };
-    removed.map(advice).collect()
+    let removed = running.voters().map(|(id, _)| id).filter(|id| next.voters().all(|(listed, _)| listed != *id));
+    removed.map(advice_after_removal).collect()
+}
+
+fn advice_after_removal(id: NodeId) -> String {
+    let node = name(id);
+    format!("if {node} still runs, stop its agent once it has left the cluster, and run `redirector unload` there")
 }
 
 /// Returns a warning for each pool that a new configuration would bring into panic mode.
@@ -43,13 +44,15 @@ pub fn panics(policy: &BackendPolicy, next: &Config) -> impl Iterator<Item = Str
 /// Returns the next hops of other nodes that a change adds, by interface index and address, with the node's name. It
 /// leaves out those with a `vlan`, for which the host may have no interface.
 pub fn new_next_hops(running: &Config, next: &Config, interfaces: &[Interface]) -> Vec<((u32, IpAddr), String)> {
-    let hop = |member: &MemberConfig| (member.interface.clone(), member.next_hop);
-    let known: Vec<_> = running.members.iter().map(hop).collect();
-    let is_new =
-        |member: &&MemberConfig| member.id != next.node.id && member.vlan == 0 && !known.contains(&hop(member));
-    let of_interface = |member: &MemberConfig| {
-        let interface = interfaces.iter().find(|interface| interface.name == member.interface.as_str())?;
-        Some(((interface.index, member.next_hop), member.name.clone()))
-    };
-    next.members.iter().filter(is_new).filter_map(of_interface).collect()
+    let mut hops = Vec::new();
+    for member in next.members.iter().filter(|member| member.id != next.node.id && member.vlan == 0) {
+        let is_known = running
+            .members
+            .iter()
+            .any(|known| known.interface == member.interface && known.next_hop == member.next_hop);
+        if !is_known && let Some(interface) = interfaces.iter().find(|it| it.name == member.interface.as_str()) {
+            hops.push(((interface.index, member.next_hop), member.name.clone()));
+        }
+    }
+    hops
 }
