@@ -147,12 +147,6 @@ impl ReplicatedFlows {
         self.parts.iter().map(DashMap::len).sum()
     }
 
-    /// Returns whether there are no flows.
-    #[cfg(test)]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.parts.iter().all(DashMap::is_empty)
-    }
-
     /// Returns whether the flow is recorded.
     pub(crate) fn contains(&self, key: &FlowKey) -> bool {
         self.part(key).contains_key(key)
@@ -261,9 +255,10 @@ impl ReplicatedFlows {
 #[cfg(test)]
 mod tests {
     use redirector_ebpf::packet::Tuple;
-    use redirector_ebpf::tables::flow::{FlowRecord4, FlowRecord6};
+    use redirector_ebpf::tables::flow::FlowState;
 
     use super::*;
+    use crate::flow_sync::FlowBytes;
 
     fn key(port: u16) -> FlowKey {
         FlowKey::new(&Tuple { sport: port, protocol: 6, ..Tuple::default() }, false)
@@ -273,29 +268,20 @@ mod tests {
 
     #[test]
     fn replicated_flow_needs_less_than_256_bytes() {
-        let tables = |record: usize| (size_of::<u64>() + record) * 3 / 2;
-        for record in [size_of::<FlowRecord4>(), size_of::<FlowRecord6>()] {
-            let bytes = tables(record) + FLOW_BYTES;
-            println!("{} bytes in the tables, {bytes} in all", tables(record));
-            assert!(bytes < 256, "{bytes} bytes");
-        }
+        let bytes = FlowBytes::default();
+        assert!(bytes.ipv4.max(bytes.ipv6) < 256, "{bytes:?}");
     }
 
     #[test]
-    fn renew_forgets_copies_of_one_node() {
+    fn replicas_of_one_node_are_forgotten() {
         let replicas = ReplicatedFlows::new(NodeId(1), 1);
         replicas.record_local(key(1), 4);
         replicas.record_replica(&key(1), NodeId(2), HELD);
         replicas.record_replica(&key(1), NodeId(3), HELD);
-        assert_eq!(
-            (replicas.replica_at(&key(1), NodeId(2)), replicas.replica_at(&key(1), NodeId(3))),
-            (Some(HELD), Some(HELD))
-        );
+        let known = || [2, 3].map(|node| replicas.replica_at(&key(1), NodeId(node)));
+        assert_eq!(known(), [Some(HELD), Some(HELD)]);
         replicas.forget_replicas(NodeId(2));
-        assert_eq!(
-            (replicas.replica_at(&key(1), NodeId(2)), replicas.replica_at(&key(1), NodeId(3))),
-            (None, Some(HELD))
-        );
+        assert_eq!(known(), [None, Some(HELD)]);
         assert_eq!(replicas.replica_at(&key(2), NodeId(3)), None);
     }
 
@@ -353,11 +339,8 @@ mod tests {
     #[test]
     fn idle_time_survives_wrapped_stamps() {
         let now = 9_000 * 1_000_000_000;
-        let entry = FlowEntry::first(1, 4, redirector_ebpf::tables::flow::FlowState::UdpStream, false, 0).refreshed(
-            redirector_ebpf::tables::flow::FlowState::UdpStream,
-            true,
-            now - 7_000_000_000,
-        );
+        let state = FlowState::UdpStream;
+        let entry = FlowEntry::first(1, 4, state, false, 0).refreshed(state, true, now - 7_000_000_000);
         let replica = PeerCopy::of(entry, Binding::NONE, Time::from_nanos(now));
         assert_eq!((replica.idle(Time::from_nanos(now)), replica.idle(Time::from_nanos(now + 3_000_000_000))), (7, 10));
     }

@@ -68,7 +68,7 @@ fn rejected_batch_has_no_effect() {
         assert_eq!((outcome.rejected, verdict(&outcome).0), (Some(rejected), answered));
     }
     let node = world.node(NodeId(2));
-    assert!(node.flows.is_empty() && node.replicas.is_empty() && world.complete(NodeId(2)).is_empty());
+    assert!(node.flows.is_empty() && node.replicas.len() == 0 && world.complete(NodeId(2)).is_empty());
     assert_eq!(node.receiver.counters, Received { damaged: 2, rejected: 3, ..Received::default() });
     assert_eq!(verdict(&receive(&mut world, NodeId(1), &valid)), (BatchStatus::Taken, 5));
     assert_eq!(world.node(NodeId(2)).flows.len(), 1);

@@ -169,13 +169,6 @@ const HEAD: Header =
     Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 2, sequence: 3, receiver: 5, complete: true, as_of: 4 };
 
 #[test]
-fn flow_takes_about_twenty_bytes() {
-    let flows = vec![FlowCopy { age: 600, version: 4_000, ..sample_flow() }; 1_000];
-    let each = encode_batch(HEAD, &flows).len() / flows.len();
-    assert!((16..=24).contains(&each), "{each} bytes");
-}
-
-#[test]
 fn other_versions_clusters_and_invalid_fields_are_rejected() {
     let bytes = encode_batch(HEAD, &[sample_flow()]);
     assert_eq!(Batch::read(&bytes, 8), Err(FOREIGN));

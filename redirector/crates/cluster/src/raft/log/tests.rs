@@ -55,7 +55,7 @@ fn is_correct_or_reported<D: Disk>(opening: Result<OpenedLog<D>, OpenError>, goo
                 && (position.term, position.vote) == (good.position.term, good.position.vote)
                 && (snapshot == good.snapshot || snapshot.is_none() && damage.snapshot.is_some())
                 && entries.iter().all(|entry| good.entries.get(&entry.index) == Some(entry))
-                && damage.entries.iter().all(|(index, forwarded_by)| forwarded_by.term == good.term(*index).unwrap())
+                && damage.entries.iter().all(|(index, checksum)| checksum.term == good.term(*index).unwrap())
                 && all.len() == (position.last - position.base.index) as usize
                 && position.last == good.position.last
         }

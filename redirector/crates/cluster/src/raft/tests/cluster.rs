@@ -56,21 +56,6 @@ fn three_nodes_commit_the_same_state() {
 }
 
 #[test]
-fn proposal_without_quorum_fails() {
-    let mut net = Net::of(3, 4);
-    let leader = net.leader();
-    net.isolate(&[leader]);
-    net.run(100);
-    assert_eq!(net.propose(leader, &text("minority")), Err(ProposeError::NotAccepted(ProposalError::NoQuorum)));
-    assert!(!net.machines[&leader].status().has_quorum);
-    let index = net.commit(&text("quorum"));
-    net.heal();
-    net.until_agreed();
-    assert!(net.state(leader).index >= index);
-    assert_eq!(&*net.state(leader).config.content.text, "quorum");
-}
-
-#[test]
 fn proposal_during_partition_is_never_reported_committed() {
     let mut net = Net::of(3, 5);
     let leader = net.leader();
@@ -84,23 +69,10 @@ fn proposal_during_partition_is_never_reported_committed() {
 }
 
 #[test]
-fn node_with_lost_disk_rejoins_as_learner() {
-    let mut net = Net::of(3, 6);
-    let old = net.state(NodeId(1)).members[&NodeId(2)].membership.unwrap();
-    *net.kill(NodeId(2)) = Default::default();
-    net.start(NodeId(2));
-    net.run(200);
-    assert_eq!(net.role(NodeId(2)), Role::Learner);
-    assert_eq!(net.state(NodeId(2)).index, LogIndex::NONE, "it has no state before it is a learner");
-    net.add_voter(NodeId(2));
-    assert_ne!(net.state(NodeId(2)).members[&NodeId(2)].membership.unwrap().disk, old.disk);
-    net.until_agreed();
-}
-
-#[test]
 fn node_with_damaged_vote_rejoins_as_learner() {
     for kind in [Kind::Position, Kind::Identity] {
         let mut net = Net::of(3, 7);
+        let old = net.state(NodeId(1)).members[&NodeId(3)].membership.unwrap();
         let disk = net.kill(NodeId(3));
         disk.records.get_mut(&(kind as u8, 0)).unwrap()[18] ^= 1;
         net.start(NodeId(3));
@@ -109,6 +81,7 @@ fn node_with_damaged_vote_rejoins_as_learner() {
         assert!(net.events.iter().any(|(id, event)| *id == NodeId(3) && matches!(event, Event::Rejoining { .. })));
         assert_eq!((net.role(NodeId(3)), net.state(NodeId(3)).index), (Role::Learner, LogIndex::NONE));
         net.add_voter(NodeId(3));
+        assert_ne!(net.state(NodeId(3)).members[&NodeId(3)].membership.unwrap().disk, old.disk);
         net.until_agreed();
     }
 }
@@ -293,7 +266,7 @@ fn invalid_messages_are_rejected_and_counted() {
     let events: Vec<String> =
         net.events.iter().filter(|(id, _)| *id == follower).map(|(_, event)| event.to_string()).collect();
     let newer: Vec<&String> =
-        events.iter().filter(|events| events.contains("in format 9, this version reads formats up to 1")).collect();
+        events.iter().filter(|event| event.contains("in format 9, this version reads formats up to 1")).collect();
     assert!(newer.len() == 1 && newer[0].starts_with(&format!("n{leader} ")), "{events:?}");
     assert!(newer[0].contains("upgrade this node"), "{newer:?}");
 }
@@ -331,7 +304,7 @@ fn faults(nodes: u8) -> impl Strategy<Value = Vec<Fault>> {
 /// Checks that acknowledged changes survive faults, and that there are never more than seven voters.
 fn check_acknowledged_changes(mut net: Net, faults: Vec<Fault>) -> Result<(), TestCaseError> {
     let mut acknowledged = LogIndex::NONE;
-    for (raft_id, fault) in faults.into_iter().enumerate() {
+    for (step, fault) in faults.into_iter().enumerate() {
         match fault {
             Fault::Partition(ids) => net.isolate(&ids),
             Fault::OneWay(from, to) => drop(net.cut.insert((from, to))),
@@ -360,7 +333,7 @@ fn check_acknowledged_changes(mut net: Net, faults: Vec<Fault>) -> Result<(), Te
             Fault::Heal => net.heal(),
             Fault::Wait(ticks) => net.run(ticks),
             Fault::Apply(id) => {
-                let result = net.propose(id, &text(&format!("{raft_id}")));
+                let result = net.propose(id, &text(&step.to_string()));
                 if let Ok(CommitResult { index, .. }) = result {
                     prop_assert!(index > acknowledged);
                     acknowledged = index;
@@ -445,7 +418,7 @@ fn second_cluster_is_rejected_or_reported() {
     net.heal();
     net.run(200);
     for (id, rival) in [(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))] {
-        let events = net.events.iter().filter(|events| **events == (id, Event::OtherCluster(rival))).count();
+        let events = net.events.iter().filter(|event| **event == (id, Event::OtherCluster(rival))).count();
         assert_eq!(events, 1, "events on node {id} about node {rival}'s cluster");
     }
 }

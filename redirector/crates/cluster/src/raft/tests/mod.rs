@@ -2,7 +2,7 @@
 
 mod cluster;
 mod driver;
-pub(crate) mod net;
+mod net;
 mod recovery;
 mod rest;
 mod versions;

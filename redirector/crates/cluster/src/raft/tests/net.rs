@@ -18,17 +18,17 @@ use crate::raft::log::disk::Memory;
 use crate::raft::node::conf_change::conf_change;
 use crate::raft::node::{Action, CommitResult, Event, ProposalId, ProposeError, RaftConfig, RaftNode};
 
-pub(crate) const SLOTS: u32 = 64;
+pub(super) const SLOTS: u32 = 64;
 
-pub(crate) struct Net {
-    pub(crate) machines: BTreeMap<NodeId, RaftNode<Memory>>,
+pub(super) struct Net {
+    pub(super) machines: BTreeMap<NodeId, RaftNode<Memory>>,
     pub(super) disks: BTreeMap<NodeId, Memory>,
     pub(super) results: BTreeMap<(NodeId, ProposalId), Result<CommitResult, ProposeError>>,
-    pub(crate) events: Vec<(NodeId, Event)>,
+    pub(super) events: Vec<(NodeId, Event)>,
     /// Commands applied at each index, with the digest of the state; they must be the same on all nodes.
     applied: BTreeMap<LogIndex, (Command, u64)>,
     /// Sender and receiver between which all messages are lost.
-    pub(crate) cut: BTreeSet<(NodeId, NodeId)>,
+    pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// Whether there are several clusters, so that each may have a leader.
     pub(super) is_divided: bool,
     /// Message loss in per cent.
@@ -58,7 +58,7 @@ const ROUND: u64 = 5;
 
 impl Net {
     /// Creates a cluster in which all nodes vote.
-    pub(crate) fn of(nodes: u8, seed: u64) -> Self {
+    pub(super) fn of(nodes: u8, seed: u64) -> Self {
         let mut net = Self::empty(nodes, seed);
         net.bootstrap(NodeId(1));
         for id in (2..=nodes).map(NodeId) {
@@ -88,7 +88,7 @@ impl Net {
     }
 
     /// Creates nodes with empty disks.
-    pub(crate) fn empty(nodes: u8, seed: u64) -> Self {
+    pub(super) fn empty(nodes: u8, seed: u64) -> Self {
         let mut net = Self {
             machines: BTreeMap::new(),
             disks: NodeId::up_to(nodes).map(|id| (id, Memory::default())).collect(),
@@ -114,7 +114,7 @@ impl Net {
         net
     }
 
-    pub(crate) fn start(&mut self, id: NodeId) {
+    pub(super) fn start(&mut self, id: NodeId) {
         self.starts += 1;
         self.results.retain(|(at, _), _| *at != id);
         let config = RaftConfig {
@@ -153,7 +153,7 @@ impl Net {
         self.machines[&id].status().role
     }
 
-    pub(crate) fn state(&self, id: NodeId) -> &ClusterState {
+    pub(super) fn state(&self, id: NodeId) -> &ClusterState {
         self.machines[&id].state()
     }
 
@@ -178,7 +178,7 @@ impl Net {
         self.chance >> 33
     }
 
-    pub(crate) fn run(&mut self, ticks: u64) {
+    pub(super) fn run(&mut self, ticks: u64) {
         for _ in 0..ticks {
             self.active_at.extend(self.active.iter().map(|&id| (id, self.now)));
             for machine in self.machines.values_mut() {
@@ -226,7 +226,7 @@ impl Net {
     }
 
     /// Runs until a condition is true.
-    pub(crate) fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
+    pub(super) fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
         for _ in 0..3000 {
             if holds(self) {
                 return;
@@ -292,14 +292,14 @@ impl Net {
     }
 
     /// Waits for a leader, and returns the one with the highest term.
-    pub(crate) fn leader(&mut self) -> NodeId {
+    pub(super) fn leader(&mut self) -> NodeId {
         let follows_one = |net: &Self| net.leaders().iter().any(|&(id, _)| net.machines[&id].status().has_quorum);
         self.until("a leader", follows_one);
         self.leaders().into_iter().max_by_key(|leader| leader.1).unwrap().0
     }
 
     /// Returns the result of a proposal, or [`ProposeError::Ended`] if the node gives none.
-    pub(crate) fn propose(&mut self, id: NodeId, command: &Command) -> Result<CommitResult, ProposeError> {
+    pub(super) fn propose(&mut self, id: NodeId, command: &Command) -> Result<CommitResult, ProposeError> {
         let proposal = self.machines.get_mut(&id).unwrap().propose(command);
         self.collect();
         for _ in 0..400 {
@@ -312,7 +312,7 @@ impl Net {
     }
 
     /// Proposes a command to the leader until it is committed.
-    pub(crate) fn commit(&mut self, command: &Command) -> LogIndex {
+    pub(super) fn commit(&mut self, command: &Command) -> LogIndex {
         for _ in 0..40 {
             let leader = self.leader();
             match self.propose(leader, command) {
@@ -325,7 +325,7 @@ impl Net {
     }
 
     /// Adds a join candidate as a learner and then as a voter.
-    pub(crate) fn add_voter(&mut self, id: NodeId) {
+    pub(super) fn add_voter(&mut self, id: NodeId) {
         self.until("a join request", |net| {
             let greeted = |machine: &RaftNode<Memory>| machine.join_candidates().any(|(stranger, _)| stranger == id);
             net.leaders().iter().any(|(leader, _)| greeted(&net.machines[leader]))
@@ -365,12 +365,12 @@ impl Net {
     }
 }
 
-pub(crate) fn genesis(id: NodeId, disk: u128) -> ClusterState {
+pub(super) fn genesis(id: NodeId, disk: u128) -> ClusterState {
     let member = Member::voter(format!("node{id}"), 1, disk, 1);
     ClusterState::genesis(id, member, SLOTS, Content::of_text("genesis"))
 }
 
-pub(crate) fn text(text: &str) -> Command {
+pub(super) fn text(text: &str) -> Command {
     apply_if(text, None)
 }
 

@@ -19,13 +19,6 @@ fn recover(net: &mut Net, on: NodeId, lost: &[NodeId]) -> Result<(), RecoverErro
     done
 }
 
-/// Adds join candidates until all of them vote, as the planner does.
-fn add_voters(net: &mut Net, ids: &[NodeId]) {
-    for &id in ids {
-        net.add_voter(id);
-    }
-}
-
 #[test]
 fn only_the_first_of_two_nodes_with_the_same_log_recovers() {
     let mut net = Net::of(4, 73);
@@ -83,7 +76,8 @@ fn recovered_cluster_accepts_changes_and_old_quorum_rejoins() {
         assert_eq!(net.machines[&id].counters().removals, 1);
     }
     net.is_divided = false;
-    add_voters(&mut net, &[2, 3].map(NodeId));
+    net.add_voter(NodeId(2));
+    net.add_voter(NodeId(3));
     net.until_agreed();
     assert_eq!(&*net.state(NodeId(2)).config.content.text, "again");
     assert_eq!(net.state(NodeId(3)).members[&NodeId(3)].state(), MemberState::Syncing);
@@ -125,7 +119,7 @@ fn other_survivors_keep_their_slots_and_rejoin_raft() {
     assert_eq!(net.state(NodeId(1)).members[&NodeId(2)].state(), MemberState::Up, "its data plane still serves");
     assert!(net.state(NodeId(1)).slots.iter().all(|slot| slot.ranks.iter().all(|rank| [0, 1, 2].contains(&rank.0))));
     assert!(net.state(NodeId(1)).slots.iter().any(|slot| slot.ranks[0] == NodeId(2)));
-    add_voters(&mut net, &[NodeId(2)]);
+    net.add_voter(NodeId(2));
     net.until_agreed();
     let membership = net.state(NodeId(1)).members[&NodeId(2)].membership;
     assert!(membership.unwrap().votes && membership != old);
@@ -184,7 +178,8 @@ fn with_witness(seed: u64) -> Net {
     net.witnesses.insert(NodeId(3));
     net.start(NodeId(3));
     net.bootstrap(NodeId(1));
-    add_voters(&mut net, &[2, 3].map(NodeId));
+    net.add_voter(NodeId(2));
+    net.add_voter(NodeId(3));
     net.commit(&Command::MoveSlots { first: 0, ranks: vec![[1, 2, 0, 0].map(NodeId); super::net::SLOTS as usize] });
     net.commit(&Command::NodeUp { id: NodeId(2), incarnation: 1 });
     net.until_agreed();
@@ -195,7 +190,8 @@ fn with_witness(seed: u64) -> Net {
 fn newest_voter_votes_after_a_power_cut_that_destroys_a_node() {
     let mut net = Net::empty(3, 79);
     net.bootstrap(NodeId(1));
-    add_voters(&mut net, &[2, 3].map(NodeId));
+    net.add_voter(NodeId(2));
+    net.add_voter(NodeId(3));
     net.until_agreed();
     for node in NodeId::up_to(3) {
         net.kill(node);
@@ -249,12 +245,10 @@ fn witness_votes_and_owns_nothing() {
         net.until("a node leads", |net| net.role(NodeId(3)) == Role::Follower);
         assert_ne!(net.leader(), NodeId(3));
     }
-    let rejected = {
-        net.kill(NodeId(1));
-        net.kill(NodeId(2));
-        net.run(100);
-        recover(&mut net, NodeId(3), &[1, 2].map(NodeId))
-    };
+    net.kill(NodeId(1));
+    net.kill(NodeId(2));
+    net.run(100);
+    let rejected = recover(&mut net, NodeId(3), &[1, 2].map(NodeId));
     assert!(matches!(rejected, Err(RecoverError::Witness)), "{rejected:?}");
 }
 
