@@ -6,9 +6,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::driver::Genesis;
-use super::driver::coordinator::PlannerConfig;
-use super::node;
 use redirector_config::{BackendState, Config, ConfigVersion, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
 use redirector_policy::planner::{PlannerTimeouts, PoolTimers};
 use redirector_policy::slots::Ranks;
@@ -18,6 +15,10 @@ use redirector_policy::state::{
 use redirector_policy::version::SupportedVersions;
 use redirector_policy::vip_plan::DesiredHolders;
 use redirector_types::node::NodeId;
+
+use super::driver::Genesis;
+use super::driver::coordinator::PlannerConfig;
+use super::node;
 
 /// Number of log entries after which a snapshot replaces them.
 const SNAPSHOT_EVERY: u64 = 1000;

@@ -35,7 +35,7 @@ pub enum Effect<A> {
 }
 
 /// Time between a witness's attempts to pass leadership to a node.
-const YIELD_INTERVAL: Duration = Duration::from_millis(10_000);
+const YIELD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time between equal reports to the same leader. It is well below the time for which reports are valid.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -245,30 +245,22 @@ impl<D: Disk, A> Coordinator<D, A> {
         }
         self.yield_leadership(&status, now);
         let state = self.raft.state();
-        let PlannerConfig {
-            version,
-            managed_revision,
-            allowed_members,
-            awaits_confirmation,
-            vips,
-            service_pools,
-            times,
-            timeouts,
-        } = &self.config;
-        self.planner.timeouts = *timeouts;
+        let config = &self.config;
+        self.planner.timeouts = config.timeouts;
         // Another version may list more members.
-        let may_leave = *version == state.config.version && !awaits_confirmation;
-        let is_removed = |id: &&NodeId| may_leave && **id != self.node && !allowed_members.contains(id);
-        let has_all_services = *version == state.config.version && *managed_revision == state.managed.revision;
+        let is_current = config.version == state.config.version;
+        let may_leave = is_current && !config.awaits_confirmation;
+        let is_removed = |id: &&NodeId| may_leave && **id != self.node && !config.allowed_members.contains(id);
+        let has_all_services = is_current && config.managed_revision == state.managed.revision;
         let view = PlannerInput {
             state,
             removed_members: state.members.keys().filter(is_removed).copied().collect(),
             status: &status,
             strangers: self.raft.join_candidates().collect(),
-            allowed_members: if *awaits_confirmation { &BTreeSet::new() } else { allowed_members },
-            vips,
-            service_pools: has_all_services.then_some(service_pools),
-            times,
+            allowed_members: if config.awaits_confirmation { &BTreeSet::new() } else { &config.allowed_members },
+            vips: &config.vips,
+            service_pools: has_all_services.then_some(&config.service_pools),
+            times: &config.times,
         };
         for (concern, command) in self.planner.plan(&view, now) {
             let proposal = self.raft.propose(&command);

@@ -155,9 +155,9 @@ impl<D: Disk> Log<D> {
         self.position.commit
     }
 
-    /// Returns the snapshot and its encoded form.
-    pub(crate) fn snapshot(&self) -> Option<(&Snapshot, &[u8])> {
-        self.snapshot.as_ref().map(|snapshot| (snapshot, self.sealed.as_slice()))
+    /// Returns the snapshot, unless there is none or it is damaged.
+    pub(crate) fn snapshot(&self) -> Option<&Snapshot> {
+        self.snapshot.as_ref()
     }
 
     /// Returns an entry, if it is kept.

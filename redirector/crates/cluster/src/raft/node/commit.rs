@@ -124,7 +124,7 @@ impl<D: Disk> Running<D> {
 
     /// Takes a snapshot when one is due, and drops the entries well before it.
     pub(super) fn compact(&mut self, own: &mut NodeCommon) {
-        let kept = self.log().snapshot().map_or(0, |(snapshot, _)| snapshot.index());
+        let kept = self.log().snapshot().map_or(0, Snapshot::index);
         let is_due = own.state.index.0 >= kept + own.config.snapshot_every
             || self.log().needs_compaction() && own.state.index.0 > kept;
         if self.unwritten.is_some() || self.stopped.is_some() || !is_due {

@@ -8,7 +8,7 @@ use redirector_types::node::NodeId;
 
 use super::repair::Repair;
 use super::running::Running;
-use super::{Action, Event, NodeCommon, Phase, ProposalError, ProposalId, ProposeError, RETRY_TICKS};
+use super::{Action, Event, NodeCommon, Phase, RETRY_TICKS};
 use crate::raft::log::disk::Disk;
 use crate::raft::log::{Damage, Identity, Log, OpenError, OpenedLog};
 use crate::raft::message::{Body, Envelope};
@@ -89,7 +89,7 @@ impl NodeCommon {
 
     /// Starts Raft on a log, or the repair of its damaged records.
     pub(super) fn begin<D: Disk>(&mut self, log: Log<D>, damage: Damage) -> Phase<D> {
-        if let Some((snapshot, _)) = log.snapshot() {
+        if let Some(snapshot) = log.snapshot() {
             self.state = Arc::new(snapshot.state.clone());
         }
         if damage.is_empty() {
@@ -125,10 +125,6 @@ impl NodeCommon {
     pub(super) fn send(&mut self, to: NodeId, disk: u128, body: Body) {
         let bytes = Envelope { disk, body }.seal(self.config.cluster);
         self.out.push(Action::Send { to, bytes });
-    }
-
-    pub(super) fn reject(&mut self, proposal: ProposalId, why: ProposalError) {
-        self.out.push(Action::Done { proposal, result: Err(ProposeError::NotAccepted(why)) });
     }
 
     pub(super) fn record_disk_failure(&mut self, error: &std::io::Error) {

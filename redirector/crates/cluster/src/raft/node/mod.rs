@@ -203,13 +203,12 @@ impl<D: Disk> RaftNode<D> {
             rejected => return self.reject(from, rejected.err().unwrap_or(FrameError::Foreign)),
         };
         self.own.last_heard.insert(from, self.own.tick);
+        let own_disk = self.log().map(|log| log.identity.disk);
         if self.own.state.removed_disks.contains(&envelope.disk) {
-            let disk = self.log().map_or(0, |log| log.identity.disk);
-            self.own.send(from, disk, Body::Removed(envelope.disk));
+            self.own.send(from, own_disk.unwrap_or(0), Body::Removed(envelope.disk));
             return;
         }
         let tick = self.own.tick;
-        let disk = self.log().map(|log| log.identity.disk);
         match (envelope.body, &mut self.phase) {
             (Body::Hello { incarnation, address, weight, versions }, _) => {
                 let candidate =
@@ -234,7 +233,7 @@ impl<D: Disk> RaftNode<D> {
             }
             // A node of another cluster cannot remove a member of this one.
             (Body::Removed(lost), phase)
-                if disk == Some(lost) && (self.own.has_joined(from) || !phase.has_quorum(&self.own)) =>
+                if own_disk == Some(lost) && (self.own.has_joined(from) || !phase.has_quorum(&self.own)) =>
             {
                 self.rejoin_as_new(from);
             }
@@ -254,8 +253,7 @@ impl<D: Disk> RaftNode<D> {
                 self.own.send(from, running.log().identity.disk, body);
             }
             (Body::Fetch { entries, snapshot }, Phase::Repairing(repair)) => {
-                let (disk, body) = repair.respond(&entries, snapshot);
-                self.own.send(from, disk, body);
+                self.own.send(from, repair.log.identity.disk, repair.respond(&entries, snapshot));
             }
             (Body::Fetched { snapshot: Some(snapshot), .. }, Phase::Running(running))
                 if self.own.refetch.is_some_and(|(source, _)| source == from) =>
@@ -275,9 +273,12 @@ impl<D: Disk> RaftNode<D> {
     pub(crate) fn propose(&mut self, command: &Command) -> ProposalId {
         self.own.proposals += 1;
         let proposal = ProposalId(self.own.proposals);
-        match &mut self.phase {
+        let accepted = match &mut self.phase {
             Phase::Running(running) => running.propose(&mut self.own, proposal, command),
-            _ => self.own.reject(proposal, ProposalError::NotJoined),
+            _ => Err(ProposalError::NotJoined),
+        };
+        if let Err(why) = accepted {
+            self.own.out.push(Action::Done { proposal, result: Err(ProposeError::NotAccepted(why)) });
         }
         self.check_stopped();
         proposal
@@ -301,9 +302,10 @@ impl<D: Disk> RaftNode<D> {
             return;
         }
         self.own.join_candidates.insert(from, candidate);
-        if let (Phase::Running(running), 1..) = (&self.phase, self.own.state.index.0) {
-            let disk = running.log().identity.disk;
-            self.own.send(from, disk, Body::Begun);
+        if let Phase::Running(running) = &self.phase
+            && self.own.state.index > LogIndex::NONE
+        {
+            self.own.send(from, running.log().identity.disk, Body::Begun);
         }
     }
 

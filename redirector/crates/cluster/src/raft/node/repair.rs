@@ -84,14 +84,13 @@ impl<D: Disk> Repair<D> {
     }
 
     /// Responds to a peer's request. Records that are damaged there may be intact here.
-    pub(super) fn respond(&self, wanted: &[u64], snapshot: Option<u64>) -> (u128, Body) {
-        let kept = || self.log.snapshot().map(|(snapshot, _)| snapshot.clone());
-        (self.log.identity.disk, respond(&self.log, self.log.commit(), wanted, snapshot, kept))
+    pub(super) fn respond(&self, wanted: &[u64], snapshot: Option<u64>) -> Body {
+        respond(&self.log, self.log.commit(), wanted, snapshot, || self.log.snapshot().cloned())
     }
 
     /// Returns whether a snapshot replaces damaged records.
     fn needs_snapshot(&self, snapshot: &Snapshot) -> bool {
-        let oldest = self.damage.snapshot.or(self.log.snapshot().map(|(own, _)| own.index())).unwrap_or(0);
+        let oldest = self.damage.snapshot.or(self.log.snapshot().map(Snapshot::index)).unwrap_or(0);
         let holds_a_damaged_entry = self.damage.entries.keys().next().is_some_and(|&index| index <= snapshot.index());
         snapshot.index() >= oldest && (self.damage.snapshot.is_some() || holds_a_damaged_entry)
     }

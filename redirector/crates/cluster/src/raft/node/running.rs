@@ -55,7 +55,7 @@ impl<D: Disk> Running<D> {
     pub(super) fn start(own: &mut NodeCommon, log: Log<D>) -> Result<Self, String> {
         let identity = log.identity;
         let (applied, voters, learners) = match log.snapshot() {
-            Some((snapshot, _)) => (snapshot.index(), snapshot.voters.clone(), snapshot.learners.clone()),
+            Some(snapshot) => (snapshot.index(), snapshot.voters.clone(), snapshot.learners.clone()),
             None => (0, Vec::new(), Vec::new()),
         };
         let config = raft::Config {
@@ -211,13 +211,8 @@ impl<D: Disk> Running<D> {
         }
     }
 
-    pub(super) fn propose(&mut self, own: &mut NodeCommon, proposal: ProposalId, command: &Command) {
-        if let Err(why) = self.try_propose(own, proposal, command) {
-            own.reject(proposal, why);
-        }
-    }
-
-    fn try_propose(
+    /// Appends a command to the log. Unless that fails, an action reports the result later.
+    pub(super) fn propose(
         &mut self,
         own: &mut NodeCommon,
         proposal: ProposalId,

@@ -48,7 +48,7 @@ impl<D: Disk> RaftNode<D> {
     /// Returns the status.
     pub(crate) fn status(&self) -> RaftStatus {
         let applied = self.own.state.index;
-        let still = |role| RaftStatus {
+        let without_raft = |role| RaftStatus {
             role,
             term: 0,
             leader: None,
@@ -61,10 +61,10 @@ impl<D: Disk> RaftNode<D> {
             has_quorum: false,
         };
         let running = match &self.phase {
-            Phase::Unread(_) => return still(Role::Unread),
-            Phase::Blank { .. } => return still(Role::Blank),
-            Phase::Repairing(_) => return still(Role::Repairing),
-            Phase::Stopped => return still(Role::Stopped),
+            Phase::Unread(_) => return without_raft(Role::Unread),
+            Phase::Blank { .. } => return without_raft(Role::Blank),
+            Phase::Repairing(_) => return without_raft(Role::Repairing),
+            Phase::Stopped => return without_raft(Role::Stopped),
             Phase::Running(running) => running,
         };
         let raft = running.raft();
