@@ -42,13 +42,6 @@ pub(super) struct EventCounts {
     pub(super) loss: AtomicBool,
 }
 
-impl EventCounts {
-    pub(super) fn count_lost(&self, count: u64) {
-        self.lost.fetch_add(count, Relaxed);
-        self.loss.store(true, Relaxed);
-    }
-}
-
 /// The ring buffer, and XDP's counter of events that did not fit into it.
 pub(super) struct Ring {
     ring: RingBuf<MapData>,
@@ -120,7 +113,8 @@ impl Ring {
         event_counts.events.fetch_add(events.into(), Relaxed);
         lost += self.newly_lost();
         if lost > 0 {
-            event_counts.count_lost(lost);
+            event_counts.lost.fetch_add(lost, Relaxed);
+            event_counts.loss.store(true, Relaxed);
         }
         events
     }

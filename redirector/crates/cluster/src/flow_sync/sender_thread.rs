@@ -6,20 +6,23 @@ use std::time::Duration;
 
 use crossbeam::channel::{Receiver, bounded};
 use redirector_base::clock::TimeExt as _;
-use redirector_base::waker::{ThreadWaker, WakingSender};
+use redirector_base::waker::WakingSender;
 use redirector_health::shedding::work;
 use redirector_health::shedding::work::Work;
 use redirector_transport::quic::{Channel, Transport};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
-use tokio::runtime::Handle;
 
 use super::events::FlowChange;
 use super::receiver::ResolvedConflict;
 use super::sender::{FlowSender, Outgoing, SendLimits};
-use super::shared::{RESYNC_RATE, Shared, TICK};
+use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, TICK};
 use super::wire::Response;
 
+/// Most flows that may wait for one peer.
+const PENDING_MAX: usize = 1 << 17;
+/// Largest batch, in bytes: about 3,000 flows.
+const BATCH_BYTES: usize = 64 << 10;
 /// How long a peer may take to respond to a batch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Capacity of the response queue. Each peer sends at most one response.
@@ -60,12 +63,10 @@ struct BatchResult {
 pub(super) struct SenderThread {
     shared: Arc<Shared>,
     sender: FlowSender,
-    runtime: Handle,
     changed: Receiver<FlowChange>,
     conflicts: Receiver<ResolvedConflict>,
     result_sender: WakingSender<BatchResult>,
     results: Receiver<BatchResult>,
-    waker: ThreadWaker,
     /// The connected peers, and how many connections each had made.
     connections: Vec<(NodeId, u64)>,
     /// The transport's change counter when `connections` was read, and the time of that read.
@@ -78,24 +79,26 @@ pub(super) struct SenderThread {
 impl SenderThread {
     pub(super) fn new(
         shared: Arc<Shared>,
-        limits: SendLimits,
-        runtime: Handle,
         changed: Receiver<FlowChange>,
         conflicts: Receiver<ResolvedConflict>,
-        waker: ThreadWaker,
     ) -> Self {
         let (result_sender, results) = bounded(RESPONSES);
+        let result_sender = WakingSender::new(result_sender, shared.waker.clone());
+        let limits = SendLimits {
+            flush_interval: FLUSH_INTERVAL,
+            flows_per_second: RESYNC_RATE,
+            pending: PENDING_MAX,
+            batch_bytes: BATCH_BYTES,
+        };
         let sender = FlowSender::new(shared.own, limits, shared.replicas.clone());
         let now = Time::now();
         Self {
             shared,
             sender,
-            runtime,
             changed,
             conflicts,
-            result_sender: WakingSender::new(result_sender, waker.clone()),
+            result_sender,
             results,
-            waker,
             connections: Vec::new(),
             connections_read: None,
             last_slow_tick: now,
@@ -107,7 +110,7 @@ impl SenderThread {
     pub(super) fn run(mut self) {
         let mut next = Time::now();
         let mut active_at = next;
-        self.waker.register();
+        self.shared.waker.register();
         while !self.shared.is_stopping() {
             let has_events = !self.changed.is_empty();
             if has_events {
@@ -124,7 +127,7 @@ impl SenderThread {
                 // Flows may wait now, or the response may have started a full sync.
                 next = next.min(Time::now() + self.tick_interval(active_at));
             } else {
-                self.waker.wait(next);
+                self.shared.waker.wait(next);
             }
             if self.shared.has_work.swap(false, Relaxed) {
                 active_at = Time::now();
@@ -206,7 +209,7 @@ impl SenderThread {
         // The counters do not match a slot table that is not applied yet.
         let next = self.shared.next_view.lock();
         if next.is_none() {
-            self.shared.counters.lock().peers = self.sender.counters(Time::now());
+            *self.shared.peers.lock() = self.sender.counters(Time::now());
         }
         drop(next);
         if self.names_read.elapsed() >= SETTINGS_INTERVAL || self.shared.has_new_names.swap(false, Relaxed) {
@@ -238,7 +241,7 @@ impl SenderThread {
             let transport = self.shared.transport.clone();
             let cluster = self.shared.own.cluster;
             let result_sender = self.result_sender.clone();
-            drop(self.runtime.spawn(async move {
+            drop(self.shared.transport.runtime().spawn(async move {
                 let response = request(&transport, to, bytes, cluster).await;
                 // The queue has room, because each peer sends at most one response.
                 let _ = result_sender.try_send(BatchResult { from: to, sequence, response });

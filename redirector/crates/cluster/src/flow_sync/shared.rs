@@ -1,5 +1,6 @@
 //! State that the threads of replication share.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -16,8 +17,9 @@ use redirector_ebpf::tables::LocalNode;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
 use redirector_transport::quic::Transport;
+use redirector_types::node::NodeId;
 
-use super::counters::Counters;
+use super::counters::PeerCounters;
 use super::events::EventCounts;
 use super::identity::Identity;
 use super::placement::View;
@@ -51,7 +53,8 @@ pub(super) struct Shared {
     pub(super) next_view: Mutex<Option<View>>,
     /// Version of the slot table that was set last.
     pub(super) view_version: Mutex<u64>,
-    pub(super) counters: Mutex<Counters>,
+    /// The counters of each peer. The sender publishes them.
+    pub(super) peers: Mutex<BTreeMap<NodeId, PeerCounters>>,
     /// Set when names may have changed.
     pub(super) has_new_names: AtomicBool,
     pub(super) settings: RwLock<Arc<MapSettings>>,

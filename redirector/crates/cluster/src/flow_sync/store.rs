@@ -23,6 +23,7 @@ pub trait Flows {
     fn skip_empty(&self, places: Range<u64>) -> u64 {
         places.start
     }
+
     /// Returns the flow with this key.
     fn find(&self, key: &FlowKey) -> Option<Flow>;
 

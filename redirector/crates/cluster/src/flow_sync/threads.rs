@@ -19,7 +19,6 @@ use redirector_transport::quic::{Incoming, Transport};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use rustix::event::{EventfdFlags, eventfd};
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::counters::{Counters, FlowBytes, PeerCounters, Received, outdate};
@@ -29,16 +28,11 @@ use super::pace::Pace;
 use super::placement::View;
 use super::receiver::{FlowReceiver, ResolvedConflict};
 use super::replicated_flows::ReplicatedFlows;
-use super::sender::SendLimits;
 use super::sender_thread::SenderThread;
-use super::shared::{FLUSH_INTERVAL, RESYNC_RATE, Shared, read_settings};
+use super::shared::{Shared, read_settings};
 
 /// Most resolved conflicts that wait for the sender. An overflow starts a full sync.
 const CONFLICTS_MAX: usize = 1 << 12;
-/// Most flows that may wait for one peer.
-const PENDING_MAX: usize = 1 << 17;
-/// Largest batch, in bytes: about 3,000 flows.
-const BATCH_BYTES: usize = 64 << 10;
 
 /// Replication cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +66,6 @@ pub fn start(
     transport: Transport,
     inbox: mpsc::Receiver<Incoming>,
 ) -> Result<Replication, StartError> {
-    let runtime = transport.runtime().clone();
     let (settings, node) = read_settings(directory)?;
     // Zero means that the incarnation is unknown.
     let incarnation = getrandom::u64()? | 1;
@@ -87,7 +80,7 @@ pub fn start(
         receiver: Mutex::new(FlowReceiver::new(own, replicas)),
         next_view: Mutex::default(),
         view_version: Mutex::default(),
-        counters: Mutex::default(),
+        peers: Mutex::default(),
         has_new_names: AtomicBool::new(false),
         settings: RwLock::new(Arc::new(settings)),
         tables: Arc::new(FlowTables::open(directory)?),
@@ -98,18 +91,11 @@ pub fn start(
     });
     // A bounded queue would allocate all its memory now. The reader keeps the limit.
     let (events, changed) = channel::unbounded();
-    let waker = shared.waker.clone();
     let (conflicts, decided) = bounded(CONFLICTS_MAX);
     let (stop_inbox, stopped) = oneshot::channel();
-    let limits = SendLimits {
-        flush_interval: FLUSH_INTERVAL,
-        flows_per_second: RESYNC_RATE,
-        pending: PENDING_MAX,
-        batch_bytes: BATCH_BYTES,
-    };
     let waiting = changed.clone();
     let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(|errno| StartError::Thread(errno.into()))?);
-    let sender = SenderThread::new(shared.clone(), limits, runtime.clone(), changed, decided, waker);
+    let sender = SenderThread::new(shared.clone(), changed, decided);
     let mut replication = Replication {
         shared: shared.clone(),
         threads: Vec::new(),
@@ -119,7 +105,7 @@ pub fn start(
     };
     let ring_shared = shared.clone();
     let drain_ring = move || read_events(&ring_shared, ring, &events, &stop);
-    let receive = move || receive_batches(&shared, &runtime, inbox, stopped, &conflicts);
+    let receive = move || receive_batches(&shared, inbox, stopped, &conflicts);
     replication.threads.push(worker::spawn("flow-events", drain_ring).map_err(StartError::Thread)?);
     replication.threads.push(worker::spawn("flow-copies", move || sender.run()).map_err(StartError::Thread)?);
     replication.threads.push(worker::spawn("flow-inbox", receive).map_err(StartError::Thread)?);
@@ -133,21 +119,20 @@ fn read_events(shared: &Shared, mut ring: Ring, events: &Sender<FlowChange>, sto
         ring.wait(stop);
         thread::sleep(pace.delay(Time::now()));
         let count = ring.drain(events, &shared.waker, &shared.event_counts, &shared.tables, &shared.own.hash_key);
-        pace.record(count, shared.counters.lock().peers.len() as u32, Time::now());
+        pace.record(count, shared.peers.lock().len() as u32, Time::now());
     }
 }
 
 /// Receives batches until replication or the transport stops.
 fn receive_batches(
     shared: &Shared,
-    runtime: &Handle,
     mut inbox: mpsc::Receiver<Incoming>,
     mut stopped: oneshot::Receiver<()>,
     conflicts: &Sender<ResolvedConflict>,
 ) {
     let mut connections = shared.transport.connection_changes();
     let mut next = || {
-        runtime.block_on(async {
+        shared.transport.runtime().block_on(async {
             loop {
                 tokio::select! {
                     _ = &mut stopped => return None,
@@ -183,7 +168,7 @@ impl Replication {
     pub fn set_view(&self, view: View) {
         *self.shared.view_version.lock() = view.version();
         let mut next = self.shared.next_view.lock();
-        outdate(&mut self.shared.counters.lock().peers);
+        outdate(&mut self.shared.peers.lock());
         *next = Some(view);
         self.shared.wake_sender();
     }
@@ -202,7 +187,7 @@ impl Replication {
 
     /// Calls `read` with the counters of each peer, without copying them.
     pub fn read_peers<T>(&self, read: impl FnOnce(&BTreeMap<NodeId, PeerCounters>) -> T) -> T {
-        read(&self.shared.counters.lock().peers)
+        read(&self.shared.peers.lock())
     }
 
     /// Returns the counters of received flows.
@@ -219,7 +204,7 @@ impl Replication {
             flows: self.shared.replicas.len() as u64,
             flow_bytes: FlowBytes::default(),
             received: self.received(),
-            peers: self.shared.counters.lock().peers.clone(),
+            peers: self.shared.peers.lock().clone(),
         }
     }
 
