@@ -182,6 +182,22 @@ mod tests {
         witness = [{ name = "n254", address = "192.0.2.9" }]
     "#;
 
+    fn request(name: String) -> JoinRequest {
+        JoinRequest {
+            token: String::new(),
+            role: MemberRole::Node,
+            name,
+            signing_request: String::new(),
+            new_signing_request: None,
+            id: None,
+            interface: "eth0".to_owned(),
+            interfaces: vec!["eth0".to_owned(), "ens5".to_owned()],
+            is_routed: false,
+            replace: false,
+            sources: Vec::new(),
+        }
+    }
+
     #[test]
     fn host_keeps_its_place_or_gets_a_new_one() {
         use MemberRole::{Node, Witness};
@@ -206,19 +222,9 @@ mod tests {
             (5, Node, None, "ens3", false, "its address is on ens3"),
             (5, Node, None, "eth0", true, "redirector add member n5 address=192.0.2.5"),
         ] {
-            let request = JoinRequest {
-                token: String::new(),
-                role,
-                name: format!("n{}", if last == 30 { 3 } else { last }),
-                signing_request: String::new(),
-                new_signing_request: None,
-                id: id.map(NodeId),
-                interface: interface.to_owned(),
-                interfaces: vec!["eth0".to_owned(), "ens5".to_owned()],
-                is_routed,
-                replace: false,
-                sources: Vec::new(),
-            };
+            let name = format!("n{}", if last == 30 { 3 } else { last });
+            let interface = interface.to_owned();
+            let request = JoinRequest { role, id: id.map(NodeId), interface, is_routed, ..request(name) };
             let found = match find(&config, &[NodeId(4)].into(), [192, 0, 2, last].into(), &request) {
                 Ok(Place { id, name, edit }) => format!("{} {name} {id}", if edit.is_some() { "new" } else { "same" }),
                 Err(error) => error.to_string(),
@@ -237,19 +243,7 @@ mod tests {
                pool = [{ name = 'web', mode = 'snat' }]";
         let config = redirector_config::parse("node.toml", &file).unwrap();
         let join = |last: u8, sources: &[IpAddr]| {
-            let request = JoinRequest {
-                token: String::new(),
-                role: MemberRole::Node,
-                name: format!("n{last}"),
-                signing_request: String::new(),
-                new_signing_request: None,
-                id: None,
-                interface: "eth0".to_owned(),
-                interfaces: vec!["eth0".to_owned()],
-                is_routed: false,
-                replace: false,
-                sources: sources.to_vec(),
-            };
+            let request = JoinRequest { sources: sources.to_vec(), ..request(format!("n{last}")) };
             find(&config, &BTreeSet::new(), [192, 0, 2, last].into(), &request)
         };
         let source = [IpAddr::from([192, 0, 2, 105])];

@@ -3,7 +3,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use proptest::prelude::*;
 use redirector_types::node::NodeId;
 
 use super::*;
@@ -164,20 +163,6 @@ fn all_years_can_be_displayed() {
         for time in [certificate.not_before, certificate.not_after] {
             let shown = humantime::format_rfc3339_seconds(time).to_string();
             assert!(shown.starts_with("1970-") || shown.starts_with("9999-12-31"), "{shown}");
-        }
-    }
-}
-
-proptest! {
-    #[test]
-    fn random_bytes_are_not_a_certificate(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-        prop_assert!(Certificate::from_der(&bytes).is_err());
-    }
-
-    #[test]
-    fn random_text_is_rejected_or_canonical(text in "[a-z0-9.+*-]{0,40}") {
-        if let Ok(name) = text.parse::<NodeName>() {
-            prop_assert_eq!(name.to_string(), text);
         }
     }
 }

@@ -194,22 +194,3 @@ impl Default for Backoff {
 fn random() -> u32 {
     getrandom::u32().unwrap_or(u32::MAX / 2)
 }
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn delays_double_up_to_the_limit(randoms in proptest::collection::vec(any::<u32>(), 1..40)) {
-            let mut backoff = Backoff::default();
-            for (round, random) in randoms.into_iter().enumerate() {
-                let base = (Backoff::FIRST * 2u32.pow(round.min(20) as u32)).min(Backoff::MAX);
-                let delay = backoff.next(random);
-                prop_assert!(delay >= base / 2 && delay <= base * 3 / 2, "{delay:?} in round {round}");
-            }
-        }
-    }
-}

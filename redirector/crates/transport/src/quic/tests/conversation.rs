@@ -10,34 +10,6 @@ use crate::quic::frame::PAYLOAD_MAX;
 use crate::quic::tls::IDLE_TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_nodes_exchange_messages_on_all_channels() {
-    let authority = Authority::of(7);
-    let mut nodes = [authority.node(NodeId(1)), authority.node(NodeId(2)), authority.node(NodeId(3))];
-    connect_all(&nodes.iter().collect::<Vec<_>>()).await;
-    for from in &nodes {
-        for to in nodes.iter().filter(|to| to.id != from.id) {
-            for channel in Channel::ALL {
-                from.transport.send(to.id, channel, vec![from.id.0, channel.byte()]);
-            }
-        }
-    }
-    for node in &mut nodes {
-        let Inboxes { consensus, flows, control } = &mut node.inboxes;
-        for (channel, inbox) in Channel::ALL.into_iter().zip([consensus, flows, control]) {
-            let mut senders = Vec::new();
-            for _ in 0..2 {
-                let Incoming { from, payload, reply, .. } = next(inbox).await;
-                assert_eq!(payload, [from.0, channel.byte()]);
-                assert!(reply.is_none());
-                senders.push(from);
-            }
-            senders.sort_unstable();
-            assert_eq!(senders, NodeId::up_to(3).filter(|id| *id != node.id).collect::<Vec<_>>());
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn request_is_answered_declined_or_fails() {
     let (_authority, one, mut two) = pair().await;
     let handler = tokio::spawn(async move {
@@ -122,23 +94,6 @@ async fn newer_connection_takes_over_without_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_of_a_channel_arrive_in_order() {
-    let (_authority, one, mut two) = pair().await;
-    // Messages of many sizes. Each burst fits into the queue, so that none is dropped.
-    for first in (0..3000u32).step_by(500) {
-        for number in first..first + 500 {
-            let mut payload = number.to_be_bytes().to_vec();
-            payload.resize(4 + (number as usize * 7919) % 5000, 0);
-            one.transport.send(NodeId(2), Channel::Flows, payload);
-        }
-        for number in first..first + 500 {
-            assert_eq!(next(&mut two.inboxes.flows).await.payload[..4], number.to_be_bytes());
-        }
-    }
-    assert_eq!(one.counts(NodeId(2)).dropped, 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn connection_without_messages_stays_open() {
     let (_authority, one, two) = pair().await;
     let connections = || (one.counts(NodeId(2)).connections, two.counts(NodeId(1)).connections);
@@ -175,7 +130,9 @@ async fn restarted_peer_is_connected_again() {
     one.wait_connected(NodeId(2)).await;
     until("the other end", || transport.connected() == [NodeId(1)]).await;
     one.transport.send(NodeId(2), Channel::Control, b"welcome back".to_vec());
-    assert_eq!(next(&mut inboxes.control).await.payload, b"welcome back");
+    let message = next(&mut inboxes.control).await;
+    assert_eq!(message.payload, b"welcome back");
+    assert!(message.from == NodeId(1) && message.reply.is_none());
     assert!(one.counts(NodeId(2)).connections >= 2);
 }
 

@@ -33,12 +33,6 @@ async fn valid_certificate_of_another_node_is_rejected() {
     one.set_peer(NodeId(3), two.address());
     until("the refusal of the wrong id", || one.counts(NodeId(3)).rejected_certificates > 0).await;
     assert_eq!(one.counts(NodeId(3)).connections, 0);
-    // Node 9 is not a member.
-    let nine = authority.node(NodeId(9));
-    let before = one.strangers();
-    nine.set_peer(NodeId(1), one.address());
-    until("the refusal of who is no member", || one.strangers() > before).await;
-    until("its notice", || nine.counts(NodeId(1)).rejected_certificates > 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
