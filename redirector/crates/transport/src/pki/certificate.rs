@@ -50,7 +50,7 @@ impl Certificate {
             [GeneralName::DNSName(name)] => Some(*name),
             _ => None,
         };
-        let node: Option<NodeName> = text.and_then(|name| name.parse().ok());
+        let node = text.and_then(NodeName::parse);
         let authority = parsed.is_ca();
         let cluster = if authority { text.and_then(cluster_of) } else { node.map(|name| name.cluster) };
         Ok(Self {

@@ -1,7 +1,6 @@
 //! The name of a node in its certificate.
 
 use std::fmt;
-use std::str::FromStr;
 
 use redirector_types::node::NodeId;
 
@@ -38,21 +37,11 @@ impl fmt::Display for NodeName {
     }
 }
 
-/// The text is not a node name.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a node name such as node-3.cluster-7.redirector")]
-pub struct NotANode(String);
-
-impl FromStr for NodeName {
-    type Err = NotANode;
-
-    fn from_str(text: &str) -> Result<Self, NotANode> {
-        let parts = text.strip_prefix("node-").and_then(|rest| rest.split_once('.'));
-        let name = parts.and_then(|(node, domain)| {
-            let node = node.parse().ok().filter(|node: &NodeId| node.is_valid())?;
-            Some(Self { node, cluster: cluster_of(domain)? })
-        });
-        // Accept only the canonical form, so that two different texts never mean the same node.
-        name.filter(|name| name.to_string() == text).ok_or_else(|| NotANode(text.to_owned()))
+impl NodeName {
+    /// Reads a name. Accepts only the canonical form, so that two different texts never mean the same node.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (node, domain) = text.strip_prefix("node-")?.split_once('.')?;
+        let name = Self { node: node.parse().ok()?, cluster: cluster_of(domain)? };
+        (name.node.is_valid() && name.to_string() == text).then_some(name)
     }
 }

@@ -129,7 +129,7 @@ fn leftover_file_is_replaced_with_correct_permissions() {
 fn only_canonical_names_are_accepted() {
     for (node, cluster) in [(1, 0), (254, u32::MAX), (10, 7)] {
         let name = NodeName { node: NodeId(node), cluster };
-        assert_eq!(name.to_string().parse(), Ok(name));
+        assert_eq!(NodeName::parse(&name.to_string()), Some(name));
     }
     let wrong = [
         "",
@@ -147,7 +147,7 @@ fn only_canonical_names_are_accepted() {
         "node-1.node-2.cluster-7.redirector",
     ];
     for text in wrong {
-        assert!(text.parse::<NodeName>().is_err(), "{text}");
+        assert_eq!(NodeName::parse(text), None, "{text}");
     }
 }
 

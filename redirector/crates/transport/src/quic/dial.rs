@@ -126,16 +126,14 @@ async fn wait_until_accepted(shared: &Shared, peer: &Peer, connection: &Connecti
 
 /// Counts rejected certificates, and logs the failure. A peer that does not respond is logged at debug level only.
 fn report_failure(peer: &Peer, error: &DialError) {
-    let (is_refused, is_certificate_rejected) = match error {
-        DialError::Connection(ConnectionError::ApplicationClosed(close)) => {
-            let is_refused = close.error_code == code::NOT_A_MEMBER;
-            (is_refused, is_refused)
-        }
-        DialError::Connection(error) => (false, is_rejection(error)),
-        DialError::UnknownKey(_) => (false, true),
-        DialError::Connect(_) | DialError::Welcome(_) | DialError::NoCommonVersion | DialError::TimedOut => {
-            (false, false)
-        }
+    let is_refused = matches!(
+        error,
+        DialError::Connection(ConnectionError::ApplicationClosed(close)) if close.error_code == code::NOT_A_MEMBER
+    );
+    let is_certificate_rejected = match error {
+        DialError::Connection(error) => is_refused || is_rejection(error),
+        DialError::UnknownKey(_) => true,
+        _ => false,
     };
     let failure = match error {
         DialError::TimedOut | DialError::Connection(ConnectionError::TimedOut) => DialFailure::NoResponse,
@@ -156,15 +154,10 @@ fn report_failure(peer: &Peer, error: &DialError) {
         counters.rejected_certificates += u64::from(is_certificate_rejected);
     });
     let address = peer.address();
-    match error {
-        DialError::TimedOut | DialError::Connection(ConnectionError::TimedOut) => {
-            tracing::debug!(peer = name(peer.id), %address, "no response")
-        }
-        error => {
-            if let Some(suppressed) = peer.log_limiter.due() {
-                tracing::warn!(peer = name(peer.id), %address, %error, suppressed, "cannot connect");
-            }
-        }
+    if failure == DialFailure::NoResponse {
+        tracing::debug!(peer = name(peer.id), %address, "no response");
+    } else if let Some(suppressed) = peer.log_limiter.due() {
+        tracing::warn!(peer = name(peer.id), %address, %error, suppressed, "cannot connect");
     }
 }
 

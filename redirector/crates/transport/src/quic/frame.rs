@@ -115,7 +115,7 @@ pub(super) fn check_length(payload: &[u8]) -> Result<(), FrameError> {
 pub(super) fn header(channel: Channel, kind: Kind, payload: &[u8]) -> [u8; HEADER] {
     let mut bytes = [0; HEADER];
     bytes[..4].copy_from_slice(&MAGIC);
-    bytes[4..7].copy_from_slice(&[VERSION, channel.byte(), kind.byte()]);
+    bytes[4..7].copy_from_slice(&[VERSION, channel.byte(), kind as u8]);
     bytes[8..].copy_from_slice(&(payload.len() as u32).to_be_bytes());
     bytes
 }
@@ -135,13 +135,9 @@ impl Channel {
 }
 
 impl Kind {
-    fn byte(self) -> u8 {
-        self as u8
-    }
-
     fn from_byte(byte: u8) -> Option<Self> {
         [Self::OneWay, Self::Request, Self::Response, Self::Accepted, Self::GoAway]
             .into_iter()
-            .find(|kind| kind.byte() == byte)
+            .find(|kind| *kind as u8 == byte)
     }
 }

@@ -2,8 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -35,8 +33,6 @@ pub(super) struct Peer {
     /// Connection used for sending.
     current: watch::Sender<Option<Connection>>,
     pub(super) queues: [SendQueue; 3],
-    /// How many connections there were.
-    connections_made: AtomicU64,
     /// Changes of the connections of all peers.
     changes: watch::Sender<u64>,
     counters: Mutex<PeerCounters>,
@@ -62,7 +58,6 @@ impl Peer {
             connections: Mutex::default(),
             current: watch::Sender::new(None),
             queues,
-            connections_made: AtomicU64::new(0),
             changes,
             counters: Mutex::default(),
             log_limiter: LogLimiter::default(),
@@ -135,8 +130,11 @@ impl Peer {
         }
         let superseded = if self.dials_first() { connections.open.clone() } else { Vec::new() };
         connections.open.push(connection.clone());
-        self.connections_made.fetch_add(1, Relaxed);
-        self.count(|counters| (counters.refuses_this_node, counters.dial_failure) = (false, None));
+        self.count(|counters| {
+            counters.connections += 1;
+            counters.refuses_this_node = false;
+            counters.dial_failure = None;
+        });
         self.set_current(Some(connection.clone()));
         Some(superseded)
     }
@@ -173,14 +171,9 @@ impl Peer {
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    /// Ties tasks to the peer: they are aborted when it is removed.
-    pub(super) fn own_tasks(&self, tasks: impl IntoIterator<Item = AbortHandle>) {
-        let mut connections = self.connections.lock();
-        if connections.retired {
-            tasks.into_iter().for_each(|task| task.abort())
-        } else {
-            connections.tasks.extend(tasks)
-        }
+    /// Ties tasks to a new peer: they are aborted when it is removed.
+    pub(super) fn own_tasks(&self, tasks: Vec<AbortHandle>) {
+        self.connections.lock().tasks = tasks;
     }
 
     /// Closes all connections and aborts all tasks of a removed peer.
@@ -198,15 +191,14 @@ impl Peer {
 
     /// Returns how many connections there were.
     pub(super) fn connections_made(&self) -> u64 {
-        self.connections_made.load(Relaxed)
+        self.counters.lock().connections
     }
 
     pub(super) fn counters(&self) -> PeerCounters {
         let counters = self.counters.lock().clone();
-        let connections = self.connections_made();
         let version = self.connection().as_ref().and_then(negotiated_version);
         let has_no_common_version = counters.has_no_common_version && version.is_none();
-        PeerCounters { connected: self.is_connected(), version, has_no_common_version, connections, ..counters }
+        PeerCounters { connected: self.is_connected(), version, has_no_common_version, ..counters }
     }
 }
 

@@ -47,18 +47,14 @@ impl SupervisorCredentials {
         Ok(())
     }
 
-    fn configs(&self) -> Configs {
-        self.configs.read().clone()
-    }
-
     /// Returns the settings for a connection to a node, and the name in that node's certificate.
     pub fn client(&self, node: NodeId) -> (quinn::ClientConfig, String) {
-        (self.configs().client, NodeName { node, cluster: self.cluster }.to_string())
+        (self.configs.read().client.clone(), NodeName { node, cluster: self.cluster }.to_string())
     }
 
     /// Returns the settings for a connection from a node.
     pub fn server(&self) -> quinn::ServerConfig {
-        self.configs().server
+        self.configs.read().server.clone()
     }
 
     /// Returns the member at the other end of a connection.
