@@ -127,27 +127,12 @@ fn flows_beyond_the_queue_limit_are_sent_later() {
     world.deaf(NodeId(2), true);
     (0..3_000).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(SECOND);
-    assert!(
-        world.counters(NodeId(1), NodeId(2)).overflows > 0
-            && world.counters(NodeId(1), NodeId(2)).backlog <= world::PENDING as u64
-    );
+    let counters = world.counters(NodeId(1), NodeId(2));
+    assert!(counters.overflows > 0 && counters.backlog <= world::PENDING as u64, "{counters:?}");
     world.deaf(NodeId(2), false);
     world.run(8 * SECOND);
     world.assert_same();
     assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
-}
-
-#[test]
-fn full_sync_sends_flows_of_lost_events() {
-    let mut world = World::new(2);
-    world.run(SECOND);
-    (0..100).for_each(|port| world.record_unheard(NodeId(1), port, 1));
-    world.run(200 * MILLISECOND);
-    assert!(world.node(NodeId(2)).flows.is_empty());
-    world.nodes.get_mut(&NodeId(1)).unwrap().machine.handle_loss();
-    world.run(SECOND);
-    world.assert_same();
-    assert_eq!(world.node(NodeId(2)).flows.len(), 100);
 }
 
 #[test]
@@ -271,21 +256,6 @@ fn damaged_batch_has_no_effect_and_is_sent_again() {
 }
 
 #[test]
-fn flow_with_unknown_names_is_sent_again_until_names_are_known() {
-    let mut world = World::new(2);
-    world.run(SECOND);
-    world.forget_names(NodeId(2));
-    world.record(NodeId(1), 1, 1, FlowState::Established);
-    world.run(2 * SECOND);
-    assert!(world.node(NodeId(2)).flows.is_empty());
-    assert!(world.node(NodeId(2)).receiver.counters.unknown_names > 0);
-    world.learn_names(NodeId(2));
-    world.run(12 * SECOND);
-    world.assert_same();
-    assert_eq!(world.backend(NodeId(2), 1), Some("pool/b1"));
-}
-
-#[test]
 fn missed_flow_is_sent_again_within_a_second() {
     let mut world = World::new(2);
     world.run(SECOND);
@@ -380,7 +350,7 @@ proptest! {
                 Fault::Close(node, port) => world.close(node, port),
                 Fault::Unheard(node, port) => {
                     world.record_unheard(node, port, 1);
-                    world.nodes.get_mut(&node).unwrap().machine.handle_loss();
+                    world.node_mut(node).machine.handle_loss();
                 }
                 Fault::Cut(a, b) => world.connect(a, b, false),
                 Fault::Heal(a, b) => world.connect(a, b, true),

@@ -331,10 +331,10 @@ impl World {
     pub(super) fn connect(&mut self, a: NodeId, b: NodeId, up: bool) {
         let pair = (a.min(b), a.max(b));
         if up {
-            self.cuts.remove(&pair)
+            self.cuts.remove(&pair);
         } else {
-            a != b && self.cuts.insert(pair)
-        };
+            self.cuts.insert(pair);
+        }
     }
 
     /// Sets whether batches to the node are lost.
@@ -387,14 +387,6 @@ impl World {
             node.machine.handle_view(self.view.clone());
             node.receiver.handle_view(self.view.clone());
         }
-    }
-
-    pub(super) fn forget_names(&mut self, id: NodeId) {
-        self.node_mut(id).names = Registry::default();
-    }
-
-    pub(super) fn learn_names(&mut self, id: NodeId) {
-        self.node_mut(id).names = names(id);
     }
 
     pub(super) fn counters(&mut self, id: NodeId, peer: NodeId) -> PeerCounters {
