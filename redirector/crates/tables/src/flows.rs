@@ -59,8 +59,7 @@ impl Flow {
     /// gone.
     pub fn port_place(&self, hash_key: &HashKey, sources: &SnatSources, registry: &Registry) -> Option<u32> {
         let source = *sources.address_of(self.record.binding, self.v6)?;
-        let backend = registry.backends.get(&self.entry.backend())?;
-        let path = registry.paths.get(&backend.paths[0]).filter(|path| path.kind == kind::SNAT)?;
+        let path = registry.first_path(self.entry.backend()).filter(|path| path.kind == kind::SNAT)?;
         let tuple = &self.record.tuple;
         let key = ReplyKey {
             source,

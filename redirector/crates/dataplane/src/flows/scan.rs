@@ -92,7 +92,7 @@ impl ScanTask {
     #[must_use]
     pub fn following(self, last: &Self) -> Self {
         let end = |registry: &Registry, id: &u16| {
-            let path = registry.paths.get(&registry.backends.get(id)?.paths[0])?;
+            let path = registry.first_path(*id)?;
             (path.kind == kind::SNAT).then_some((path.remote, path.remote_port))
         };
         let has_moved = |id: &u16| end(&last.registry, id).is_some_and(|old| Some(old) != end(&self.registry, id));
@@ -144,8 +144,7 @@ impl ScanTask {
 
     /// Returns whether a flow's backend is in mode `snat`. A connection from before that mode has no binding, and is lost.
     fn has_source_nat(&self, flow: &Flow) -> bool {
-        let backend = self.registry.backends.get(&flow.entry.backend());
-        let path = backend.and_then(|backend| self.registry.paths.get(&backend.paths[0]));
+        let path = self.registry.first_path(flow.entry.backend());
         flow.record.binding.is_bound() || path.is_some_and(|path| path.kind == kind::SNAT)
     }
 

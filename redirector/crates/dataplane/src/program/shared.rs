@@ -53,7 +53,7 @@ impl ProgramSet {
         for path in tables.paths.values().filter(|path| path.is_translated()) {
             needed |= if path.kind == kind::SNAT { Self::SNAT } else { Self::NAT };
         }
-        for service in tables.services.values().chain(tables.ranges.values()) {
+        for service in tables.service_entries() {
             if service.tracking & tracking::SNAT != 0 {
                 needed |= Self::SNAT;
             }

@@ -74,6 +74,11 @@ impl Registry {
         Some((address.parse().ok()?, interface))
     }
 
+    /// Returns the preferred path of a backend, also of one that the configuration no longer has.
+    pub fn first_path(&self, backend: u16) -> Option<&Path> {
+        self.paths.get(&self.backends.get(&backend)?.paths[0])
+    }
+
     /// Returns whether a name has several ids. A changed path has two until no packet uses the old one.
     pub fn has_repeated_names(&self, kind: u32) -> bool {
         let names = self.names.range((kind, 0)..=(kind, u32::MAX)).count();

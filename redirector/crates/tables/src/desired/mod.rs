@@ -304,19 +304,12 @@ impl DesiredTables {
 
     /// Returns the VIPs, services, pools and interfaces that the configuration uses.
     fn used(&self) -> HashSet<NameKey> {
-        let ids = |kind, ids: Vec<u32>| ids.into_iter().map(move |id| NameKey { kind, id });
-        let services = self.services.values().chain(self.ranges.values()).map(|service| u32::from(service.id));
-        let interfaces = self
-            .interfaces
-            .iter()
-            .enumerate()
-            .filter(|(_, interface)| interface.ifindex != 0)
-            .map(|(at, _)| at as u32 + 1);
-        ids(name_kind::VIP, self.vips.values().map(|vip| vip.id).filter(|id| *id != 0).collect())
-            .chain(ids(name_kind::SERVICE, services.collect()))
-            .chain(ids(name_kind::POOL, self.pools.keys().map(|id| u32::from(*id)).collect()))
-            .chain(ids(name_kind::INTERFACE, interfaces.collect()))
-            .collect()
+        let vips = self.vips.values().filter(|vip| vip.id != 0).map(|vip| (name_kind::VIP, vip.id));
+        let services = self.service_entries().map(|service| (name_kind::SERVICE, u32::from(service.id)));
+        let pools = self.pools.keys().map(|id| (name_kind::POOL, u32::from(*id)));
+        let interfaces = (1..).zip(&self.interfaces).filter(|(_, interface)| interface.ifindex != 0);
+        let interfaces = interfaces.map(|(id, _)| (name_kind::INTERFACE, id));
+        vips.chain(services).chain(pools).chain(interfaces).map(|(kind, id)| NameKey { kind, id }).collect()
     }
 
     /// Returns the names that nothing uses any more. Those of backends, paths, next hops and nodes stay for now, since old

@@ -44,10 +44,8 @@ impl DesiredTables {
 
     /// Removes the sources whose backends are gone, or have another address or port.
     pub fn remove_unused_nat_sources(&mut self) {
-        let registry = &self.registry;
         self.nat_sources.retain(|key, source| {
-            let path = registry.backends.get(&source.backend).and_then(|backend| registry.paths.get(&backend.paths[0]));
-            path.is_some_and(|path| {
+            self.registry.first_path(source.backend).is_some_and(|path| {
                 let port = if path.remote_port == 0 { source.port } else { path.remote_port };
                 path.kind == kind::NAT && (path.remote, port) == (key.address, key.port)
             })

@@ -58,15 +58,20 @@ impl DesiredTables {
         pools.into_iter().filter(|pool| *pool != 0)
     }
 
+    /// Returns the entries of all services: one for each single port, and one for each prefix of a port range.
+    pub fn service_entries(&self) -> impl Iterator<Item = &Service> {
+        self.services.values().chain(self.ranges.values())
+    }
+
     /// Returns by which parts of a flow each service chooses backends, if not by all.
     pub fn hash_by(&self) -> HashMap<u16, u8> {
-        let services = self.services.values().chain(self.ranges.values()).map(|service| (service.id, service.hash_by));
+        let services = self.service_entries().map(|service| (service.id, service.hash_by));
         services.filter(|(_, by)| *by != hash_by::FLOW).collect()
     }
 
     /// Returns the services whose flows share slots, by id.
     pub fn services_with_shared_slots(&self) -> HashMap<u16, Service> {
-        let services = self.services.values().chain(self.ranges.values());
+        let services = self.service_entries();
         services.filter(|service| service.has(option::SHARED_SLOT)).map(|service| (service.id, *service)).collect()
     }
 
