@@ -361,3 +361,12 @@ fn source(links: &Links, interface: &str, remote: IpAddr) -> Result<IpAddr, Comp
         remote,
     })
 }
+
+/// Compiles the configuration of a test for a host that has 192.0.2.1 on eth0.
+#[cfg(test)]
+fn compile_text(text: &str) -> DesiredTables {
+    let config = redirector_config::parse("test", text).unwrap();
+    let addresses = vec![[192, 0, 2, 1].into()];
+    let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
+    compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap()
+}

@@ -397,8 +397,7 @@ mod tests {
 
     use super::*;
     use crate::desired::checks::Expected;
-    use crate::desired::ids::Registry;
-    use crate::desired::{HostInterface, compile};
+    use crate::desired::compile_text;
 
     /// Compiles a service with these keys. Its pool has a probe, whose `fall` the second backend overrides.
     fn tables(service: &str) -> DesiredTables {
@@ -416,10 +415,7 @@ mod tests {
                  {{ name = 'b2', address = '192.0.2.22', probe = {{ fall = 5 }} }},
              ]"
         );
-        let config = redirector_config::parse("test", &text).unwrap();
-        let addresses = vec![[192, 0, 2, 1].into()];
-        let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
-        compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap()
+        compile_text(&text)
     }
 
     fn checked(service: &str) -> Vec<(u16, Expected)> {

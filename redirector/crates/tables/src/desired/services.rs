@@ -238,8 +238,7 @@ fn port_prefixes(range: PortRange) -> Vec<(u16, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::desired::ids::Registry;
-    use crate::desired::{HostInterface, compile};
+    use crate::desired::compile_text;
 
     #[test]
     fn only_services_that_may_use_source_nat_get_its_options() {
@@ -260,10 +259,7 @@ mod tests {
                      {{ name = 'snat', mode = 'snat' }}, {{ name = 'backed', backup = 'snat' }}, {{ name = 'direct' }},
                  ]"
             );
-            let config = redirector_config::parse("test", &text).unwrap();
-            let addresses = vec![[192, 0, 2, 1].into()];
-            let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
-            let desired = compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap();
+            let desired = compile_text(&text);
             let options: Vec<u8> = desired.services.values().map(|service| service.options).collect();
             assert_eq!(options, [expected], "{keys}");
         }

@@ -53,8 +53,7 @@ impl DesiredTables {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::desired::ids::Registry;
-    use crate::desired::{HostInterface, compile};
+    use crate::desired::compile_text;
 
     const SITE: &str = "node = { name = 'n1' }
         interface = [{ name = 'eth0' }]
@@ -70,22 +69,15 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn tables(text: &str) -> DesiredTables {
-        let config = redirector_config::parse("test", text).unwrap();
-        let addresses = vec![ip("192.0.2.1")];
-        let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
-        compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap()
-    }
-
     #[test]
     #[should_panic(expected = "NoLocalClients")]
     fn backend_on_this_node_needs_local_clients() {
-        tables(&SITE.replace("'10.0.0.21', port = 8080, path = [{ next_hop = '192.0.2.254' }]", "'192.0.2.1'"));
+        compile_text(&SITE.replace("'10.0.0.21', port = 8080, path = [{ next_hop = '192.0.2.254' }]", "'192.0.2.1'"));
     }
 
     #[test]
     fn backend_behind_a_router_gets_packets_from_the_source_address() {
-        let desired = tables(SITE);
+        let desired = compile_text(SITE);
         let path = desired.paths.values().next().unwrap();
         assert_eq!((path.kind, path.remote, path.remote_port), (kind::SNAT, address(ip("10.0.0.21")), 8080u16.to_be()));
         assert_eq!(desired.neighbours[&path.neighbour].address, ip("192.0.2.254"));
@@ -99,7 +91,7 @@ mod tests {
     fn checks_fall_back_to_the_own_address_only_if_the_source_needs_a_holder() {
         let routed = SITE.replace("vip = [", "vip = [{ address = '192.0.2.101', advertise = 'route' }, ");
         for (text, fallback) in [(SITE, "192.0.2.1"), (&routed, "192.0.2.101")] {
-            let checks = tables(text).watched.values().next().unwrap().services.clone().unwrap();
+            let checks = compile_text(text).watched.values().next().unwrap().services.clone().unwrap();
             let (_, service) = checks.services[0];
             assert_eq!(checks.host.snat_source, Some(ip("192.0.2.101")));
             assert_eq!((service.vip, service.port, service.source), (ip("10.0.0.21"), 8080, ip(fallback)));
