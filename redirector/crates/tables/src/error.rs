@@ -5,21 +5,18 @@ use std::path::PathBuf;
 
 /// A pinned map is missing or cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages show what each field is")]
+#[expect(missing_docs, reason = "the messages say it")]
 pub enum MapsError {
-    /// The directory has no data plane.
     #[error("no data plane is loaded at {directory}: run `systemctl start redirector` or `redirector load`")]
     NotLoaded { directory: PathBuf },
     /// The map cannot be opened, or has another layout.
     #[error("cannot open map {name} in {directory}")]
     Open { directory: PathBuf, name: &'static str, source: Box<dyn Error + Send + Sync> },
-    /// The map cannot be read or written.
     #[error("map {name} cannot be {doing}")]
     Use { name: &'static str, doing: &'static str, source: Box<dyn Error + Send + Sync> },
     /// A system call that the BPF library does not offer failed.
     #[error("map {name} cannot be {doing}")]
     System { name: &'static str, doing: &'static str, source: std::io::Error },
-    /// The map is too small.
     #[error("{needed} {what} are configured, but the data plane was loaded for {size}; see `[map_sizes]`")]
     Full { what: &'static str, needed: usize, size: usize },
     /// A flow table has grown too often, or its generations would be too large together.

@@ -11,47 +11,36 @@ use redirector_ebpf::abi::ABI_VERSION;
 
 /// The data plane cannot be loaded, attached or adopted.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages show what each field is")]
+#[expect(missing_docs, reason = "the messages say it")]
 pub enum LoadError {
-    /// The pins belong to another version.
     #[error(
         "{path} holds the data plane of another version of redirector ({found}, this one is v{ABI_VERSION}): use that \
          version, or stop its forwarding with `redirector unload --pins {parent}` and start again"
     )]
     OtherVersion { path: PathBuf, parent: String, found: String },
-    /// A directory cannot be created, read or removed.
     #[error("{doing} {path} failed{}", hint(source))]
     Directory { doing: &'static str, path: PathBuf, source: io::Error },
     /// Another user has made a directory of the pins, or can write to it.
     #[error("another user can replace the pins in {path}: remove it if it is not yours, and run `chmod 700 {shared}`")]
     Exposed { path: PathBuf, shared: PathBuf },
-    /// The BPF object cannot be loaded.
     #[error("cannot load the BPF object")]
     Object(#[from] EbpfError),
-    /// A pinned map cannot be used.
     #[error("cannot use the pinned map {path}; `redirector unload` removes all pins")]
     Pinned { path: PathBuf, source: MapError },
-    /// The kernel's verifier rejected a program.
     #[error("Linux {kernel} rejects the BPF program `{program}` ({reason}). Verifier log:\n{log}")]
     Rejected { program: &'static str, kernel: String, log: String, reason: io::Error },
-    /// A program could not be loaded for another reason.
     #[error("cannot load the BPF program `{program}`")]
     Program { program: &'static str, source: ProgramError },
-    /// The timer cannot be started.
     #[error("cannot start the timer for failure detection: {reason}")]
     Timer { reason: String },
-    /// The program that tests interfaces cannot be loaded.
     #[error("cannot load the program that tests whether interfaces support XDP")]
     Passing(#[source] io::Error),
-    /// The program cannot be attached.
     #[error("cannot attach to {interface} in {mode} mode: {reason}; {fix}")]
     Attach { interface: String, mode: Mode, reason: io::Error, fix: String },
-    /// Interfaces with different XDP modes cannot redirect to each other.
     #[error(
         "{native} uses native XDP and {generic} generic: packets redirected from {native} to {generic} are lost; {fix}"
     )]
     MixedModes { native: String, generic: String, fix: &'static str },
-    /// A BPF link cannot be pinned or opened.
     #[error("cannot use the pinned link {path}: {reason}")]
     Link { path: PathBuf, reason: io::Error },
 }

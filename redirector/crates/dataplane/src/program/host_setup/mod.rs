@@ -38,21 +38,18 @@ use self::undo_log::{key_of, open_undo_log};
 
 /// The host cannot be prepared for a VIP.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages show what each field is")]
+#[expect(missing_docs, reason = "the messages say it")]
 pub enum HostSetupError {
     /// An address, a route, a multicast group or the filter cannot be changed.
     #[error("cannot set up the kernel for the VIPs")]
     Netlink(#[from] netlink::Error),
-    /// A setting cannot be read or written.
     #[error("cannot set {path} to {value}: set it yourself, or let the agent write it")]
     Setting { path: PathBuf, value: u32, source: io::Error },
     /// An end of the veth pair for local clients cannot be configured.
     #[error("cannot change the offloads or sysctls of {name}")]
     Veth { name: String, source: io::Error },
-    /// A VIP of a backend is one that this host's agent has added.
     #[error("the agent of this node manages {0} on lo: a backend on a node needs no preparation")]
     ManagedByAgent(Prefix),
-    /// The pinned map cannot be used.
     #[error("cannot save the original settings of this host")]
     Record(#[from] MapError),
 }
