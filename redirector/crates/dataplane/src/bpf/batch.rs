@@ -10,6 +10,7 @@ use std::path::Path as FilePath;
 use aya::Pod;
 use aya::maps::{MapData, MapError};
 use aya::util::nr_cpus;
+use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_ARRAY;
 use redirector_base::bpf::bpf;
 use redirector_tables::error::MapsError;
 
@@ -160,10 +161,9 @@ pub struct Counters<V> {
 const COUNTERS_AT_ONCE: u32 = 1024;
 
 impl<V: Pod> Counters<V> {
-    const ALIGNED: () = assert!(size_of::<V>().is_multiple_of(8), "the kernel would pad each value");
-
     /// Opens the pinned map of that name.
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
+        const { assert!(size_of::<V>().is_multiple_of(8), "the kernel would pad each value") };
         let error =
             |source: MapError| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) };
         let map = MapData::from_pin(directory.join(name)).map_err(error)?;
@@ -187,7 +187,6 @@ impl<V: Pod> Counters<V> {
     /// # Errors
     /// As [`Self::sums`].
     pub fn for_each(&self, mut visit: impl FnMut(usize, &[V])) -> Result<(), MapsError> {
-        let () = Self::ALIGNED;
         let Self { map, name, count, cpus, .. } = self;
         let mut values: Vec<V> = Vec::new();
         values.resize_with((*count).min(COUNTERS_AT_ONCE) as usize * cpus, zeroed);
@@ -208,7 +207,6 @@ impl<V: Pod> Counters<V> {
     /// # Errors
     /// [`MapsError::System`] if the kernel rejects the update.
     pub fn set(&self, index: u32, value: impl Fn(usize) -> V) -> Result<(), MapsError> {
-        let () = Self::ALIGNED;
         update(&self.map, &[index], &(0..self.cpus).map(value).collect::<Vec<_>>(), self.name)
     }
 
@@ -244,14 +242,9 @@ fn create_array<V: Pod>(values: &[V], name: &'static str, flags: u32) -> Result<
 }
 
 pub(super) fn zeroed_array<V>(count: usize, name: &'static str, flags: u32) -> Result<MapData, MapsError> {
-    const BPF_MAP_TYPE_ARRAY: u32 = 2;
-    let shape = aya_obj::Map::new_from_params(
-        BPF_MAP_TYPE_ARRAY,
-        size_of::<u32>() as u32,
-        size_of::<V>() as u32,
-        count as u32,
-        flags,
-    );
+    let key = size_of::<u32>() as u32;
+    let value = size_of::<V>() as u32;
+    let shape = aya_obj::Map::new_from_params(BPF_MAP_TYPE_ARRAY as u32, key, value, count as u32, flags);
     MapData::create(shape, name, None).map_err(super::pinned::written(name))
 }
 

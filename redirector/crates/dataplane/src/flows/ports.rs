@@ -3,10 +3,9 @@
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::flow::{FlowState, Timestamp};
 use redirector_ebpf::tables::snat::{
-    BOOT_RANGES, Binding, Claim, ClaimState, Phase, PortClaims, PortRange, PortShare, REST_S, ReplyKey,
-    SequenceNumbers, SnatSources,
+    BOOT_RANGES, Binding, Claim, ClaimState, PORT_TABLE_SIZE, Phase, Places, PortClaims, PortRange, PortShare, REST_S,
+    ReplyKey, SequenceNumbers, SnatSources,
 };
-use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, Places};
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
 use redirector_tables::flows::Flow;
 

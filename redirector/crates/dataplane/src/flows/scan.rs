@@ -316,10 +316,9 @@ impl FlowScan {
             scan.is_counted[usize::from(backend)] = true;
             scan.result.drains.served.insert(BackendId(backend), 0);
             // So far, only Maglev entries have marked backends as used.
-            scan.result
-                .drains
-                .in_maglev_tables
-                .extend(scan.is_used[usize::from(backend)].then_some(BackendId(backend)));
+            if scan.is_used[usize::from(backend)] {
+                scan.result.drains.in_maglev_tables.insert(BackendId(backend));
+            }
         }
         Ok(scan)
     }

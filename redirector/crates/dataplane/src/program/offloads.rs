@@ -51,12 +51,8 @@ pub struct Restored {
 /// Returns the offloads of an interface that are on. Unreadable ones count as off.
 pub(super) fn active(interface: &str) -> Bits {
     let Ok(features) = Ethtool::open(interface).and_then(|ethtool| ethtool.features()) else { return 0 };
-    select(|name| features.is_on(name) == Some(true))
-}
-
-fn select(is_on: impl Fn(&str) -> bool) -> Bits {
-    let bits = OFFLOADS.iter().enumerate().filter(|(_, (name, _))| is_on(name)).map(|(bit, _)| 1 << bit);
-    bits.sum()
+    let active = OFFLOADS.iter().enumerate().filter(|(_, (name, _))| features.is_on(name) == Some(true));
+    active.map(|(bit, _)| 1 << bit).sum()
 }
 
 /// Switches offloads of an interface on or off. Returns those that changed.

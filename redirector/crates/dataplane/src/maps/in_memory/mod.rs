@@ -11,13 +11,11 @@ use std::sync::Arc;
 pub use frame::MemoryFrame;
 use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::packet::Packet;
-use redirector_ebpf::packet::{Address, Frame, Tuple};
-use redirector_ebpf::pipeline::fast_path;
+use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, established, hash_fallback, headless, mark, nat,
-    neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service, slow_path, snat,
+    PacketContext, admission, backend_search, canary, client_sequence, established, fast_path, hash_fallback, headless,
+    mark, nat, neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service, slow_path, snat,
     transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
@@ -40,6 +38,7 @@ use redirector_ebpf::tables::{
     ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
 use redirector_policy::backend::{BackendId, ServiceId};
+use redirector_policy::maglev::{self, migration};
 use redirector_tables::address::ip;
 use redirector_tables::committed::{ClusterTables, MaglevChange};
 use redirector_tables::desired::DesiredTables;
@@ -159,14 +158,10 @@ impl MemoryTables {
         };
         tables.local_status.synced_at.store(LocalStatus::SYNCED_LONG_AGO);
         for (&id, pool) in tables.desired.pools.iter() {
-            let maglev_entries = redirector_policy::maglev::migration::fresh(&redirector_policy::maglev::build(
-                &pool.members,
-                pool.maglev_entries,
-            ));
-            tables
-                .pools
-                .insert(id, Pool { table: id * 2, maglev_entries: maglev_entries.len() as u32, ..Pool::default() });
-            tables.tables.insert(id * 2, maglev_entries);
+            let table = id * 2;
+            let entries = migration::fresh(&maglev::build(&pool.members, pool.maglev_entries));
+            tables.pools.insert(id, Pool { table, maglev_entries: entries.len() as u32, ..Pool::default() });
+            tables.tables.insert(table, entries);
         }
         tables
     }
@@ -545,11 +540,8 @@ impl Subprograms for MemoryTables {
     }
 
     fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict> {
-        fast_path::snat::request(
-            frame,
-            self,
-            &mut PacketContext { service: Some(*service), ..PacketContext::default() },
-        )
+        let mut context = PacketContext { service: Some(*service), ..PacketContext::default() };
+        fast_path::snat::request(frame, self, &mut context)
     }
 
     fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict> {
@@ -622,11 +614,8 @@ impl ClusterTables for MemoryTables {
     }
 
     fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
-        Ok(if pool.maglev_entries == 0 {
-            Vec::new()
-        } else {
-            self.tables.get(&pool.table).cloned().unwrap_or_default()
-        })
+        let table = self.tables.get(&pool.table).filter(|_| pool.maglev_entries != 0);
+        Ok(table.cloned().unwrap_or_default())
     }
 
     fn set_maglev_entries(&mut self, changes: &[MaglevChange]) -> Result<(), MapsError> {

@@ -19,7 +19,7 @@ const PROTOCOL_LOCAL: u8 = 202;
 /// Protocol number of floating VIPs that this node holds.
 const PROTOCOL_FLOATING: u8 = 203;
 
-/// Protocol number of VIPs of `apply_sysctls-backend`. They outlive `unload`.
+/// Protocol number of VIPs of `prepare-backend`. They outlive `unload`.
 pub(super) const PROTOCOL_BACKEND: u8 = 204;
 
 /// Lets the kernel accept exactly these VIPs for backends on this node. `directory` has the pins.
