@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::{Hello, KEEPALIVE, Replica, Reply, Welcome, transport};
+use super::{Contents, Hello, KEEPALIVE, Replica, Reply, transport};
 use crate::network::{self, HANDSHAKE_TIMEOUT};
 use crate::stream::Epoch;
 use crate::stream::frame::Frame;
@@ -66,9 +66,9 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
     let connection = network::dial(&endpoint, credentials, (node, address), transport()).await?;
     let (mut send, mut receive) = connection.open_bi().await?;
     Frame::encode(&Hello::Follow { token, copy: replica.copy }).write(0, &mut send).await?;
-    let welcome = timeout(HANDSHAKE_TIMEOUT, Frame::read(&mut receive)).await??.1.decode()?;
+    let contents = timeout(HANDSHAKE_TIMEOUT, Frame::read(&mut receive)).await??.1.decode()?;
     let shared = replica.clone();
-    let summary = spawn_blocking(move || accept(&shared, &welcome)).await??;
+    let summary = spawn_blocking(move || accept(&shared, contents)).await??;
     Frame::encode(&summary).write(0, &mut send).await?;
 
     let (frames, waiting) = mpsc::channel(QUEUE_LENGTH);
@@ -87,8 +87,8 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
 }
 
 /// Checks that this host may become a copy of the active instance. Returns the summary of its files.
-fn accept(replica: &Replica, welcome: &Welcome) -> io::Result<Summary> {
-    if welcome.contents != replica.contents() {
+fn accept(replica: &Replica, contents: Contents) -> io::Result<Summary> {
+    if contents != replica.contents() {
         return Err(io::Error::other("start both supervisors with the same --checkpoints and --directory"));
     }
     Ok(replica.files.as_ref().map(|files| files.summary()).unwrap_or_default())
@@ -117,9 +117,8 @@ async fn reply(
     let mut batch = Vec::new();
     let mut synced_at = None;
     loop {
-        Frame::encode(&Reply::Acknowledge { is_eligible: replica.is_eligible.load(Relaxed) })
-            .write(last, stream)
-            .await?;
+        let is_eligible = replica.is_eligible.load(Relaxed);
+        Frame::encode(&Reply::Acknowledge { is_eligible }).write(last, stream).await?;
         if timeout(KEEPALIVE, applied.recv_many(&mut batch, usize::MAX)).await == Ok(0) {
             return Err(io::Error::other("a change has failed"));
         }

@@ -49,7 +49,8 @@ pub(crate) struct Replica {
     pub(crate) wake_supervisor: Notify,
 }
 
-/// What an instance replicates. All instances of a group must agree.
+/// What an instance replicates. All instances of a group must agree. The holder of the fencing token welcomes a standby
+/// with it, and any other instance closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Contents {
     has_checkpoints: bool,
@@ -80,12 +81,6 @@ enum Hello {
     Follow { token: Token, copy: CopyId },
     /// From a host with damaged files.
     Repair,
-}
-
-/// The response of that holder. Any other instance closes the connection.
-#[derive(Debug, Serialize, Deserialize)]
-struct Welcome {
-    contents: Contents,
 }
 
 /// The frames of a standby after its summary. The frame's number is that of the last change that it has applied.

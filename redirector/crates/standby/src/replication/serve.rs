@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use super::{Hello, KEEPALIVE, Replica, Reply, Welcome, repair, transport};
+use super::{Hello, KEEPALIVE, Replica, Reply, repair, transport};
 use crate::files::resync::Listed;
 use crate::network::HANDSHAKE_TIMEOUT;
 use crate::stream::frame::Frame;
@@ -99,7 +99,7 @@ async fn serve_standby(mut peer: Peer, token: Token, copy: CopyId, replica: &Arc
     let source = replica.writer.source().ok().filter(|source| source.token == token);
     let source = source.ok_or_else(|| io::Error::other("it wants another holder"))?;
     let (send, receive) = &mut peer.streams;
-    Frame::encode(&Welcome { contents: replica.contents() }).write(0, send).await?;
+    Frame::encode(&replica.contents()).write(0, send).await?;
     let summary = timeout(2 * HANDSHAKE_TIMEOUT, Frame::read(receive)).await??.1.decode()?;
 
     let node = name(peer.node);
