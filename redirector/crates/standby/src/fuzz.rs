@@ -42,20 +42,17 @@ pub fn fuzz(storage: &Path, mut bytes: &[u8]) {
 mod tests {
     use std::fs;
 
-    use redirector_policy::lease::{Origin, Position, Token};
+    use redirector_policy::lease::{Position, Token};
 
     use super::*;
-    use crate::files::entry::{Attributes, Entry, EntryKind};
-    use crate::files::store::{Store, files_in};
+    use crate::files::entry::{Attributes, EntryKind};
+    use crate::files::store::files_in;
+    use crate::files::store::tests::{begun, create, write};
     use crate::stream::operation::{FileChange, Section, SyncTarget};
 
     /// Returns a stream with each kind of operation, and with attempts to leave the directory.
     fn stream() -> Vec<u8> {
-        let create =
-            |path: &str, kind| FileChange::Create(Entry { path: path.into(), kind, attributes: Attributes::default() });
-        let storage = tempfile::tempdir().unwrap();
-        let mut active = Store::load(storage.path()).unwrap();
-        active.begin_generation(Token(1), Origin::Recovered).unwrap();
+        let (_storage, mut active) = begun();
         let mut listing = active.listing(&Vec::new());
         // Most mutations would hit the numbers of the buckets.
         listing.buckets.retain(|bucket| *bucket < 4);
@@ -72,18 +69,8 @@ mod tests {
             Operation::File(create("up", EntryKind::Symlink("../..".into()))),
             Operation::File(create("up/a", EntryKind::File)),
             Operation::File(create("../../a", EntryKind::File)),
-            Operation::File(FileChange::Write {
-                path: "d/a".into(),
-                offset: 0,
-                data: b"text".to_vec(),
-                modified: (1, 0),
-            }),
-            Operation::File(FileChange::Write {
-                path: "d/a".into(),
-                offset: u64::MAX - 1,
-                data: vec![1],
-                modified: (1, 0),
-            }),
+            Operation::File(write("d/a", 0, b"text")),
+            Operation::File(write("d/a", u64::MAX - 1, &[1])),
             Operation::File(FileChange::Set {
                 path: "d/a".into(),
                 attributes: Attributes { size: Some(2), ..Attributes::default() },

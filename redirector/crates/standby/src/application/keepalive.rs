@@ -221,12 +221,8 @@ mod tests {
             (b"\xff\x00\n", true),
         ] {
             client.write_all(payload).unwrap();
-            assert_eq!(
-                (keepalives.poll(), keepalives.poll()),
-                (has_line, false),
-                "{:?}",
-                String::from_utf8_lossy(payload)
-            );
+            let text = String::from_utf8_lossy(payload);
+            assert_eq!((keepalives.poll(), keepalives.poll()), (has_line, false), "{text:?}");
         }
         client.write_all(b"the last words").unwrap();
         assert!(!keepalives.poll());

@@ -31,7 +31,7 @@ mod room;
 mod set_aside;
 mod skipped;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod unverified;
 
 use std::collections::BTreeMap;

@@ -13,18 +13,18 @@ use crate::files::entry::EntryKind;
 use crate::stream::operation::SyncTarget;
 
 /// Returns the store of a first holder.
-pub(super) fn begun() -> (TempDir, Store) {
+pub(crate) fn begun() -> (TempDir, Store) {
     let storage = tempfile::tempdir().unwrap();
     let mut store = Store::load(storage.path()).unwrap();
     store.begin_generation(Token(1), Origin::Recovered).unwrap();
     (storage, store)
 }
 
-pub(super) fn create(path: &str, kind: EntryKind) -> FileChange {
+pub(crate) fn create(path: &str, kind: EntryKind) -> FileChange {
     FileChange::Create(Entry { path: path.into(), kind, attributes: Attributes::default() })
 }
 
-pub(super) fn write(path: &str, offset: u64, data: &[u8]) -> FileChange {
+pub(crate) fn write(path: &str, offset: u64, data: &[u8]) -> FileChange {
     FileChange::Write { path: path.into(), offset, data: data.to_vec(), modified: (1, 0) }
 }
 
