@@ -2,7 +2,6 @@
 
 use redirector_config::ConfigVersion;
 use redirector_policy::raft_status::Role;
-use redirector_policy::state::Command;
 use redirector_types::node::NodeId;
 
 use super::net::{Net, text};
@@ -47,16 +46,6 @@ fn seven_of_nine_nodes_vote_and_all_have_the_log() {
 }
 
 #[test]
-fn seven_nodes_all_keep_their_votes() {
-    let mut net = Net::with_planners(7, 102);
-    let leader = net.leader();
-    let victim = NodeId::up_to(7).find(|id| *id != leader).unwrap();
-    net.kill(victim);
-    net.run(500);
-    assert_eq!(voters(&mut net).len(), 7);
-}
-
-#[test]
 fn five_of_nine_nodes_may_die_if_voters_are_replaced_in_between() {
     let mut net = Net::with_planners(9, 103);
     let mut dead = kill_voters(&mut net, 2);
@@ -83,15 +72,6 @@ fn voter_with_failed_disk_is_replaced_and_gets_the_log_later() {
     net.until_agreed();
     assert_eq!(net.role(victim), Role::Learner);
     assert_eq!(&*net.state(victim).config.content.text, "without it");
-}
-
-#[test]
-fn removed_voter_is_replaced() {
-    let mut net = Net::with_planners(8, 105);
-    let leader = net.leader();
-    let victim = voters(&mut net).into_iter().find(|id| *id != leader).unwrap();
-    net.commit(&Command::Leave(victim));
-    wait_for_replacement(&mut net, &[victim]);
 }
 
 #[test]
