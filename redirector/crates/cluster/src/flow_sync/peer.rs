@@ -85,7 +85,6 @@ pub(super) struct SyncStatus {
 pub(super) struct InFlightBatch {
     pub(super) sequence: u64,
     pub(super) flows: Vec<(Pending, PeerCopy)>,
-
     pub(super) sync_status: SyncStatus,
 }
 

@@ -80,10 +80,8 @@ impl FlowSender {
             }
         }
         // Cleaning keeps pace with the scan of the flow table.
-        self.collect_garbage_until(
-            (u128::from(self.scan_cursor) * ReplicatedFlows::PARTS as u128 / u128::from(flows.places().max(1)))
-                as usize,
-        );
+        let part = u128::from(self.scan_cursor) * ReplicatedFlows::PARTS as u128 / u128::from(flows.places().max(1));
+        self.collect_garbage_until(part as usize);
     }
 
     /// Continues the refresh round up to this position.

@@ -52,6 +52,7 @@ use rest::Rest;
 use rng::SeededRng;
 use running::Running;
 pub use status::Counters;
+use unsafe_recover::SurveyResponse;
 
 use super::log::disk::Disk;
 use super::log::{Damage, Identity, Log, OpenError};
@@ -106,8 +107,8 @@ struct NodeCommon {
     reported_rivals: BTreeSet<NodeId>,
     /// The node to fetch the committed state from, and the number of attempts left.
     refetch: Option<(NodeId, u32)>,
-    /// Nodes that responded to a survey: term and index of their last entry, and the tick of the response.
-    surveyed: BTreeMap<NodeId, ((u64, u64), u64)>,
+    /// The members that have responded to the last survey.
+    surveyed: BTreeMap<NodeId, SurveyResponse>,
     /// Peers reported for a newer format: the format, and the tick of the report.
     newer: BTreeMap<NodeId, (u8, u64)>,
 }
@@ -221,14 +222,13 @@ impl<D: Disk> RaftNode<D> {
                 self.handle_hello(from, versions, candidate);
             }
             (Body::Survey, Phase::Running(running)) => {
-                let disk = running.log().identity.disk;
                 let (term, last) = running.end_of_log();
-                self.own.send(from, disk, Body::Surveyed { term, last });
+                self.own.send(from, running.log().identity.disk, Body::Surveyed { term, last });
             }
             (Body::Surveyed { term, last }, _) => {
                 // A member that has lost its disk has no vote.
                 if self.own.is_disk_of(from, envelope.disk) {
-                    self.own.surveyed.insert(from, ((term, last), tick));
+                    self.own.surveyed.insert(from, SurveyResponse { end_of_log: (term, last), tick });
                 }
             }
             // A node of another cluster cannot remove a member of this one.

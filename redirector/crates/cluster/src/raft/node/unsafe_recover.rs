@@ -16,7 +16,7 @@ use redirector_policy::state::{ClusterState, LogIndex};
 use redirector_types::node::NodeId;
 
 use super::commit::replay_entry;
-use super::{Action, Damage, Event, Identity, Phase, RaftNode, RecoverError};
+use super::{Action, Damage, Event, Identity, NodeCommon, Phase, RaftNode, RecoverError};
 use crate::raft::log::disk::Disk;
 use crate::raft::message::{Body, Snapshot, raft_id};
 
@@ -26,6 +26,13 @@ const SURVEY_VALID_TICKS: u64 = 100;
 /// The log continues this many indexes later. So versions still only grow, even if the lost nodes committed more
 /// entries.
 const INDEX_GAP: u64 = 1 << 20;
+
+pub(super) struct SurveyResponse {
+    /// Term and index of the member's last entry.
+    pub(super) end_of_log: (u64, u64),
+    /// When the response arrived.
+    pub(super) tick: u64,
+}
 
 impl<D: Disk> RaftNode<D> {
     /// Asks all members whether they are reachable and how long their logs are. The responses arrive as messages.
@@ -83,8 +90,9 @@ impl<D: Disk> RaftNode<D> {
         if let Some(&id) = lost.iter().find(|id| !state.members.contains_key(id)) {
             return Err(RecoverError::Unknown(id));
         }
+        let NodeCommon { surveyed, tick, .. } = &self.own;
         let is_fresh =
-            |id: &NodeId| self.own.surveyed.get(id).is_some_and(|(_, at)| self.own.tick - at <= SURVEY_VALID_TICKS);
+            |id: &NodeId| surveyed.get(id).is_some_and(|response| tick - response.tick <= SURVEY_VALID_TICKS);
         let voters: Vec<NodeId> = state.voters().collect();
         let reachable: Vec<NodeId> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
         // A quorum can remove members without any loss.
@@ -102,11 +110,11 @@ impl<D: Disk> RaftNode<D> {
         }
         let own = running.end_of_log();
         // Recovery from a shorter log would drop committed changes.
-        if let Some(id) = others().find(|id| self.own.surveyed[id].0 > own) {
+        if let Some(id) = others().find(|id| surveyed[id].end_of_log > own) {
             return Err(RecoverError::Ahead(id));
         }
         // Two operators may run it on two nodes at the same time.
-        let is_first = |id: &NodeId| *id < me && !state.members[id].is_witness() && self.own.surveyed[id].0 == own;
+        let is_first = |id: &NodeId| *id < me && !state.members[id].is_witness() && surveyed[id].end_of_log == own;
         if let Some(id) = others().find(is_first) {
             return Err(RecoverError::Same(id));
         }
