@@ -3,14 +3,13 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{Parseable as _, ParseableParametrized as _, parse_u16, parse_u16_be};
-use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkMessage, LinkXdp};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use redirector_types::net::interface::{Attached, AttachedMode, Interface};
 
 use super::Error;
-use super::address::{SUBNET_PROTOCOL, address, protocol};
+use super::address::{SUBNET_PROTOCOL, address, list_addresses, protocol};
 use super::connection::{Connection, query_blocking};
 use super::wire::{self, Message, Request};
 
@@ -25,8 +24,7 @@ pub async fn interfaces() -> Result<Vec<Interface>, Error> {
     links.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
     let links = Request::dump("list interfaces", RouteNetlinkMessage::GetLink(links));
     let mut interfaces = connection.query(links, link).await?;
-    let addresses = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
-    for (index, address, length) in connection.query(addresses, own_address).await? {
+    for (index, address, length) in connection.query(list_addresses(), own_address).await? {
         if let Some(interface) = interfaces.iter_mut().find(|interface| interface.index == index) {
             interface.addresses.push((address, length));
         }
@@ -39,10 +37,7 @@ pub async fn interfaces() -> Result<Vec<Interface>, Error> {
 /// # Errors
 /// As [`interfaces`].
 pub fn addresses() -> Result<Vec<(u32, IpAddr, u8)>, Error> {
-    query_blocking(
-        &Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default())),
-        address,
-    )
+    query_blocking(&list_addresses(), address)
 }
 
 /// Returns the interface of this name.

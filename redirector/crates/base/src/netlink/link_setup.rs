@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType};
 
 use super::Error;
+use super::address::{address_message, full_length};
 use super::connection::execute;
 use super::wire::{self, Request};
 
@@ -35,13 +36,9 @@ pub(super) fn start_request(index: u32, mtu: u32) -> Request {
 /// The netlink socket fails, or the kernel rejects the address or the route. If only the route fails, the address
 /// stays.
 pub async fn add_address(index: u32, address: IpAddr) -> Result<(), Error> {
-    let mut own = AddressMessage::default();
-    own.header.family = wire::family(address);
-    own.header.prefix_len = if address.is_ipv4() { 32 } else { 128 };
+    let mut own = address_message(index, address, full_length(address));
     // Skip duplicate address detection, so that the address is usable at once.
     own.header.flags = AddressHeaderFlags::Nodad;
-    own.header.index = index;
-    own.attributes.push(AddressAttribute::Local(address));
     execute(Request::put("add an address", RouteNetlinkMessage::NewAddress(own))).await?;
 
     let mut route = RouteMessage::default();

@@ -11,7 +11,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, Addres
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 
 use super::Error;
-use super::address::{IFA_PROTO, address, protocol};
+use super::address::{IFA_PROTO, address, address_message, full_length, list_addresses, protocol};
 use super::connection::{delete_if_present, execute_blocking, query_blocking};
 use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
@@ -84,12 +84,8 @@ impl LocalPrefix {
     }
 
     pub(super) fn as_address(&self) -> AddressMessage {
-        let mut message = AddressMessage::default();
-        message.header.family = wire::family(self.address);
-        message.header.prefix_len = self.length;
+        let mut message = address_message(LOOPBACK, self.address, self.length);
         message.header.flags = AddressHeaderFlags::Nodad;
-        message.header.index = LOOPBACK;
-        message.attributes.push(AddressAttribute::Local(self.address));
         message.attributes.push(AddressAttribute::Other(DefaultNla::new(IFA_PROTO, vec![self.protocol])));
         message
     }
@@ -121,17 +117,12 @@ pub(super) fn deprecated() -> AddressAttribute {
     AddressAttribute::CacheInfo(lifetimes)
 }
 
-fn full_length(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
-}
-
 /// Returns the addresses on `lo`, each as a single address.
 ///
 /// # Errors
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
-    let request = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
-    query_blocking(&request, |message| {
+    query_blocking(&list_addresses(), |message| {
         let (_, address, _) = address(message).filter(|(index, ..)| *index == LOOPBACK)?;
         let protocol = protocol(message).unwrap_or(0);
         Some(LocalPrefix { address, length: full_length(address), protocol, is_route: false })

@@ -8,6 +8,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use redirector_types::net::route::{Destination, KernelRoute};
 
 use super::Error;
+use super::address::full_length;
 use super::connection::Connection;
 use super::wire::{self, Message, Request};
 
@@ -38,7 +39,7 @@ pub async fn look_up_routes(destinations: &[Destination]) -> Result<Vec<Option<K
 fn request(&Destination { address, interface }: &Destination) -> Request {
     let mut route = RouteMessage::default();
     route.header.address_family = wire::family(address);
-    route.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
+    route.header.destination_prefix_length = full_length(address);
     route.attributes.push(RouteAttribute::Destination(address.into()));
     route.attributes.extend(interface.map(RouteAttribute::Oif));
     Request::new("look up a route", RouteNetlinkMessage::GetRoute(route))

@@ -9,7 +9,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::AddressMessage;
 
 use super::Error;
-use super::address::{SUBNET_PROTOCOL, address, protocol};
+use super::address::{SUBNET_PROTOCOL, address, list_addresses, protocol};
 use super::connection::{delete_if_present, execute_blocking, query_blocking};
 use super::loopback::{self, LocalPrefix};
 use super::wire::Request;
@@ -72,8 +72,7 @@ pub struct Addresses {
 /// # Errors
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn addresses() -> Result<Addresses, Error> {
-    let request = Request::dump("list addresses", RouteNetlinkMessage::GetAddress(AddressMessage::default()));
-    let all = query_blocking(&request, |message| Some((address(message)?, protocol(message))))?;
+    let all = query_blocking(&list_addresses(), |message| Some((address(message)?, protocol(message))))?;
     let mut addresses = Addresses::default();
     for ((index, address, length), protocol) in all {
         let list = if protocol == Some(SUBNET_PROTOCOL) { &mut addresses.vips } else { &mut addresses.others };

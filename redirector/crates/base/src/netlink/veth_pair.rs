@@ -4,9 +4,10 @@ use std::net::Ipv4Addr;
 
 use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
+use netlink_packet_route::address::AddressScope;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 
+use super::address::address_message;
 use super::connection::{delete_if_present, execute_blocking};
 use super::wire::{self, Request};
 use super::{Error, interface};
@@ -41,12 +42,8 @@ pub fn bring_up_end(index: u32, mtu: u32, address: Ipv4Addr) -> Result<(), Error
         return Ok(());
     }
 
-    let mut message = AddressMessage::default();
-    message.header.family = wire::family(address.into());
-    message.header.prefix_len = 32;
+    let mut message = address_message(index, address.into(), 32);
     message.header.scope = AddressScope::Host;
-    message.header.index = index;
-    message.attributes.push(AddressAttribute::Local(address.into()));
     execute_blocking(&Request::put("add an address", RouteNetlinkMessage::NewAddress(message)))
 }
 
