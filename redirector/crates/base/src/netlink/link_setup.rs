@@ -1,4 +1,4 @@
-//! Sets up the interface of a network namespace that this process has created for itself.
+//! Sets up the interface of a network namespace that this process has created for itself. All functions block.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, Rou
 
 use super::Error;
 use super::address::{address_message, full_length};
-use super::connection::execute;
+use super::connection::execute_blocking;
 use super::wire::{self, Request};
 
 /// Brings an interface up, with this MTU.
@@ -17,17 +17,13 @@ use super::wire::{self, Request};
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone or the MTU is
 /// out of range.
-pub async fn set_interface_up(index: u32, mtu: u32) -> Result<(), Error> {
-    execute(start_request(index, mtu)).await
-}
-
-pub(super) fn start_request(index: u32, mtu: u32) -> Request {
+pub fn set_interface_up(index: u32, mtu: u32) -> Result<(), Error> {
     let mut link = LinkMessage::default();
     link.header.index = index;
     link.header.flags = LinkFlags::Up;
     link.header.change_mask = LinkFlags::Up;
     link.attributes.push(LinkAttribute::Mtu(mtu));
-    Request::new("bring an interface up", RouteNetlinkMessage::NewLink(link))
+    execute_blocking(&Request::new("bring an interface up", RouteNetlinkMessage::NewLink(link)))
 }
 
 /// Adds an address to an interface, and routes everything of its family there. Existing entries stay.
@@ -35,11 +31,11 @@ pub(super) fn start_request(index: u32, mtu: u32) -> Request {
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the address or the route. If only the route fails, the address
 /// stays.
-pub async fn add_address(index: u32, address: IpAddr) -> Result<(), Error> {
+pub fn add_address(index: u32, address: IpAddr) -> Result<(), Error> {
     let mut own = address_message(index, address, full_length(address));
     // Skip duplicate address detection, so that the address is usable at once.
     own.header.flags = AddressHeaderFlags::Nodad;
-    execute(Request::put("add an address", RouteNetlinkMessage::NewAddress(own))).await?;
+    execute_blocking(&Request::put("add an address", RouteNetlinkMessage::NewAddress(own)))?;
 
     let mut route = RouteMessage::default();
     route.header = RouteHeader {
@@ -51,5 +47,5 @@ pub async fn add_address(index: u32, address: IpAddr) -> Result<(), Error> {
         ..RouteHeader::default()
     };
     route.attributes.push(RouteAttribute::Oif(index));
-    execute(Request::put("add a default route", RouteNetlinkMessage::NewRoute(route))).await
+    execute_blocking(&Request::put("add a default route", RouteNetlinkMessage::NewRoute(route)))
 }

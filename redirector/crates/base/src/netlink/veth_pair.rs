@@ -10,7 +10,7 @@ use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, Li
 use super::address::address_message;
 use super::connection::{delete_if_present, execute_blocking};
 use super::wire::{self, Request};
-use super::{Error, interface};
+use super::{Error, interface, set_interface_up};
 
 /// Creates a veth pair that needs no neighbour entries. With ARP off, an interface sends all frames to its own MAC
 /// address, so both ends get the same one.
@@ -36,7 +36,7 @@ pub fn create(names: [&str; 2], mac: [u8; 6]) -> Result<(), Error> {
 /// # Errors
 /// The netlink socket fails, or the interface is gone.
 pub fn bring_up_end(index: u32, mtu: u32, address: Ipv4Addr) -> Result<(), Error> {
-    execute_blocking(&super::link_setup::start_request(index, mtu))?;
+    set_interface_up(index, mtu)?;
     // Adding the address again would cause a netlink notification although nothing has changed.
     if interface::addresses()?.contains(&(index, address.into(), 32)) {
         return Ok(());

@@ -35,7 +35,7 @@ impl Namespace {
             fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0").map_err(StartError::Namespace)?;
             let packets = net::interface::create_tun(INTERFACE).map_err(StartError::Interface)?;
             let interface = net::interface::index(INTERFACE).map_err(StartError::Interface)?;
-            wait_for(netlink::set_interface_up(interface, MTU))?;
+            netlink::set_interface_up(interface, MTU)?;
             Ok((File::open(CURRENT).map_err(StartError::Namespace)?, interface, packets))
         });
         let (own, interface, packets) = created?;
@@ -46,7 +46,7 @@ impl Namespace {
     pub(super) fn add_address(&self, address: IpAddr) -> Result<(), StartError> {
         worker::in_new_thread(|| {
             enter_network(&self.own).map_err(StartError::Namespace)?;
-            wait_for(netlink::add_address(self.interface, address))
+            Ok(netlink::add_address(self.interface, address)?)
         })
     }
 
@@ -61,10 +61,4 @@ impl Namespace {
         }
         opened
     }
-}
-
-/// Waits for a request to the kernel, which responds at once.
-fn wait_for(request: impl Future<Output = Result<(), netlink::Error>>) -> Result<(), StartError> {
-    let runtime = worker::runtime().map_err(StartError::Namespace)?;
-    Ok(runtime.block_on(request)?)
 }
