@@ -1,11 +1,11 @@
 //! A netlink socket that handles one request at a time.
 
 use std::io;
-use std::os::fd::AsRawFd as _;
 
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{Socket, SocketAddr};
+use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -109,6 +109,15 @@ fn set_filter(socket: &Socket, request: &Request) -> Result<(), Error> {
     socket.set_netlink_get_strict_chk(request.is_filtered).map_err(socket_error("set the filter of a request"))
 }
 
+fn send_blocking(socket: &Socket, datagram: &[u8]) -> Result<usize, Error> {
+    socket.send_to(datagram, &SocketAddr::new(0, 0), 0).map_err(socket_error("send a request"))
+}
+
+fn receive_blocking(socket: &Socket) -> Result<Vec<u8>, Error> {
+    let (datagram, _) = socket.recv_from_full().map_err(socket_error("receive a reply"))?;
+    Ok(datagram)
+}
+
 /// The part of a reply that has arrived.
 struct Reply<T> {
     what: &'static str,
@@ -150,9 +159,9 @@ pub(super) fn query_blocking_in<T>(
     let socket = open_socket(protocol).map_err(socket_error("open a socket"))?;
     set_filter(&socket, request)?;
     for sequence in 1..=DUMPS_MAX as u32 {
-        socket.send_to(&request.encode(sequence), &SocketAddr::new(0, 0), 0).map_err(socket_error("send a request"))?;
+        send_blocking(&socket, &request.encode(sequence))?;
         let mut reply = Reply::new(request, sequence);
-        while !reply.read(&socket.recv_from_full().map_err(socket_error("receive a reply"))?.0, &parse)? {}
+        while !reply.read(&receive_blocking(&socket)?, &parse)? {}
         if reply.is_consistent {
             return Ok(reply.results);
         }
@@ -167,10 +176,10 @@ pub(super) fn query_at_most<T>(
     parse: impl Fn(Message<'_>) -> Option<T>,
 ) -> Result<Option<Vec<T>>, Error> {
     let socket = open_socket(NETLINK_ROUTE).map_err(socket_error("open a socket"))?;
-    socket.send_to(&request.encode(1), &SocketAddr::new(0, 0), 0).map_err(socket_error("send a request"))?;
+    send_blocking(&socket, &request.encode(1))?;
     let mut reply = Reply::new(request, 1);
     while reply.results.len() <= limit {
-        if reply.read(&socket.recv_from_full().map_err(socket_error("receive a reply"))?.0, &parse)? {
+        if reply.read(&receive_blocking(&socket)?, &parse)? {
             return Ok(reply.is_consistent.then_some(reply.results));
         }
     }
@@ -190,16 +199,10 @@ pub(super) fn execute_batch(what: &'static str, requests: &[Request]) -> Result<
     // After one error, thousands may follow. The first must still be read.
     socket.set_no_enobufs(true).map_err(socket_error("open a socket for nftables"))?;
     // The transaction is one datagram. If the buffer cannot grow and is too small, sending fails.
-    let size = libc::c_int::try_from(bytes.len()).unwrap_or(libc::c_int::MAX);
-    let length = size_of_val(&size) as libc::socklen_t;
-    // SAFETY: the value outlives the call, and its size is given.
-    unsafe {
-        libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, (&raw const size).cast(), length)
-    };
+    let _ = set_socket_send_buffer_size_force(&socket, bytes.len());
 
-    socket.send_to(&bytes, &SocketAddr::new(0, 0), 0).map_err(socket_error("send a request"))?;
-    let (reply, _) = socket.recv_from_full().map_err(socket_error("receive a reply"))?;
-    wire::messages(&reply).try_for_each(|message| check_result(what, message))
+    send_blocking(&socket, &bytes)?;
+    wire::messages(&receive_blocking(&socket)?).try_for_each(|message| check_result(what, message))
 }
 
 /// Encodes the message that begins or ends a transaction of nftables.
