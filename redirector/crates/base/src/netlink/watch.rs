@@ -33,12 +33,8 @@ pub enum Event {
         index: u32,
         /// Whether it has a carrier.
         carrier: bool,
-        /// Whether it is administratively up.
-        up: bool,
         /// Its MTU in bytes.
         mtu: u32,
-        /// Its MAC address.
-        mac: [u8; 6],
     },
     /// An interface is gone.
     LinkGone {
@@ -104,7 +100,7 @@ fn event(message: Message<'_>) -> Option<Event> {
         }
         RTM_NEWLINK => {
             let link = interface::link(message)?;
-            Some(Event::Link { index: link.index, carrier: link.carrier, up: link.up, mtu: link.mtu, mac: link.mac })
+            Some(Event::Link { index: link.index, carrier: link.carrier, mtu: link.mtu })
         }
         _ => None,
     }
