@@ -5,8 +5,7 @@
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
-use super::link::PROG_LOAD;
-use super::{bpf, bpf_fd};
+use super::{ProgramAttributes, bpf, load};
 
 const PROG_TEST_RUN: libc::c_long = 10;
 const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
@@ -21,23 +20,10 @@ impl Injector {
     /// # Errors
     /// This process may not load such programs.
     pub fn load(interface: u32) -> io::Result<Self> {
-        #[repr(C)]
-        struct Attributes {
-            kind: u32,
-            instruction_count: u32,
-            instructions: u64,
-            license: u64,
-        }
         // r2 = interface; r3 = BPF_F_INGRESS; call bpf_clone_redirect; exit
         let instructions = [u64::from(interface) << 32 | 0x02b7, 0x0000_0001_0000_03b7, 0x0000_000d_0000_0085, 0x95];
-        let mut attributes = Attributes {
-            kind: BPF_PROG_TYPE_SCHED_CLS,
-            instruction_count: instructions.len() as u32,
-            instructions: instructions.as_ptr() as u64,
-            license: c"GPL".as_ptr() as u64,
-        };
-        // SAFETY: what the attributes point to outlives the call, and the command returns a file descriptor.
-        unsafe { bpf_fd(PROG_LOAD, &mut attributes) }.map(Self)
+        let attributes = ProgramAttributes { kind: BPF_PROG_TYPE_SCHED_CLS, ..ProgramAttributes::default() };
+        load(&instructions, attributes).map(Self)
     }
 
     /// Injects a frame. It is lost if the interface is down or gone.

@@ -8,9 +8,8 @@ use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use super::{bpf, bpf_fd};
+use super::{ProgramAttributes, bpf, bpf_fd, load};
 
-pub(super) const PROG_LOAD: libc::c_long = 5;
 const OBJ_PIN: libc::c_long = 6;
 const OBJ_GET: libc::c_long = 7;
 const OBJ_GET_INFO_BY_FD: libc::c_long = 15;
@@ -174,34 +173,14 @@ pub fn passing_program() -> io::Result<OwnedFd> {
 /// # Errors
 /// As [`passing_program`], or the kernel rejects the name or the instructions.
 pub fn load_program(name: [u8; 16], instructions: &[u64]) -> io::Result<OwnedFd> {
-    /// The head of `union bpf_attr` for this command.
-    #[repr(C)]
-    struct Attributes {
-        kind: u32,
-        instruction_count: u32,
-        instructions: u64,
-        license: u64,
-        log: [u32; 4],
-        kernel_version: u32,
-        flags: u32,
-        name: [u8; 16],
-        interface: u32,
-        attach_type: u32,
-    }
-    let mut attributes = Attributes {
+    let attributes = ProgramAttributes {
         kind: BPF_PROG_TYPE_XDP,
-        instruction_count: instructions.len() as u32,
-        instructions: instructions.as_ptr() as u64,
-        license: c"GPL".as_ptr() as u64,
-        log: [0; 4],
-        kernel_version: 0,
         // With a large MTU, some drivers reject programs without multi-buffer support.
         flags: BPF_F_XDP_HAS_FRAGS,
         name,
-        interface: 0,
         // A link can replace its program only by one with the same attach type.
         attach_type: BPF_XDP,
+        ..ProgramAttributes::default()
     };
-    // SAFETY: what the attributes point to outlives the call, and the command returns a file descriptor.
-    unsafe { bpf_fd(PROG_LOAD, &mut attributes) }
+    load(instructions, attributes)
 }
