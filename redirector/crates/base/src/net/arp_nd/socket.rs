@@ -158,11 +158,6 @@ impl Segment {
         self.arp.send(frame).map(drop)
     }
 
-    /// Returns the addresses that other nodes have claimed since the last call.
-    pub fn claimed_addresses(&self) -> Vec<IpAddr> {
-        self.claims().into_iter().map(|claim| claim.address).collect()
-    }
-
     /// Returns the claims of other hosts since the last call.
     pub fn claims(&self) -> Vec<AddressClaim> {
         self.read_claims(|_| true)

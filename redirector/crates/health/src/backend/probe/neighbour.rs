@@ -156,8 +156,8 @@ impl Sockets {
     }
 
     fn deliver_replies(&mut self) {
-        for address in self.segment.claimed_addresses() {
-            for reply in self.waiting.remove(&address).unwrap_or_default() {
+        for claim in self.segment.claims() {
+            for reply in self.waiting.remove(&claim.address).unwrap_or_default() {
                 let _ = reply.send(Ok(()));
             }
         }
