@@ -2,15 +2,16 @@
 
 use std::net::IpAddr;
 
+use aya::maps::{Array, MapData};
 use etherparse::UdpHeader;
 use etherparse::checksum::Sum16BitWords;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
-use redirector_ebpf::packet::headers::{Mac, ethertype};
+use redirector_ebpf::packet::headers::ethertype;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
-use redirector_ebpf::tables::path::kind;
-use redirector_tables::address::ip;
+use redirector_ebpf::tables::path::{RESOLVED, kind};
+use redirector_tables::address::{ip, mac_bytes};
 
 /// The addresses of a frame.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +78,7 @@ impl FrameAddresses {
         };
         let tunnel = path.is_tunnel().then_some(tunnel);
         let is_for_node = path.kind == kind::NODE;
-        Self { source_mac: octets(mac), target_mac: [0; 6], vlan: path.vlan, source, target, tunnel, is_for_node }
+        Self { source_mac: mac_bytes(mac), target_mac: [0; 6], vlan: path.vlan, source, target, tunnel, is_for_node }
     }
 }
 
@@ -90,11 +91,10 @@ const GUE_BYTES: u16 = 12;
 /// The source port of everything through GUE. It is fixed so that routers with ECMP send it over one path.
 const GUE_SOURCE: u16 = 0xc000;
 
-/// Returns the bytes of a MAC address from the maps.
-pub fn octets(word: u64) -> [u8; 6] {
-    let Mac([a, b, c]) = Mac::from_word(word);
-    let [a, b, c] = [a.to_ne_bytes(), b.to_ne_bytes(), c.to_ne_bytes()];
-    [a[0], a[1], b[0], b[1], c[0], c[1]]
+/// Returns the MAC address of the next hop with this index, if it is resolved.
+pub(crate) fn next_hop_mac(neighbours: &Array<MapData, u64>, index: u32) -> Option<[u8; 6]> {
+    let word = neighbours.get(&index, 0).ok()?;
+    (word & RESOLVED != 0).then(|| mac_bytes(word))
 }
 
 /// Writes the frame of a heartbeat into `frame` and replaces its contents. Returns false if the addresses are of

@@ -7,8 +7,7 @@ use clap::ValueEnum;
 use etherparse::{IpHeaders, Ipv4Header, Ipv6Header, PacketBuilder};
 use redirector_dataplane::maps::in_memory::MemoryFrame;
 use redirector_ebpf::packet::{Tuple, protocol};
-use redirector_health::path_frame::octets;
-use redirector_tables::address::address;
+use redirector_tables::address::{address, mac_bytes};
 use serde::{Deserialize, Serialize};
 
 use crate::api::Problem;
@@ -143,7 +142,7 @@ impl Query {
 
     /// Returns a packet of the flow to this MAC address, without payload.
     pub(crate) fn frame(&self, mac: u64) -> MemoryFrame {
-        let builder = PacketBuilder::ethernet2(CLIENT_MAC, octets(mac)).ip(self.ip_header());
+        let builder = PacketBuilder::ethernet2(CLIENT_MAC, mac_bytes(mac)).ip(self.ip_header());
         let client_port = self.source.port();
         let vip_port = self.destination.port();
         let mut frame = Vec::new();

@@ -36,12 +36,12 @@ use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::snat::SequenceNumbers;
 use redirector_ebpf::tables::{LocalNode, Path, XdpInterface};
 use redirector_policy::backend::BackendId;
-use redirector_tables::address::ip;
+use redirector_tables::address::{ip, mac_bytes};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::flows::{Flow, Reset};
 use socket2::{Domain, Socket, Type};
 
-use crate::path_frame::{FrameAddresses, Payload, octets, write_payload};
+use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
 /// The pause before each round. The first one lets the other nodes take the backend out too. Linux responds to one tickle in
 /// 500 ms, and the backend's tickle works only after the client's.
@@ -300,7 +300,7 @@ impl Tickler {
                 if path.kind == kind::LOCAL { LOOPBACK } else { self.interfaces[usize::from(path.interface)] };
             let target = as_translated(flow.destination(), path);
             let addresses = FrameAddresses {
-                target_mac: octets(maps.neighbours.get(&path.neighbour, 0)?),
+                target_mac: mac_bytes(maps.neighbours.get(&path.neighbour, 0)?),
                 ..FrameAddresses::over(path, interface.mac, source.ip(), target.ip())
             };
             let frame = tickle(&addresses, source.port(), target.port(), segment);

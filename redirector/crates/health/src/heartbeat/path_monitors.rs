@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, HashSet};
 use aya::maps::{Array, MapData};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_dataplane::maps::paths::PathMaps;
-use redirector_ebpf::tables::path::RESOLVED;
 use redirector_node::path_health::monitor_plan::{MonitorTarget, PathMonitorPlan};
 use redirector_tables::paths::PathTables as _;
 
 use super::stats::{PathMonitorStats, new_replies};
 use crate::path_frame;
-use crate::path_frame::{FrameAddresses, octets};
+use crate::path_frame::{FrameAddresses, next_hop_mac};
 
 /// Sockets by interface, each with the frames to send next.
 pub(super) type Sockets = BTreeMap<u32, (PacketSocket, Vec<Vec<u8>>)>;
@@ -80,8 +79,7 @@ impl PathMonitors {
 
     pub(super) fn read_next_hops(&mut self, neighbours: &Array<MapData, u64>) {
         for target in &mut self.targets {
-            let word = neighbours.get(&target.end.monitor.path.neighbour, 0).unwrap_or(0);
-            target.target_mac = (word & RESOLVED != 0).then(|| octets(word));
+            target.target_mac = next_hop_mac(neighbours, target.end.monitor.path.neighbour);
         }
     }
 

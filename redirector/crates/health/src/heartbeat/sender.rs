@@ -22,10 +22,9 @@ use redirector_dataplane::maps;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
-use redirector_ebpf::tables::path::RESOLVED;
 use redirector_node::heartbeats::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use redirector_node::path_health::monitor_plan::PathMonitorPlan;
-use redirector_tables::address::ip;
+use redirector_tables::address::{ip, mac_bytes};
 use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
@@ -34,7 +33,7 @@ use tokio::sync::watch;
 use super::path_monitors::{PathMonitors, Sockets};
 use super::stats::{HeartbeatStats, LinkStats, new_replies};
 use crate::path_frame;
-use crate::path_frame::{FrameAddresses, octets};
+use crate::path_frame::{FrameAddresses, next_hop_mac};
 use crate::shedding::work;
 
 /// How often the next hops' MAC addresses are read again, in nanoseconds. That of an unreachable peer is read in each
@@ -263,8 +262,7 @@ impl SenderThread {
             let interface = link.plan.path.interface;
             let last_request = self.maps.link_tx(node, interface).sequence.load();
             if is_due || self.maps.link_rx(node, interface).last_reply.load() < last_request {
-                let word = self.neighbours.get(&link.plan.path.neighbour, 0).unwrap_or(0);
-                link.target_mac = (word & RESOLVED != 0).then(|| octets(word));
+                link.target_mac = next_hop_mac(&self.neighbours, link.plan.path.neighbour);
             }
         }
         if time >= self.monitor_next_hops_due {
@@ -283,7 +281,7 @@ impl SenderThread {
             let (Some(link), Some((_, frames))) = (links.get_mut(at), sockets.get_mut(interface)) else { return };
             let Some(target_mac) = link.target_mac else { return };
             let addresses = FrameAddresses {
-                source_mac: octets(*mac),
+                source_mac: mac_bytes(*mac),
                 target_mac,
                 vlan: path.vlan,
                 source: ip(&path.local, v6),

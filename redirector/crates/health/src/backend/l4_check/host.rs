@@ -11,14 +11,14 @@ use redirector_base::net::packet_socket::PacketSocket;
 use redirector_ebpf::tables::path::kind;
 use redirector_node::path_health::host_check::{DueCheck, HostCheck};
 use redirector_node::path_health::l4_plan::{is_neighbour, own_address};
-use redirector_tables::address::ip;
+use redirector_tables::address::{ip, mac_bytes};
 use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
 use super::own_host::LOOPBACK;
 use super::packet::{self, Request, Secret};
 use crate::backend::probe::ProbeResults;
-use crate::path_frame::{FrameAddresses, octets};
+use crate::path_frame::FrameAddresses;
 
 /// Least time between two requests that look for the same symptom.
 const SYMPTOM_INTERVAL: Duration = Duration::from_secs(1);
@@ -129,7 +129,7 @@ impl Host {
             self.claim_probe_due = now + self.symptom_interval() * CLAIM_INTERVALS;
             // The settings for ARP are the same for all addresses of a host.
             for vip in self.state.first_vips() {
-                self.queue_arp_nd(arp_nd::packet::probe(vip, octets(self.checks.mac), 0), sockets);
+                self.queue_arp_nd(arp_nd::packet::probe(vip, mac_bytes(self.checks.mac), 0), sockets);
             }
         }
     }
@@ -148,7 +148,7 @@ impl Host {
     /// for an address conflict.
     fn neighbour_request(&self, service: &CheckedService) -> Vec<u8> {
         let CheckedHost { next_hop, mac, snat_source, .. } = self.checks;
-        let mac = octets(mac);
+        let mac = mac_bytes(mac);
         let source = if next_hop.is_ipv6() { link_local(mac) } else { service.source };
         match arp_nd::packet::request(source, mac, next_hop, Some(self.mac)) {
             // A request claims its source, and a peer may hold this node's address for source NAT.
@@ -161,7 +161,7 @@ impl Host {
     fn queue_arp_nd(&self, mut frame: Vec<u8>, Sockets { interfaces, segments }: &mut Sockets) {
         let CheckedHost { ifindex, interface, mac, .. } = &self.checks;
         if let Entry::Vacant(missing) = segments.entry(*ifindex) {
-            match Segment::open(interface, octets(*mac)) {
+            match Segment::open(interface, mac_bytes(*mac)) {
                 Ok(segment) => drop(missing.insert(segment)),
                 Err(error) => return tracing::error!(interface, %error, "cannot send ARP and ND probes to next hops"),
             }

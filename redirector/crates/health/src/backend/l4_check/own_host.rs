@@ -15,11 +15,12 @@ use redirector_base::bpf::inject::Injector;
 use redirector_base::net::packet::IpPacket;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::Path;
+use redirector_tables::address::mac_bytes;
 use redirector_tables::desired::checks::{CHECK_TTL, CheckedHost};
 
 use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
 use crate::backend::responses;
-use crate::path_frame::{FrameAddresses, Payload, octets, write_payload};
+use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
 /// The index of `lo` in every network namespace.
 pub(super) const LOOPBACK: u32 = 1;
@@ -147,7 +148,7 @@ impl IngressSockets {
 
         Ok(Self {
             injector: Injector::load(host.ifindex)?,
-            mac: octets(host.mac),
+            mac: mac_bytes(host.mac),
             responses,
             tester,
             test_peer,

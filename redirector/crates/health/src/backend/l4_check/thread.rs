@@ -21,6 +21,7 @@ use redirector_ebpf::tables::path::RESOLVED;
 use redirector_node::path_health::host_check::{HostCheck, HostResults, OwnLoss, ResponseKind};
 use redirector_node::path_health::l4_plan::{L4Plan, is_neighbour, own_address, replace_checks};
 use redirector_node::path_health::service_results::ServiceResults;
+use redirector_tables::address::mac_bytes;
 use redirector_tables::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_types::time::Time;
 use socket2::Socket;
@@ -33,7 +34,6 @@ use super::snat::SnatChecks;
 use super::symptoms::{Symptom, Symptoms};
 use crate::backend::probe::ProbeResults;
 use crate::backend::responses;
-use crate::path_frame::octets;
 
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each response.
 const ROUND: Duration = Duration::from_millis(50);
@@ -335,7 +335,7 @@ impl CheckThread {
                 let Some(due_check) = host.state.next(now, own_loss) else { break };
                 let word =
                     *next_hop.get_or_insert_with(|| self.neighbours.get(&host.checks.path.neighbour, 0).unwrap_or(0));
-                host.mac = octets(word);
+                host.mac = mac_bytes(word);
                 // An unresolved next hop gets no frame. Then the check fails, since clients' packets would be lost, too.
                 if word & RESOLVED == 0 && !host.is_local() {
                     continue;

@@ -13,11 +13,10 @@ use redirector_base::net::packet::{IpPacket, port};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::socket::register;
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::tables::path::RESOLVED;
 use socket2::Socket;
 use tokio::io::unix::AsyncFd;
 
-use crate::path_frame::{FrameAddresses, checksum, checksum_offset, octets, write_packet};
+use crate::path_frame::{FrameAddresses, checksum, checksum_offset, next_hop_mac, write_packet};
 
 /// The largest packet. The kernel merges segments of TCP.
 const PACKET_MAX: usize = 64 << 10;
@@ -64,8 +63,8 @@ impl Forwarder {
         let routes = self.routes.lock();
         let route = routes.get(&source)?;
         // Without its MAC address, the next hop does not get clients' packets, either.
-        let mac = self.neighbours.get(&route.neighbour, 0).ok().filter(|word| word & RESOLVED != 0)?;
-        let addresses = FrameAddresses { target_mac: octets(mac), ..route.addresses };
+        let target_mac = next_hop_mac(&self.neighbours, route.neighbour)?;
+        let addresses = FrameAddresses { target_mac, ..route.addresses };
         write_packet(frame, &addresses, packet).then(|| route.socket.send(std::slice::from_mut(frame)))?;
         Some(())
     }
