@@ -96,7 +96,6 @@ impl HeartbeatSender {
             links: Vec::new(),
             sockets: BTreeMap::new(),
             skipped: 0,
-            unsent: 0,
             is_real_time: false,
             has_old_stats: false,
             next_hops_due: 0,
@@ -156,7 +155,6 @@ struct SenderThread {
     monitors: PathMonitors,
     sockets: Sockets,
     skipped: u64,
-    unsent: u64,
     is_real_time: bool,
     /// Whether the statistics may have links and monitors of an earlier plan.
     has_old_stats: bool,
@@ -246,8 +244,7 @@ impl SenderThread {
 
     fn send_frames(&mut self) {
         for (socket, frames) in self.sockets.values_mut() {
-            let sent = socket.send(frames);
-            self.unsent += (frames.len() - sent) as u64;
+            socket.send(frames);
         }
     }
 
@@ -326,7 +323,6 @@ impl SenderThread {
         }
         stats.sender.lateness.saturating_record(lateness);
         stats.sender.skipped = self.skipped;
-        stats.sender.unsent = self.unsent;
         stats.sender.real_time = self.is_real_time;
         self.monitors.record(&mut stats.monitors);
         for link in &mut self.links {

@@ -67,15 +67,13 @@ pub struct SenderStats {
     pub lateness: Histogram<u64>,
     /// Rounds skipped because the thread woke more than an interval late.
     pub skipped: u64,
-    /// Frames that could not be sent.
-    pub unsent: u64,
     /// Whether it runs with real-time priority.
     pub real_time: bool,
 }
 
 impl Default for SenderStats {
     fn default() -> Self {
-        Self { lateness: histogram(), skipped: 0, unsent: 0, real_time: false }
+        Self { lateness: histogram(), skipped: 0, real_time: false }
     }
 }
 
