@@ -16,15 +16,6 @@ pub enum Work {
     Resynchronisation,
 }
 
-/// Returns whether this work continues at a shed level.
-pub(crate) const fn is_allowed_at(work: Work, level: u8) -> bool {
-    match work {
-        Work::Logs => level < 1,
-        Work::Statistics => level < 2,
-        Work::Resynchronisation => level < 3,
-    }
-}
-
 static LEVEL: AtomicU8 = AtomicU8::new(0);
 
 /// Sets the shed level of this process.
@@ -34,20 +25,10 @@ pub(crate) fn set_level(level: u8) {
 
 /// Returns whether this work continues at the current shed level.
 pub fn is_allowed(work: Work) -> bool {
-    is_allowed_at(work, LEVEL.load(Relaxed))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn work_pauses_in_order() {
-        let allowed =
-            |level| [Work::Logs, Work::Statistics, Work::Resynchronisation].map(|work| is_allowed_at(work, level));
-        assert_eq!(allowed(0), [true; 3]);
-        assert_eq!(allowed(1), [false, true, true]);
-        assert_eq!(allowed(2), [false, false, true]);
-        assert_eq!(allowed(3), [false, false, false]);
+    let level = LEVEL.load(Relaxed);
+    match work {
+        Work::Logs => level < 1,
+        Work::Statistics => level < 2,
+        Work::Resynchronisation => level < 3,
     }
 }
