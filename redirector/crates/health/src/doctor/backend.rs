@@ -36,23 +36,19 @@ pub struct Facts {
 /// # Errors
 /// [`Error`] if netlink fails.
 pub fn gather(name: &str) -> Result<Facts, Error> {
-    let gathered = super::block_on(async || {
-        let found = match netlink::interface(name).await {
+    let (interface, addresses, routes) = super::block_on(async || {
+        let mut addresses = Vec::new();
+        let interface = match netlink::interface(name).await {
             Ok(found) => {
-                let addresses = found.addresses.clone();
+                addresses.clone_from(&found.addresses);
                 let all = netlink::interfaces().await?;
-                Ok((interface::gather(found, &all, TestMode::Look).await?, addresses))
+                Ok(interface::gather(found, &all, TestMode::Look).await?)
             }
             Err(error @ netlink::Error::NoInterface { .. }) => Err(error.to_string()),
             Err(error) => return Err(error),
         };
-        Ok((found, netlink::routes().await?))
-    });
-    let (found, routes) = gathered?;
-    let (interface, addresses) = match found {
-        Ok((interface, addresses)) => (Ok(interface), addresses),
-        Err(message) => (Err(message), Vec::new()),
-    };
+        Ok((interface, addresses, netlink::routes().await?))
+    })?;
     let arp_ignore = interface::effective(name, "arp_ignore");
     let arp_announce = interface::effective(name, "arp_announce");
     Ok(Facts { name: name.to_owned(), interface, addresses, routes, arp_ignore, arp_announce })
