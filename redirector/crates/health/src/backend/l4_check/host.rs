@@ -12,11 +12,11 @@ use redirector_ebpf::tables::path::kind;
 use redirector_node::path_health::host_check::{DueCheck, HostCheck};
 use redirector_node::path_health::l4_plan::{is_neighbour, own_address};
 use redirector_tables::address::{ip, mac_bytes};
-use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
+use redirector_tables::desired::checks::{CHECK_TTL, CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
 use super::own_host::LOOPBACK;
-use super::packet::{self, Request, Secret};
+use super::packet::{self, ROUTED_TTL, Request, Secret};
 use crate::backend::probe::ProbeResults;
 use crate::path_frame::FrameAddresses;
 
@@ -182,18 +182,15 @@ impl Host {
     pub(super) fn write(&self, request: Request, service: &CheckedService, frames: &mut Frames) {
         if let Some(source) = self.checks.snat_source {
             let addresses = self.addresses(source, service.vip);
-            packet::write_routed(frames.add(), request, self.secret.for_snat(), self.id, service.port, &addresses);
+            packet::write(frames.add(), request, self.secret.for_snat(), self.id, service.port, ROUTED_TTL, &addresses);
             if self.holds_source || service.source == source || self.state.has_failed(service) {
                 return;
             }
         }
 
         let addresses = self.addresses(service.source, service.vip);
-        if self.checks.path.is_translated() {
-            packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses);
-        } else {
-            packet::write(frames.add(), request, self.secret, self.id, service, &addresses);
-        }
+        let ttl = if self.checks.path.is_translated() { ROUTED_TTL } else { CHECK_TTL };
+        packet::write(frames.add(), request, self.secret, self.id, service.port, ttl, &addresses);
     }
 
     /// Queues a request to the unreachable service's port at the host's own address, without the path's tunnel. A
@@ -209,7 +206,7 @@ impl Host {
             _ => ip(&path.local, path.outer_v6 != 0),
         };
         let addresses = FrameAddresses { tunnel: None, is_for_node: false, ..self.addresses(source, target) };
-        packet::write_routed(frames.add(), request, self.secret, self.id, service.port, &addresses);
+        packet::write(frames.add(), request, self.secret, self.id, service.port, ROUTED_TTL, &addresses);
     }
 
     fn addresses(&self, source: IpAddr, target: IpAddr) -> FrameAddresses {

@@ -8,7 +8,6 @@ use redirector_base::net::reserved_port::BLOCK;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::tables::snat::CHECK_PORTS;
 use redirector_node::path_health::host_check::ResponseKind;
-use redirector_tables::desired::checks::{CHECK_TTL, CheckedService};
 
 use crate::backend::responses::Ports;
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
@@ -68,39 +67,17 @@ pub(super) enum Request {
     Datagram,
 }
 
-/// The time to live of requests to a host's own address.
-const ROUTED_TTL: u8 = 64;
+/// The TTL of requests that may pass routers.
+pub(super) const ROUTED_TTL: u8 = 64;
 
-/// Writes the frame of a request to a host into `frame`, and replaces its contents.
+/// Writes the frame of a request to a host's port into `frame`, and replaces its contents.
 pub(super) fn write(
     frame: &mut Vec<u8>,
     request: Request,
     secret: Secret,
     host: u16,
-    service: &CheckedService,
-    addresses: &FrameAddresses,
-) {
-    write_with_ttl(frame, request, secret, host, (service.port, CHECK_TTL), addresses);
-}
-
-/// As [`write()`], for a request to a port at the host's own address. It may pass routers.
-pub(super) fn write_routed(
-    frame: &mut Vec<u8>,
-    request: Request,
-    secret: Secret,
-    host: u16,
     port: u16,
-    addresses: &FrameAddresses,
-) {
-    write_with_ttl(frame, request, secret, host, (port, ROUTED_TTL), addresses);
-}
-
-fn write_with_ttl(
-    frame: &mut Vec<u8>,
-    request: Request,
-    secret: Secret,
-    host: u16,
-    (port, ttl): (u16, u8),
+    ttl: u8,
     addresses: &FrameAddresses,
 ) {
     let bytes = header(request, secret.port(host), port, secret.sequence(host));

@@ -15,7 +15,7 @@ use redirector_node::path_health::host_check::{HostCheck, HostResults, OwnLoss, 
 use redirector_node::path_health::service_results::ServiceResults;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
-use redirector_tables::desired::checks::{CheckedHost, CheckedService, Expected};
+use redirector_tables::desired::checks::{CHECK_TTL, CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
 use super::host::{Frames, Host};
@@ -258,12 +258,11 @@ fn responses_are_recognised() {
         let address = |text: &str| text.parse::<IpAddr>().expect("an address");
         let source = address(source);
         let vip = address(vip);
-        let service = CheckedService { source, vip, port: 80, expected: Expected::Connection };
         let addresses = FrameAddresses::over(&Path::default(), 1, source, vip);
         let (header, icmp) = if source.is_ipv4() { (20, protocol::ICMP) } else { (40, protocol::ICMPV6) };
         let ip = |request| {
             let mut frame = Vec::new();
-            write(&mut frame, request, SECRET, 4711, &service, &addresses);
+            write(&mut frame, request, SECRET, 4711, 80, CHECK_TTL, &addresses);
             frame.split_off(14)
         };
         // Turns a packet into one back.
