@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Lab, Topology};
 use redirector_config::{ProbeConfig, ProbeLogin, parse_local_probe};
 use redirector_health::backend::probe::Prober;
+use redirector_node::path_health::shared_probe::SharedProbe as _;
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
 use redirector_tables::desired::checks::Target;

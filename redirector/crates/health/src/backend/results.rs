@@ -95,16 +95,6 @@ impl ProbeResults {
         }
     }
 
-    /// The current result.
-    pub fn check_result(&self) -> CheckResult {
-        self.published.load()
-    }
-
-    /// Why the last failed probe failed.
-    pub fn failure(&self) -> Option<CheckFailure> {
-        self.machine().failure.clone()
-    }
-
     /// Whether the last probe has found the server at its limit.
     pub fn is_busy(&self) -> bool {
         self.machine().busy_since.is_some()

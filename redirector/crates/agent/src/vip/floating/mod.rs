@@ -27,6 +27,7 @@ use redirector_dataplane::program::host_setup;
 use redirector_health::backend::probe::{ProbeResults, Prober};
 use redirector_node::addresses::floating::{FloatingGroup, HostEligibility, floating_vips};
 use redirector_node::addresses::liveness::Eligibility;
+use redirector_node::path_health::shared_probe::SharedProbe as _;
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::state::VipMove;

@@ -22,6 +22,7 @@ use hyper::body::Bytes as Body;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use redirector_config::{Bytes, ProbeConfig, ProbeKind, ProbeLogin, QueryType, ResponseCode, StatusRange, Statuses};
+use redirector_node::path_health::shared_probe::SharedProbe as _;
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_policy::backend::check_result::CheckResult;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
