@@ -114,7 +114,7 @@ impl HostCollector {
 
     fn storage(&self, readings: &mut Vec<MetricValue>) {
         let found = self.storage.status();
-        let fsync_ms = found.fsync.map_or(f64::INFINITY, |time| time.as_secs_f64() * 1000.0);
+        let fsync_ms = found.fsync().map_or(f64::INFINITY, |time| time.as_secs_f64() * 1000.0);
         readings.push(MetricValue { metric: Metric::FSYNC, value: fsync_ms });
         readings.push(MetricValue { metric: Metric::SPACE, value: found.free_percent });
     }

@@ -19,40 +19,38 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const POLICY: Policy =
     Policy { failures: 3, window: Duration::from_secs(60), timeout: INTERVAL, call_timeout: Duration::from_secs(5) };
 
-#[derive(Clone, Debug, Default)]
-struct LastCheck {
+/// The result of the latest check.
+#[derive(Clone, Debug)]
+pub(super) struct StorageStatus {
     /// Start of the current check, if one is running.
     started: Option<Time>,
     /// Duration of the last check; `None` if it failed.
     duration: Option<Duration>,
-    failure: Option<String>,
+    pub(super) failure: Option<String>,
     /// Free space of the file system in per cent, without blocks reserved for root.
-    free_percent: f64,
+    pub(super) free_percent: f64,
+}
+
+impl StorageStatus {
+    /// Returns the duration of a durable write, or of the one in progress if that is longer; `None` if it failed.
+    pub(super) fn fsync(&self) -> Option<Duration> {
+        let waited = self.started.map_or(Duration::ZERO, |since| since.elapsed());
+        Some(self.duration?.max(waited))
+    }
 }
 
 /// The health of the data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Storage {
-    last_check: Arc<Mutex<LastCheck>>,
-}
-
-/// The result of the latest check.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct StorageStatus {
-    /// Duration of a durable write, or of the one in progress if that is longer; `None` if it failed.
-    pub(crate) fsync: Option<Duration>,
-    pub(crate) free_percent: f64,
-    pub(super) failure: Option<String>,
+    last_check: Arc<Mutex<StorageStatus>>,
 }
 
 impl Storage {
     /// Starts the checks. The thread ends soon after the last clone is dropped, unless the disk blocks it.
     pub(super) fn start(data: &Path, breakers: &Breakers) -> io::Result<Self> {
-        let last_check = Arc::new(Mutex::new(LastCheck {
-            duration: Some(Duration::ZERO),
-            free_percent: 100.0,
-            ..LastCheck::default()
-        }));
+        let initial =
+            StorageStatus { started: None, duration: Some(Duration::ZERO), failure: None, free_percent: 100.0 };
+        let last_check = Arc::new(Mutex::new(initial));
         let weak = Arc::downgrade(&last_check);
         let data = data.to_owned();
         let breaker = breakers.breaker("storage probe", POLICY);
@@ -77,9 +75,7 @@ impl Storage {
     }
 
     pub(super) fn status(&self) -> StorageStatus {
-        let LastCheck { started, duration, failure, free_percent } = self.last_check.lock().clone();
-        let waited = started.map_or(Duration::ZERO, |since| since.elapsed());
-        StorageStatus { fsync: duration.map(|duration| duration.max(waited)), free_percent, failure }
+        self.last_check.lock().clone()
     }
 }
 
@@ -112,6 +108,13 @@ mod tests {
 
     use super::*;
 
+    fn wait_until(deadline: Time, what: &str, condition: impl Fn() -> bool) {
+        while !condition() {
+            assert!(Time::now() < deadline, "timed out waiting until {what}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
     #[test]
     fn missing_directory_fails_and_recovers() {
         let scratch = tempfile::tempdir().unwrap();
@@ -123,26 +126,14 @@ mod tests {
         let breakers = Breakers::default();
         let storage = Storage::start(&data, &breakers).unwrap();
         let deadline = Time::now() + Duration::from_secs(30);
-        while storage.status().fsync == Some(Duration::ZERO) {
-            assert!(Time::now() < deadline, "no check has finished");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until(deadline, "a check has finished", || storage.status().fsync() != Some(Duration::ZERO));
         // Removing it would fail if a check created its file at that moment.
         fs::rename(&data, scratch.path().join("gone")).unwrap();
-        while storage.status().failure.is_none() {
-            assert!(Time::now() < deadline, "the missing directory is not noticed");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until(deadline, "the missing directory is noticed", || storage.status().failure.is_some());
         let state = || breakers.statuses().first().map(|one| one.state);
-        while state() != Some(BreakerState::Open) {
-            assert!(Time::now() < deadline, "the breaker never opens");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until(deadline, "the breaker opens", || state() == Some(BreakerState::Open));
         fs::create_dir_all(&data).unwrap();
-        while storage.status().failure.is_some() || state() != Some(BreakerState::Closed) {
-            assert!(Time::now() < deadline, "the restored directory is not noticed");
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        drop(storage);
+        let has_recovered = || storage.status().failure.is_none() && state() == Some(BreakerState::Closed);
+        wait_until(deadline, "the restored directory is noticed", has_recovered);
     }
 }
