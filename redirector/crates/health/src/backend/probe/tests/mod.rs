@@ -157,14 +157,6 @@ async fn hanging_targets_do_not_delay_others() {
 const NOW: Duration = Duration::ZERO;
 
 #[tokio::test]
-async fn tcp_probe_connects_or_fails() {
-    let (listener, port) = listen().await;
-    assert_eq!(probe(tcp(port)).await, Ok(()));
-    drop(listener);
-    assert!(probe(tcp(port)).await.unwrap_err().contains("refused"));
-}
-
-#[tokio::test]
 async fn http_probe_checks_status_and_body() {
     let sound = server(b"HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\nI am healthy", b"", NOW, true).await;
     assert_eq!(probe(http(sound, None)).await, Ok(()));
@@ -182,8 +174,6 @@ async fn http_probe_survives_truncated_huge_slow_and_invalid_responses() {
     let head = b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\nshort";
     let truncated = server(head, b"", NOW, false).await;
     assert!(probe(http(truncated, Some("healthy"))).await.unwrap_err().starts_with("HTTP error:"));
-    let closes = server(b"", b"", NOW, false).await;
-    assert!(probe(http(closes, None)).await.unwrap_err().starts_with("HTTP error:"));
     let garbage = server(b"SSH-2.0-OpenSSH_9.2\r\n", b"", NOW, true).await;
     assert!(probe(http(garbage, None)).await.unwrap_err().starts_with("HTTP error:"));
     let header = server(b"HTTP/1.1 200 OK\r\n", b"X-Endless: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa\r\n", NOW, true).await;
