@@ -31,6 +31,7 @@ fn saved_configuration_keeps_its_format() {
         returned_to: Some(ConfigVersion(2)),
     };
     let data = tempfile::tempdir().unwrap();
+    assert_eq!(store::read(data.path(), &EventLog::none()).unwrap(), None);
     store::write(data.path(), &saved).unwrap();
     assert_eq!(store::read(data.path(), &EventLog::none()).unwrap(), Some(saved));
     let mut files: Vec<_> = fs::read_dir(data.path()).unwrap().map(|file| file.unwrap().file_name()).collect();

@@ -282,15 +282,6 @@ mod tests {
     }
 
     #[test]
-    fn saved_configuration_is_read_back() {
-        let directory = tempfile::tempdir().unwrap();
-        let data = directory.path();
-        assert_eq!(read(data, &EventLog::none()).unwrap(), None);
-        write(data, &record()).unwrap();
-        assert_eq!(read(data, &EventLog::none()).unwrap(), Some(record()));
-    }
-
-    #[test]
     fn incarnations_increase_after_clock_is_set_back() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
