@@ -39,7 +39,7 @@ pub use redirector_health::backend::status::BackendStatus;
 pub use redirector_health::shedding::shedder::LoadStatus;
 pub use redirector_node::path_health::passive_check::PassiveCheckStatus;
 pub use redirector_policy::backend::drain::DrainStatus;
-pub use request::applied::{Applied, Durability, LaggingNode};
+pub use request::applied::{Durability, LaggingNode};
 pub use request::drill::DrillOptions;
 pub use request::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 pub use request::{Handle, HealthStatus, PeerResponse, Status};

@@ -11,7 +11,6 @@ use redirector_types::time::Time;
 
 use super::Proposer;
 use crate::event_log::EventLog;
-use crate::member::outcome::Change;
 
 /// Time until the next proposal for the same version. The last one may still be decided.
 const RETRY: Duration = Duration::from_secs(5);
@@ -37,8 +36,7 @@ impl Proposer<'_> {
         let event_log = event_log.clone();
         tokio::spawn(async move {
             let decided = match change {
-                Ok((Change::Asked(pending), _)) => pending.decide().await,
-                Ok((Change::Done(applied), _)) => Ok(applied),
+                Ok((change, _)) => change.decide().await,
                 Err(error) => Err(error),
             };
             match decided {

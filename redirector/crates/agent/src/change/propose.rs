@@ -110,7 +110,7 @@ impl Proposer<'_> {
             self.config.check_not_undone(file)?;
             let unlisted = warnings::unlisted_members(&file.name, &self.config.keep_unlisted(&file.text).unlisted);
             let known = self.config.warning_if_behind(file).into_iter().chain(unlisted).collect();
-            return Ok((Change::Done(Applied::unchanged(version)), Warnings { known, ..Warnings::default() }));
+            return Ok((Change::Unchanged(version), Warnings { known, ..Warnings::default() }));
         };
         // A node file may have both kinds of tables. Its own ones are checked.
         let text = redirector_config::text::shared(&edits.text).unwrap_or(edits.text);
@@ -149,7 +149,7 @@ impl Proposer<'_> {
         let configuration = self.cluster.config_peers(next).map(|peers| (self.check_request(&content), peers));
         let is_known = self.config.saved.is_committed && !self.config.is_provisional || consensus.is_none();
         let proposal = if is_known && changes.is_empty() && is_expected(version) {
-            let Some(consensus) = consensus else { return Ok(Change::Done(Applied::unchanged(version))) };
+            let Some(consensus) = consensus else { return Ok(Change::Unchanged(version)) };
             if !consensus.overview().status.has_quorum {
                 return Err(ProposeError::NotAccepted(ProposalError::NoQuorum).into());
             }
@@ -291,7 +291,7 @@ impl Proposer<'_> {
                     }
                 });
             }
-            Ok(Change::Done(_)) => self.config.lost = None,
+            Ok(Change::Unchanged(_)) => self.config.lost = None,
             Err(error) => {
                 tracing::error!("cannot propose the running configuration: {}", with_causes(&error));
                 self.config.lost = None;

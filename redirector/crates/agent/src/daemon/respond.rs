@@ -232,8 +232,8 @@ pub(super) async fn respond_to_peer(agent: &mut Agent, handle: &Handle, request:
 /// Responds to a change: at once, or when the cluster has decided.
 fn respond_to_change(agent: &Agent, change: Result<(Change, Warnings), ApplyError>, by: String, reply: Reply<Changed>) {
     match change {
-        Ok((Change::Done(Applied { version, changes, .. }), warnings)) => {
-            send(reply, Ok(Changed { version, changes, warnings: warnings.known, ..unchanged(agent) }));
+        Ok((Change::Unchanged(version), warnings)) => {
+            send(reply, Ok(Changed { version, warnings: warnings.known, ..unchanged(agent) }));
         }
         Ok((Change::Asked(pending), warnings)) => respond_when_committed(agent, *pending, warnings, by, reply),
         Err(error) => send(reply, Err(not_applied(error))),

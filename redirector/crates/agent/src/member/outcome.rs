@@ -1,6 +1,7 @@
 //! A change between its request and the cluster's decision.
 
 use redirector_base::error::with_causes;
+use redirector_config::ConfigVersion;
 use redirector_policy::change::Loss;
 
 use super::preflight::{CHECK_TIMEOUT, ConfigPeers, VERIFIER_TIMEOUT};
@@ -13,20 +14,26 @@ use crate::request::config::ConfigRequest;
 
 /// The result of a request for a change.
 pub(crate) enum Change {
-    /// The change is applied.
-    Done(Applied),
+    /// There is nothing to change: this version keeps running.
+    Unchanged(ConfigVersion),
     /// The cluster has to decide.
     Asked(Box<PendingChange>),
 }
 
 impl Change {
+    /// Waits for the cluster's decision, if one is needed.
+    pub(crate) async fn decide(self) -> Result<Applied, ApplyError> {
+        match self {
+            Self::Unchanged(version) => {
+                Ok(Applied { version, changes: Vec::new(), durability: None, lagging: Vec::new() })
+            }
+            Self::Asked(pending) => pending.decide().await,
+        }
+    }
+
     /// Waits for the decision, and logs it. `what` describes a success.
     pub(crate) async fn log(self, what: &'static str) {
-        let applied = match self {
-            Self::Done(applied) => Ok(applied),
-            Self::Asked(pending) => pending.decide().await,
-        };
-        match applied {
+        match self.decide().await {
             Ok(applied) => tracing::info!(version = %applied.version, changes = applied.changes.len(), "{what}"),
             Err(error) => {
                 tracing::error!(

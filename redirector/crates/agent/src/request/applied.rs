@@ -4,25 +4,15 @@ use redirector_config::ConfigVersion;
 use serde::{Deserialize, Serialize};
 
 /// A change that is applied.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Applied {
+pub(crate) struct Applied {
     /// The running version after the change.
-    pub version: ConfigVersion,
+    pub(crate) version: ConfigVersion,
     /// The changes, one text each.
-    pub changes: Vec<String>,
+    pub(crate) changes: Vec<String>,
     /// Number of voters that have it on disk. `None` if nothing had to be committed.
-    #[serde(default)]
-    pub durability: Option<Durability>,
+    pub(crate) durability: Option<Durability>,
     /// Live nodes on which it is not applied.
-    #[serde(default)]
-    pub lagging: Vec<LaggingNode>,
-}
-
-impl Applied {
-    /// The result if nothing had to change.
-    pub(crate) fn unchanged(version: ConfigVersion) -> Self {
-        Self { version, changes: Vec::new(), durability: None, lagging: Vec::new() }
-    }
+    pub(crate) lagging: Vec<LaggingNode>,
 }
 
 /// Number of voters that have a change on disk.
