@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_node::addresses::floating::FloatingGroup;
+use redirector_policy::lease::{Force, Successor};
 use redirector_policy::state::{Command, CommandError, DrillResult, KeySeed, RolloutRequest};
 use redirector_policy::version::ClusterVersion;
 use redirector_transport::pki::CaKeys;
@@ -58,7 +59,25 @@ impl Proposer<'_> {
         if !group.nodes.contains(&node) {
             return Err(ApplyError::NotListed(name(node), group.vips[0]));
         }
-        self.cluster.move_vip(group.vips[0], node)
+        let vip = group.vips[0];
+        self.propose_command(Command::MoveVip { vip, node }, format!("{vip} moves to {}", name(node)))
+    }
+
+    /// Proposes to drain a node.
+    pub(crate) fn drain(&self, node: NodeId) -> Result<PendingChange, ApplyError> {
+        self.propose_command(Command::Drain(node), format!("{} drains", name(node)))
+    }
+
+    /// Proposes to end the drain of a node.
+    pub(crate) fn undrain(&self, node: NodeId) -> Result<PendingChange, ApplyError> {
+        self.propose_command(Command::Undrain(node), format!("{} no longer drains", name(node)))
+    }
+
+    /// Proposes to make the instance of a standby group on a node active.
+    pub(crate) fn switch_over(&self, group: String, node: NodeId, force: Force) -> Result<PendingChange, ApplyError> {
+        let by_force = if force == Force::None { "" } else { ", by force" };
+        let change = format!("{group} switches over to {}{by_force}", name(node));
+        self.propose_command(Command::Switchover { group, successor: Successor { node, force } }, change)
     }
 
     /// Proposes the result of the last drill.
@@ -74,7 +93,7 @@ impl Proposer<'_> {
             RolloutRequest::Resume => "the upgrade resumes",
             RolloutRequest::Abort => "the upgrade is aborted",
         };
-        self.propose_upgrade(Command::Rollout(request), change.to_owned())
+        self.propose_command(Command::Rollout(request), change.to_owned())
     }
 
     /// Proposes the next cluster version, if any member supports it. The cluster refuses it unless all do.
@@ -87,10 +106,11 @@ impl Proposer<'_> {
         } else {
             (present, format!("the cluster version stays {present}, since no member supports a newer one"))
         };
-        self.propose_upgrade(Command::RaiseClusterVersion(version), change)
+        self.propose_command(Command::RaiseClusterVersion(version), change)
     }
 
-    fn propose_upgrade(&self, command: Command, change: String) -> Result<PendingChange, ApplyError> {
+    /// Proposes a command, unless this node was removed. `change` describes it to the operator.
+    fn propose_command(&self, command: Command, change: String) -> Result<PendingChange, ApplyError> {
         self.cluster.check_membership()?;
         Ok(PendingChange::of(self.cluster.consensus()?.proposal(Some(command)), change))
     }

@@ -144,8 +144,8 @@ async fn execute(agent: &mut Agent, operation: Operation, user: &str, reply: Rep
             let reason = "cannot drain the last node: no other node is alive and serves";
             return send(reply, Err(Rejection::permanent(reason)));
         }
-        Operation::Drain { node, .. } => agent.cluster.drain(node, true).map(proposed),
-        Operation::Undrain { node } => agent.cluster.drain(node, false).map(proposed),
+        Operation::Drain { node, .. } => agent.proposer().drain(node).map(proposed),
+        Operation::Undrain { node } => agent.proposer().undrain(node).map(proposed),
         Operation::Upgrade { request } => agent.proposer().request_upgrade(request).map(proposed),
         Operation::FinishUpgrade => agent.proposer().finish_upgrade().map(proposed),
         Operation::MoveVip { vip, node } => {
@@ -153,7 +153,7 @@ async fn execute(agent: &mut Agent, operation: Operation, user: &str, reply: Rep
             agent.proposer().move_vip(&groups, vip, node).map(proposed)
         }
         Operation::Switchover { group, node, force, accept_damage } => {
-            agent.cluster.switch_over(group, node, Force::from_options(force, accept_damage)).map(proposed)
+            agent.proposer().switch_over(group, node, Force::from_options(force, accept_damage)).map(proposed)
         }
         Operation::ReportDrill { node, result } => agent.proposer().report_drill(node, result).map(proposed),
         Operation::RotateKeys => agent.proposer().rotate_keys().map(proposed),

@@ -11,7 +11,6 @@ pub(crate) mod status;
 pub(crate) mod transport_faults;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -29,8 +28,7 @@ use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::ownership::reconciler::Reconciler;
 use redirector_node::{Input, Node};
-use redirector_policy::lease::{Force, Successor};
-use redirector_policy::state::{ClusterState, Command, LogIndex, MemberState};
+use redirector_policy::state::{ClusterState, LogIndex, MemberState};
 use redirector_status::consensus::ConsensusStatus;
 use redirector_status::local::has_unsynced_flows;
 use redirector_status::redundancy::HeartbeatFacts;
@@ -41,7 +39,6 @@ use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use tokio::sync::watch;
 
-use self::outcome::PendingChange;
 use self::preflight::{ConfigPeers, INSTALL_TIMEOUT, PeerVersions};
 use super::reconcile::installer::DataPlane;
 use super::request::config::ConfigResponse;
@@ -282,30 +279,6 @@ impl Cluster {
         if let Some(messaging) = &self.messaging {
             messaging.set_members(config, self.state().as_deref());
         }
-    }
-
-    /// Proposes to drain a node, or to end its drain.
-    pub(super) fn drain(&self, node: NodeId, drains: bool) -> Result<PendingChange, ApplyError> {
-        self.check_membership()?;
-        let command = if drains { Command::Drain(node) } else { Command::Undrain(node) };
-        let action = if drains { "drains" } else { "no longer drains" };
-        Ok(PendingChange::of(self.consensus()?.proposal(Some(command)), format!("{} {action}", name(node))))
-    }
-
-    /// Proposes to move the group of floating VIPs with this first one.
-    pub(super) fn move_vip(&self, vip: IpAddr, node: NodeId) -> Result<PendingChange, ApplyError> {
-        self.check_membership()?;
-        let proposal = self.consensus()?.proposal(Some(Command::MoveVip { vip, node }));
-        Ok(PendingChange::of(proposal, format!("{vip} moves to {}", name(node))))
-    }
-
-    /// Proposes to make the instance of a standby group on a node active.
-    pub(super) fn switch_over(&self, group: String, node: NodeId, force: Force) -> Result<PendingChange, ApplyError> {
-        self.check_membership()?;
-        let change =
-            format!("{group} switches over to {}{}", name(node), if force == Force::None { "" } else { ", by force" });
-        let command = Command::Switchover { group, successor: Successor { node, force } };
-        Ok(PendingChange::of(self.consensus()?.proposal(Some(command)), change))
     }
 
     /// Returns the other members of a configuration that have joined the cluster. `None` without messaging.
