@@ -141,6 +141,11 @@ impl Agent {
     pub(super) async fn install_variant(&mut self, config: &Config, state: &ClusterState) -> Result<(), ApplyError> {
         let mut desired = self.data_plane.compile(config, self.config.key).await?;
         self.cluster.node.reconciler().add_committed(state, &self.data_plane.desired, &mut desired);
+        self.replace_tables(desired).await
+    }
+
+    /// Writes other tables to the maps, while the running configuration stays.
+    async fn replace_tables(&mut self, desired: DesiredTables) -> Result<(), ApplyError> {
         let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
         let refreshed = next_hops::add_managed(hops.iter()).await;
         self.activate_config(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await
@@ -278,9 +283,7 @@ impl Agent {
         let mut desired = self.data_plane.compile(&self.config.with_resolved(), self.config.key).await?;
         desired.slots.clone_from(&self.data_plane.desired.slots);
         desired.committed_entries = Some(BTreeMap::new());
-        let hops = next_hops::added(&self.data_plane.desired.neighbours, &desired.neighbours);
-        let refreshed = next_hops::add_managed(hops.iter()).await;
-        self.activate_config(self.config.configured.clone(), desired, self.config.saved.clone(), refreshed).await?;
+        self.replace_tables(desired).await?;
         if self.data_plane.attach_new_interfaces(&self.event_log).await? {
             // Their carriers were reported before the tables had their indices.
             self.read_interfaces().await;
