@@ -41,13 +41,16 @@ pub(super) fn lost_pools(running: &DesiredTables, next: &Config) -> Vec<String> 
     let renamed = running.pool_inputs.renames_in(next).pools;
     let pools: HashSet<&str> =
         next.pools.iter().map(|pool| &pool.name).chain(renamed.keys()).map(String::as_str).collect();
-    let warning = |service: &String| {
-        let used = running.pools_with_flows(running.registry.id(kind::SERVICE, service)? as u16);
-        let pool =
-            used.filter_map(|pool| running.registry.name(kind::POOL, pool.into())).find(|it| !pools.contains(it))?;
-        Some(format!(
-            "open connections of service {service} in pool {pool} may end: keep the pool until they are closed"
-        ))
-    };
-    next.services.iter().filter_map(|service| warning(&service.name)).collect()
+    let mut warnings = Vec::new();
+    for service in next.services.iter().map(|service| &service.name) {
+        let Some(id) = running.registry.id(kind::SERVICE, service) else { continue };
+        let mut used =
+            running.pools_with_flows(id as u16).filter_map(|pool| running.registry.name(kind::POOL, pool.into()));
+        if let Some(pool) = used.find(|pool| !pools.contains(pool)) {
+            warnings.push(format!(
+                "open connections of service {service} in pool {pool} may end: keep the pool until they are closed"
+            ));
+        }
+    }
+    warnings
 }

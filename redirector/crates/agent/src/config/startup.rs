@@ -23,12 +23,17 @@ pub const MEMBERS_FILE: &str = "members.state";
 /// # Errors
 /// The member's own tables are invalid, or the shared ones if they are needed.
 pub fn load_running(node_file: &Path) -> Result<Config, Diagnostics> {
-    let committed = || {
-        let own = redirector_config::load_own(node_file).ok()?;
-        let saved = store::peek(&own.node.data_dir).ok().filter(|saved| saved.is_committed)?;
-        Some(saved.managed.add_to(saved.content.for_node(&own, "the running configuration").ok()?))
-    };
-    committed().map_or_else(|| redirector_config::load(node_file), Ok)
+    match load_committed(node_file) {
+        Some(config) => Ok(config),
+        None => redirector_config::load(node_file),
+    }
+}
+
+/// Returns the committed configuration from the data directory, if there is one that fits the node file.
+fn load_committed(node_file: &Path) -> Option<Config> {
+    let own = redirector_config::load_own(node_file).ok()?;
+    let saved = store::peek(&own.node.data_dir).ok().filter(|saved| saved.is_committed)?;
+    Some(saved.managed.add_to(saved.content.for_node(&own, "the running configuration").ok()?))
 }
 
 /// Makes the files that `init` has written the next version of a node that has served alone, and whose agent is stopped.

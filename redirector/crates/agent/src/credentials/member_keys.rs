@@ -60,16 +60,18 @@ impl Credentials {
 
     /// A member joins again after its removal, or after its certificate has expired. Its agent may still run then.
     async fn load_certificate_of_join(&self) {
-        let load = |this: &Self| {
-            let key = this.transport.key_of(this.transport.own_id());
-            let is_in_use = Certificate::read(&this.files.certificate)?.first().is_some_and(|leaf| {
-                Some(leaf.key) == key && (leaf.not_before, leaf.not_after) == this.transport.validity()
-            });
-            if is_in_use { Ok(()) } else { this.load_identity(this.files.clone()) }
-        };
-        if let Err(error) = self.on_disk(load).await {
+        if let Err(error) = self.on_disk(Self::load_certificate_if_changed).await {
             tracing::debug!("cannot load the certificate on disk, will retry: {error:#}");
         }
+    }
+
+    /// Loads the certificate on disk, unless the transport uses it already. Blocks.
+    fn load_certificate_if_changed(&self) -> anyhow::Result<()> {
+        let key = self.transport.key_of(self.transport.own_id());
+        let is_in_use = Certificate::read(&self.files.certificate)?.first().is_some_and(|leaf| {
+            Some(leaf.key) == key && (leaf.not_before, leaf.not_after) == self.transport.validity()
+        });
+        if is_in_use { Ok(()) } else { self.load_identity(self.files.clone()) }
     }
 
     fn accept_if_newer(&self, keys: &MemberKeys) {

@@ -217,7 +217,7 @@ pub(crate) fn statuses(groups: &[LocalGroup], maps: &Maps, eligibility: Eligibil
         return Vec::new();
     }
     let held = held_vips::held(maps).unwrap_or_default();
-    let of_node = match eligibility {
+    let node_reason = match eligibility {
         Eligibility::Ready => None,
         Eligibility::LastResort | Eligibility::Draining => Some("it is drained or unhealthy"),
         Eligibility::Lossy => Some("its link loses frames"),
@@ -227,7 +227,7 @@ pub(crate) fn statuses(groups: &[LocalGroup], maps: &Maps, eligibility: Eligibil
         group: local.group.clone(),
         passes_checks: local.passes_checks(),
         is_held: held.contains(&local.group.vips[0]),
-        ineligible_reason: local.ineligible_reason().or(of_node.map(str::to_owned)),
+        ineligible_reason: local.ineligible_reason().or(node_reason.map(str::to_owned)),
     };
     groups.iter().map(status).collect()
 }
