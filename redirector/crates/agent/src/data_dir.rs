@@ -49,8 +49,8 @@ pub(super) fn create_private_files() {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(OTHERS));
 }
 
-/// Creates the data directory if it is missing. Takes other users' permissions from it and from the files in it. A
-/// directory that also holds other files keeps its own.
+/// Creates the data directory if it is missing. Revokes other users' access to it and to the files in it. A
+/// directory that also holds unrelated files keeps its permissions.
 ///
 /// # Errors
 /// Fails if the permissions cannot be read or changed. A directory that cannot be created is no error: forwarding does

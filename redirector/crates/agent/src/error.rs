@@ -141,7 +141,7 @@ pub enum ApplyError {
     /// The cluster rejected the change, or did not decide.
     #[error(transparent)]
     Consensus(#[from] ProposeError),
-    /// Nobody can commit the change.
+    /// There is no cluster that could commit the change.
     #[error(
         "this node is not in a cluster yet: run `redirector init` on one of its nodes. If there is a cluster, the \
          agent's log says why this node cannot join"

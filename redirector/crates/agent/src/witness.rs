@@ -2,7 +2,7 @@
 //! packets, sends no heartbeats, and has no slots or VIPs. With a witness, two nodes still have a quorum when one of
 //! them fails.
 //!
-//! A witness runs on any host, without root. It takes the list of members from the committed configuration.
+//! A witness runs on any host, without root. It reads the list of members from the committed configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -29,8 +29,8 @@ use crate::request::peer::Caller;
 
 impl Proposer<'_> {
     /// Proposes an operator's file, which may be stale or partial. The members that it does not list stay. `force`
-    /// allows it to stop what is served. The nodes return to the version
-    /// before unless the operator confirms it within the time `confirm`.
+    /// allows it to stop what is served. The nodes revert to the previous version unless the operator confirms the new
+    /// one within the time `confirm`.
     ///
     /// # Errors
     /// Fails if the file is invalid, or [`Self::apply`] rejects it. The running configuration stays.

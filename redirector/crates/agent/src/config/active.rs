@@ -49,7 +49,7 @@ pub(crate) struct ActiveConfig {
     pub(crate) is_provisional: bool,
     /// The running text, if the Raft log has lost it.
     pub(crate) lost: Option<String>,
-    /// Tells whether the cluster has committed the lost text again.
+    /// Receives whether the cluster has committed the lost text again.
     pub(crate) pending_proposal: Option<oneshot::Receiver<bool>>,
 }
 

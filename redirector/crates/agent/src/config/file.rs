@@ -95,7 +95,7 @@ impl ActiveConfig {
     /// Checks that a file without new edits is not the version that was just undone.
     ///
     /// # Errors
-    /// It is. A successful `reload` would tell the operator that the file runs again.
+    /// The file is that version. A successful `reload` would wrongly suggest that it runs again.
     pub(crate) fn check_not_undone(&self, file: &NamedText) -> Result<(), ApplyError> {
         let Some((undone, next)) = self.undone_version().zip(self.with_running_members(file)) else { return Ok(()) };
         let changes = self.changes_to(&next);

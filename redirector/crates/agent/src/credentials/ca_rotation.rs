@@ -23,7 +23,7 @@ pub(crate) fn serve_ca_key(cluster: &ClusterConfig, state: &ClusterState, reques
 }
 
 impl Credentials {
-    /// Takes the present step, or reports it. `taken` is the last step that this member has taken.
+    /// Performs the current step, or reports it. `taken` is the last step that this member has performed.
     ///
     /// The report comes one call later, so that the supervisors of this host have read the files.
     pub(super) async fn follow_ca_rotation(&self, taken: &mut LogIndex) -> Result<()> {

@@ -28,7 +28,7 @@ use crate::vip::Vips;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the agent until it is asked to end, or an upgrade replaces it. `mode` overrides the configured XDP mode.
-/// `serve` gets the agent's handle as soon as it takes requests. Its result is dropped when the agent has stopped.
+/// `serve` gets the agent's handle as soon as it accepts requests. Its result is dropped when the agent has stopped.
 ///
 /// # Errors
 /// Fails if the agent cannot start, or cannot open its netlink socket again. Other errors are only logged.

@@ -1,4 +1,4 @@
-//! Tells the thread that scans the flow tables what to look for, and acts on its results.
+//! Configures the thread that scans the flow tables, and acts on its results.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Applies a configuration. The slow steps run in the background, so that the agent ticks meanwhile.
+//! Applies a configuration. The slow steps run in the background, so that the agent keeps ticking.
 //!
 //! ```text
 //! read, compile ─► job: write to disk, load new programs, resolve new next hops ─► write the maps
@@ -92,7 +92,7 @@ impl Agent {
         });
     }
 
-    /// Takes the next step with the committed configuration: starts the slow work, or uses its result.
+    /// Advances the installation of the committed configuration: starts the slow work, or uses its result.
     pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
         // The cluster may have committed another version, or other additions, during the slow work.
         let is_current = |saved: &SavedConfig| {
@@ -244,10 +244,10 @@ impl Agent {
         });
     }
 
-    /// Takes the result of slow work, and resumes the steps that have waited for it.
+    /// Handles the result of slow work, and resumes the steps that have waited for it.
     pub(super) async fn finish_job(&mut self, finished: Result<Finished, JoinError>) {
         match finished {
-            // Nobody aborts a job, so it has panicked.
+            // Jobs are never aborted, so this one has panicked.
             Err(error) => std::panic::resume_unwind(error.into_panic()),
             // The next attempt waits for the repair timer.
             Ok(Finished::Bootstrap) if self.cluster.state().is_none() => return,
@@ -335,6 +335,7 @@ fn change_event(config: &ActiveConfig, next: &Config, saved: &SavedConfig) -> Ev
         Event::ManagedObjectsChanged { changes }
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

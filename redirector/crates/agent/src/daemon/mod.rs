@@ -158,7 +158,7 @@ impl Agent {
         }
     }
 
-    /// Handles the removal of an interface. Without its program, this node takes no VIPs.
+    /// Handles the removal of an interface. Without its program, this node must not hold VIPs.
     fn interface_gone(&mut self, index: u32) {
         if let Some(interface) = self.data_plane.interface_gone(index) {
             self.cluster.set_carrier(interface, false);

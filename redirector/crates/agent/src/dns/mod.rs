@@ -163,7 +163,7 @@ impl DnsUpdate<'_> {
         self.dns.start_lookups(&self.config.running.pools, &state.resolved, Time::now());
     }
 
-    /// Takes the results of the lookups that have ended. Returns the backends that differ from the committed ones.
+    /// Collects the results of finished lookups. Returns the backends that differ from the committed ones.
     async fn poll_dns_lookups(&mut self, committed: &ResolvedBackends) -> BTreeMap<String, Vec<BackendConfig>> {
         let mut changed = BTreeMap::new();
         let mut changed_names = Vec::new();

@@ -42,7 +42,7 @@ pub(super) fn write(data: &Path, outage_log: &OutageLog) -> io::Result<()> {
 /// Passes outage logs to the thread.
 pub(super) struct OutageLogWriter {
     next: Sender<OutageLog>,
-    /// Takes back an outage log that still waits.
+    /// For removing a queued outage log, so that a newer one can replace it.
     waiting: Receiver<OutageLog>,
     /// Closes when the thread has ended.
     ended: Receiver<()>,

@@ -39,8 +39,8 @@ use tokio::time::sleep;
 use super::request::{Configuration, Handle, Operation, Rejection};
 use crate::event_log::EventLog;
 
-/// Most connections at a time. It exceeds what [`ACCEPT_PAUSE`] lets in during [`REQUEST_TIMEOUT`], so idle connections
-/// cannot take all places.
+/// Limit of concurrent connections. It exceeds the number that [`ACCEPT_PAUSE`] admits during [`REQUEST_TIMEOUT`], so
+/// idle connections cannot exhaust it.
 const CONNECTIONS_MAX: usize = 128;
 
 /// Most connections from one address. Further ones are closed at once, so one host cannot delay the others.

@@ -187,7 +187,7 @@ impl Cluster {
         self.node.controller().contact_loss(&self.liveness.maps, peer, Time::now())
     }
 
-    /// Tells the tasks that wait for responses which peers have no active agent.
+    /// Publishes the peers without an active agent, for the tasks that wait for their responses.
     pub(crate) fn publish_unreachable_agents(&self) {
         let peers = self.node.controller().peers_in(&[PeerState::AgentUnreachable]);
         self.liveness.unreachable_agents.send_replace(peers.collect());

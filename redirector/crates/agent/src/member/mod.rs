@@ -241,7 +241,7 @@ impl Cluster {
         self.node.handle(input, Time::now());
     }
 
-    /// Tells the node whether the members refuse its connections.
+    /// Reports to the node whether the members refuse its connections.
     pub(super) fn check_refusal(&mut self) {
         self.handle(Input::Refused(self.consensus.as_ref().is_some_and(ConsensusClient::is_refused)));
     }

@@ -263,7 +263,7 @@ impl PeerVersions {
         });
     }
 
-    /// Takes new responses, and logs which nodes cannot use the newest version any more, or can again.
+    /// Collects new responses, and logs which nodes cannot use the newest version any more, or can again.
     pub(crate) fn poll_responses(&mut self, event_log: &EventLog) {
         let Some(Ok(responses)) = self.waiting.try_join_next() else { return };
         for (&node, response) in &responses {

@@ -157,7 +157,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Returns a responder that takes only the reply type of this query.
+    /// Returns a responder that accepts only the reply type of this query.
     pub(crate) fn responder<Q: PeerQuery>(self, _query: &Q) -> Responder<Q> {
         Responder(self, PhantomData)
     }

@@ -1,4 +1,4 @@
-//! Tells members from hosts outside the cluster that answer for a VIP.
+//! Distinguishes members from hosts outside the cluster that answer for a VIP.
 //!
 //! Such a host is known by its MAC address, which is not that of a member. The maps have the members' addresses on the
 //! interfaces over which this node forwards to them. Their agents report the others.

@@ -56,7 +56,7 @@ pub(crate) struct VipSettings {
     pub(crate) addresses: AddressSettings,
     /// Interface of each VIP, also of the floating ones.
     pub(crate) interfaces: BTreeMap<IpAddr, String>,
-    /// Interfaces on which foreign hosts can be told from members.
+    /// Interfaces on which foreign hosts can be distinguished from members.
     pub(crate) known_interfaces: BTreeSet<String>,
     /// The VIPs of a controller.
     pub(crate) managed: BTreeSet<IpAddr>,
