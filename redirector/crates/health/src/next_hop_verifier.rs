@@ -168,6 +168,7 @@ fn unresponsive_hops(node: &Node, desired: &DesiredTables) -> BTreeSet<IpAddr> {
     let hops = paths.filter_map(|path| desired.neighbours.get(&desired.paths.get(&path)?.neighbour));
     hops.map(|hop| hop.address).chain(node.links().unreachable_targets()).collect()
 }
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

@@ -74,7 +74,7 @@ impl PendingResets {
     }
 }
 
-/// A segment that ends a connection, or that makes its receiver tell the sequence numbers.
+/// A segment that ends a connection, or that makes its receiver reveal the sequence numbers.
 #[derive(Clone, Copy)]
 enum Segment {
     Rst(u32),

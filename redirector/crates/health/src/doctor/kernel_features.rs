@@ -1,4 +1,4 @@
-//! Probes the kernel for the features that a node needs. Its version number does not tell: distributions backport them.
+//! Probes the kernel for the features that a node needs. Its version is no evidence: distributions backport them.
 
 use std::net::Ipv4Addr;
 use std::{io, thread};

@@ -12,9 +12,9 @@
 //! | RST | its port is closed |
 //! | none | the host is dead, or the VIP is missing on its `lo` |
 //!
-//! A UDP service cannot be asked in general. So it gets an empty datagram, and an ICMP error tells that its port is
-//! closed. A SYN beside it tells whether host and VIP are there: then even a RST is a good sign. If a firewall drops such
-//! SYNs, the host is asked by ARP or neighbour discovery, unless it is behind a router.
+//! UDP has no handshake. So a UDP service gets an empty datagram, and an ICMP error shows that its port is closed. An
+//! additional SYN shows whether the host is up and has the VIP: even a RST proves that. If a firewall drops such SYNs,
+//! the host is probed by ARP or neighbour discovery, unless it is behind a router.
 //!
 //! A backend on this node gets its frames at the node's interface: see [`own_host`]. One in mode `nat` is asked at its own
 //! address and port. So is one in mode `snat`, but from this node's source address: see [`snat`].

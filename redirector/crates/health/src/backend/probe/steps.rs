@@ -9,7 +9,7 @@ use super::connect::{Deadline, Stream};
 /// Maximum number of bytes that a step reads. The `INFO` of Redis has about 6 KiB.
 const MAX_REPLY_BYTES: usize = 16 << 10;
 
-/// Takes the steps in their order.
+/// Runs the steps in order.
 pub(super) async fn run(stream: &mut dyn Stream, steps: &[TcpStep], deadline: Deadline) -> Result<(), CheckFailure> {
     // One read may have the replies of several steps.
     let mut unmatched = Vec::new();

@@ -10,7 +10,7 @@
 //! network namespace of their own, where the kernel runs TCP as usual. The host's settings do not matter, and nothing of
 //! them changes.
 //!
-//! The source port tells which path a connection takes. It is reserved on the host, so that the kernel there does not
+//! The source port identifies the path of a connection. It is reserved on the host, so that the kernel there does not
 //! respond to what arrives for it.
 
 mod forwarder;
