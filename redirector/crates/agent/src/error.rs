@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use redirector_base::netlink;
 use redirector_cluster::raft::driver::ProposeError;
-use redirector_cluster::raft::node::BootstrapError;
 use redirector_config::{ConfigVersion, Diagnostics, EditError, ManagedError};
 use redirector_dataplane::program::host_setup::HostSetupError;
 use redirector_dataplane::program::load::LoadError;
@@ -17,7 +16,7 @@ use redirector_tables::error::MapsError;
 
 /// Why a change was not applied. The maps are unchanged, except after a failed write to a map.
 #[derive(Debug, thiserror::Error)]
-pub enum ApplyError {
+pub(crate) enum ApplyError {
     /// The history has no version for the request.
     #[error(transparent)]
     History(#[from] HistoryError),
@@ -94,9 +93,6 @@ pub enum ApplyError {
     /// A new CA cannot be stored.
     #[error("cannot create a new CA")]
     Ca(#[from] redirector_transport::pki::Error),
-    /// There is a cluster already.
-    #[error(transparent)]
-    Bootstrap(#[from] BootstrapError),
     /// This node has been removed.
     #[error("this node is not a member of the cluster any more: run the command on another node")]
     NotAMember,

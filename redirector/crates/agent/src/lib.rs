@@ -33,7 +33,6 @@ mod vip;
 pub mod witness;
 
 pub use daemon::{Loaded, load_alone, run};
-pub use error::ApplyError;
 pub use redirector_health::backend::checker::status::PathStatus;
 pub use redirector_health::backend::status::BackendStatus;
 pub use redirector_health::shedding::shedder::LoadStatus;
