@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::text_form;
 use crate::Prefix;
 use crate::parse::reader::Reader;
-use crate::parse::values;
-use crate::parse::values::InvalidValue;
+use crate::parse::values::{self, InvalidValue};
 
 /// Which new flows of a service go to another pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,17 +66,13 @@ fn share(text: &str) -> Result<CanaryShare, InvalidValue> {
 }
 
 /// Reads `[service.canary]`.
-pub(crate) fn canary(mut r: Reader<'_>) -> CanaryConfig {
-    let pool = r.parsed("pool", values::name);
+pub(crate) fn canary(r: &mut Reader<'_>) -> CanaryConfig {
     let fix = "write a list of prefixes, as in clients = [\"192.0.2.0/24\"]";
-    let clients = r.item("clients").and_then(|item| item.list(fix, |prefix| prefix.parsed(values::prefix)));
-    let canary = CanaryConfig {
-        pool: r.require("pool", pool, String::new(), "add the name of a [[pool]]"),
+    CanaryConfig {
+        pool: r.required("pool", values::name, "add the name of a [[pool]]").unwrap_or_default(),
+        clients: r.parsed_list("clients", values::prefix, fix),
         share: r.parsed("share", share).unwrap_or_default(),
-        clients: clients.unwrap_or_default(),
-    };
-    r.finish();
-    canary
+    }
 }
 
 #[cfg(test)]

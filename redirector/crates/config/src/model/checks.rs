@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::text_form;
 use crate::HeartbeatTiming;
 use crate::parse::reader::Reader;
-use crate::parse::values;
-use crate::parse::values::InvalidValue;
+use crate::parse::values::{self, InvalidValue};
 
 /// Range of the drain timeout. Less than a second lets no flow finish, and more than a week is a forgotten drain.
 const DRAIN_TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 24 * 3600);
@@ -149,14 +148,14 @@ impl Default for PoolHealthConfig {
 }
 
 /// Reads `[pool.health]`.
-pub(crate) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
+pub(crate) fn health(r: &mut Reader<'_>) -> PoolHealthConfig {
     let default = PoolHealthConfig::default();
     let on_down = r.choice("on_down").unwrap_or(default.on_down);
-    let (drain_timeout, on_drain_timeout) = drain_timeout(&mut r, on_down);
+    let (drain_timeout, on_drain_timeout) = drain_timeout(r, on_down);
     let probe_selects_role = r.flag("probe_selects_role").unwrap_or(default.probe_selects_role);
-    let health = PoolHealthConfig {
+    PoolHealthConfig {
         heartbeat: r.parsed("heartbeat", values::heartbeats),
-        panic_threshold: panic_threshold(&mut r, probe_selects_role).unwrap_or(default.panic_threshold),
+        panic_threshold: panic_threshold(r, probe_selects_role).unwrap_or(default.panic_threshold),
         probe_selects_role,
         on_down,
         l4_check: r.parsed("l4_check", l4_check).unwrap_or(default.l4_check),
@@ -164,9 +163,7 @@ pub(crate) fn health(mut r: Reader<'_>) -> PoolHealthConfig {
         slow_start: r.duration("slow_start", Duration::ZERO..=Duration::from_secs(3600)).unwrap_or(default.slow_start),
         drain_timeout,
         on_drain_timeout,
-    };
-    r.finish();
-    health
+    }
 }
 
 /// Reads the panic threshold. A pool whose probe selects a role never fails open.
@@ -177,7 +174,7 @@ fn panic_threshold(r: &mut Reader<'_>, probe_selects_role: bool) -> Option<u8> {
     }
     if threshold > Some(0) {
         let fix = "remove this line, or `probe_selects_role`";
-        r.report("panic_threshold", InvalidValue::new("panic mode would use backends that have another role", fix));
+        r.report("panic_threshold", "panic mode would use backends that have another role", fix);
     }
     Some(0)
 }
@@ -187,17 +184,11 @@ fn drain_timeout(r: &mut Reader<'_>, on_down: DownAction) -> (Option<Duration>, 
     let timeout = r.duration("drain_timeout", DRAIN_TIMEOUTS);
     let action = r.choice("on_drain_timeout");
     if action.is_some() && !r.has("drain_timeout") {
-        r.report(
-            "on_drain_timeout",
-            InvalidValue::new("there is no drain timeout", "add drain_timeout = \"10m\", or remove this line"),
-        );
+        r.report("on_drain_timeout", "there is no drain timeout", "add drain_timeout = \"10m\", or remove this line");
     }
     if matches!(action, Some(DownAction::Keep | DownAction::Auto)) {
         let fix = "write \"rehash\" or \"reset\", or remove the timeout: then flows stay until they end";
-        r.report(
-            "on_drain_timeout",
-            InvalidValue::new("flows cannot stay on the backend after the drain timeout", fix),
-        );
+        r.report("on_drain_timeout", "flows cannot stay on the backend after the drain timeout", fix);
     }
     let default = if on_down == DownAction::Rehash { DownAction::Rehash } else { DownAction::Reset };
     (timeout, if timeout.is_some() { action.unwrap_or(default) } else { DownAction::Keep })

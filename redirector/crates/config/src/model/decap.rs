@@ -47,36 +47,31 @@ pub(crate) fn decap_alone(root: &mut Reader<'_>) -> DecapConfig {
     for name in known_tables {
         root.item(name);
     }
-    match root.table("decap") {
-        Some(table) => decap(table),
-        None => root.require("decap", None, DecapConfig::default(), "add [decap] with interface, sources and vips"),
-    }
+    root.require("decap", "add [decap] with interface, sources and vips");
+    root.table("decap", decap).unwrap_or_default()
 }
 
 /// Reads `[decap]`.
-pub(crate) fn decap(mut r: Reader<'_>) -> DecapConfig {
-    let interfaces = decap_interfaces(&mut r);
-    let sources = prefixes(&mut r, "sources", "add sources = [\"10.0.0.0/24\"], the addresses of the nodes");
-    let vips = prefixes(&mut r, "vips", "add vips = [\"192.0.2.1\"], the addresses that this backend serves");
-    let decap = DecapConfig {
-        interfaces,
-        sources,
-        vips,
+pub(crate) fn decap(r: &mut Reader<'_>) -> DecapConfig {
+    DecapConfig {
+        interfaces: decap_interfaces(r),
+        sources: prefixes(r, "sources", "add sources = [\"10.0.0.0/24\"], the addresses of the nodes"),
+        vips: prefixes(r, "vips", "add vips = [\"192.0.2.1\"], the addresses that this backend serves"),
         cluster: r.number("cluster", 0..=u32::MAX).unwrap_or(1),
         path_heartbeat_key: r.parsed("path_heartbeat_key", values::key),
-    };
-    r.finish();
-    decap
+    }
 }
 
 /// Reads one interface, or a list of them.
 fn decap_interfaces(r: &mut Reader<'_>) -> Vec<String> {
     let fix = "add the interface that receives tunnel packets, or a list of interfaces";
-    let interfaces = r.item("interface").and_then(|item| item.one_or_list(fix, |name| name.parsed(values::interface)));
-    r.require("interface", interfaces, Vec::new(), fix)
+    r.require("interface", fix);
+    r.item("interface")
+        .and_then(|item| item.one_or_list(fix, |name| name.parsed(values::interface)))
+        .unwrap_or_default()
 }
 
 fn prefixes(r: &mut Reader<'_>, name: &'static str, fix: &str) -> Vec<Prefix> {
-    let prefixes = r.item(name).and_then(|item| item.list(fix, |prefix| prefix.parsed(values::vip)));
-    r.require(name, prefixes, Vec::new(), fix)
+    r.require(name, fix);
+    r.parsed_list(name, values::vip, fix)
 }

@@ -40,9 +40,9 @@ impl GroupConfig {
 }
 
 /// Reads `[pool.group]`.
-pub(crate) fn group(mut r: Reader<'_>) -> GroupConfig {
-    let port = r.number("port", 1..=u16::MAX).unwrap_or(4203);
-    let lease = r.duration("lease", LEASE_MIN..=LEASE_MAX);
-    r.finish();
-    GroupConfig { port, lease }
+pub(crate) fn group(r: &mut Reader<'_>) -> GroupConfig {
+    GroupConfig {
+        port: r.number("port", 1..=u16::MAX).unwrap_or(4203),
+        lease: r.duration("lease", LEASE_MIN..=LEASE_MAX),
+    }
 }

@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::text_form;
 use crate::parse::probe::{absolute, command};
 use crate::parse::reader::Reader;
-use crate::parse::values;
-use crate::parse::values::InvalidValue;
+use crate::parse::values::{self, InvalidValue};
 
 /// The CA bundle of Debian and its derivatives.
 const SYSTEM_CA: &str = "/etc/ssl/certs/ca-certificates.crt";
@@ -72,36 +71,33 @@ pub enum HookEvent {
 }
 
 /// Reads a `[[hook]]`.
-pub(crate) fn hook(mut r: Reader<'_>) -> HookConfig {
-    let name = r.parsed("name", values::name);
-    let name = r.require("name", name, String::new(), "add a name, as in name = \"pager\"");
+pub(crate) fn hook(r: &mut Reader<'_>) -> HookConfig {
+    let name = r.required("name", values::name, "add a name, as in name = \"pager\"").unwrap_or_default();
     let fix = "write a list of events, as in [\"service-down\", \"service-up\"]";
     let on = r.item("on").and_then(|item| item.list(fix, |event| event.choice()));
-    let hook = HookConfig {
+    HookConfig {
         name,
         on: on.unwrap_or_else(|| HookEvent::value_variants().to_vec()),
-        action: action(&mut r),
+        action: action(r),
         timeout: r
             .duration("timeout", Duration::from_millis(100)..=Duration::from_secs(300))
             .unwrap_or(Duration::from_secs(10)),
         retries: r.number("retries", 0..=100).unwrap_or(3),
-    };
-    r.finish();
-    hook
+    }
 }
 
 fn action(r: &mut Reader<'_>) -> HookAction {
     let url = r.parsed("url", url);
     if r.has("command") {
         if r.has("url") {
-            r.report("url", InvalidValue::new("a hook has a command or a URL", "write a [[hook]] for each"));
+            r.report("url", "a hook has a command or a URL", "write a [[hook]] for each");
         }
         return HookAction::Run { command: command(r) };
     }
     // Asking for the field lists it among the valid ones in errors.
     r.item("command");
-    let url = r.require("url", url, String::new(), "add url = \"https://…\", or command = [\"/path/of/program\"]");
-    HookAction::Post { url, ca: r.parsed("ca", absolute).unwrap_or_else(|| SYSTEM_CA.into()) }
+    r.require("url", "add url = \"https://…\", or command = [\"/path/of/program\"]");
+    HookAction::Post { url: url.unwrap_or_default(), ca: r.parsed("ca", absolute).unwrap_or_else(|| SYSTEM_CA.into()) }
 }
 
 fn url(text: &str) -> Result<String, InvalidValue> {

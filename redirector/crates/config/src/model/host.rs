@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use crate::parse::reader::Reader;
-use crate::parse::values::{self, InvalidValue};
+use crate::parse::values;
 
 /// Most tracked addresses. Each gets up to 25 pings per second from each node.
 const TRACKED_MAX: usize = 8;
@@ -58,33 +58,29 @@ impl Default for HealthConfig {
 }
 
 /// Reads `[shedding]`.
-pub(crate) fn shedding(mut r: Reader<'_>) -> SheddingConfig {
+pub(crate) fn shedding(r: &mut Reader<'_>) -> SheddingConfig {
     let default = SheddingConfig::default();
-    let shedding = SheddingConfig {
+    SheddingConfig {
         capacity: r.number("capacity", 0..=u32::MAX).unwrap_or(default.capacity),
         count_softirq: r.flag("count_softirq").unwrap_or(default.count_softirq),
         deny_action: r.choice("deny_action").unwrap_or(default.deny_action),
-    };
-    r.finish();
-    shedding
+    }
 }
 
 /// Reads `[health]`.
-pub(crate) fn health(mut r: Reader<'_>) -> HealthConfig {
+pub(crate) fn health(r: &mut Reader<'_>) -> HealthConfig {
     let default = HealthConfig::default();
-    let health = HealthConfig {
+    HealthConfig {
         drain_when_unhealthy: r.flag("drain_when_unhealthy").unwrap_or(default.drain_when_unhealthy),
-        track: tracked(&mut r).unwrap_or_default(),
-    };
-    r.finish();
-    health
+        track: tracked(r).unwrap_or_default(),
+    }
 }
 
 fn tracked(r: &mut Reader<'_>) -> Option<Vec<IpAddr>> {
     let fix = "write a few addresses that answer pings, as in [\"192.0.2.254\"]";
     let items = r.item("track")?.elements(fix)?;
     if items.len() > TRACKED_MAX {
-        r.report("track", InvalidValue::new(format!("at most {TRACKED_MAX} addresses can be tracked"), fix));
+        r.report("track", format!("at most {TRACKED_MAX} addresses can be tracked"), fix);
     }
     Some(items.iter().filter_map(|item| item.parsed(values::address)).collect())
 }

@@ -217,7 +217,7 @@ impl fmt::Display for ResponseCode {
 }
 
 /// Bytes, written in hexadecimal.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bytes(pub Vec<u8>);
 
 impl fmt::Display for Bytes {

@@ -7,8 +7,7 @@ use serde::{Deserialize as _, Deserializer};
 use super::heartbeat_timing::HeartbeatTiming;
 use super::port_range::PortRange;
 use super::prefix::Prefix;
-use crate::parse::values;
-use crate::parse::values::InvalidValue;
+use crate::parse::values::{self, InvalidValue};
 
 /// Implements `Serialize` by `Display`, and `Deserialize` by a parser.
 macro_rules! text_form {

@@ -38,20 +38,19 @@ pub(super) fn cluster_of_one() -> ClusterConfig {
     }
 }
 
-pub(super) fn cluster(mut r: Reader<'_>, directory: &Path) -> ClusterConfig {
+pub(super) fn cluster(r: &mut Reader<'_>, directory: &Path) -> ClusterConfig {
     let default = cluster_of_one();
     let key = r.parsed("key", values::key);
     let key_of_file = r.parsed("key_file", |name| read_key_file(&directory.join(name)));
     if r.has("key") && r.has("key_file") {
-        r.report("key_file", InvalidValue::new("the cluster's key is set twice", "keep one of the two lines"));
+        r.report("key_file", "the cluster's key is set twice", "keep one of the two lines");
     }
     let id = r.number("id", 0..=u32::MAX).unwrap_or(default.id);
     let skip_latency_check = r.flag("skip_latency_check").unwrap_or(default.skip_latency_check);
     let path_heartbeat_key = r.parsed("path_heartbeat_key", values::key);
-    let identity = identity(&mut r, directory);
-    let (ca_key, certificate_lifetime) = renewal(&mut r, directory);
+    let identity = identity(r, directory);
+    let (ca_key, certificate_lifetime) = renewal(r, directory);
     let agent_port = r.number("agent_port", 1..=u16::MAX).unwrap_or(default.agent_port);
-    r.finish();
     ClusterConfig {
         id,
         key: key.or(key_of_file),
@@ -70,10 +69,10 @@ fn renewal(r: &mut Reader<'_>, directory: &Path) -> (Option<PathBuf>, Option<Dur
     let ca_key = r.parsed("ca_key", values::file).map(|path| directory.join(path));
     let lifetime = r.duration("certificate_lifetime", LIFETIME).or(ca_key.as_ref().map(|_| DEFAULT_LIFETIME));
     for name in ["ca_key", "certificate_lifetime"].into_iter().filter(|name| r.has(name) && !r.has("certificate")) {
-        r.report(name, InvalidValue::new("this node has no certificate", "remove it, and run `redirector init`"));
+        r.report(name, "this node has no certificate", "remove it, and run `redirector init`");
     }
     if ca_key.is_some() && r.has("certificate") && !r.has("key") && !r.has("key_file") {
-        r.report("ca_key", InvalidValue::new("nodes that join need the cluster's key", "add `key` or `key_file`"));
+        r.report("ca_key", "nodes that join need the cluster's key", "add `key` or `key_file`");
     }
     (ca_key, lifetime)
 }
@@ -82,16 +81,16 @@ fn renewal(r: &mut Reader<'_>, directory: &Path) -> (Option<PathBuf>, Option<Dur
 /// files later.
 fn identity(r: &mut Reader<'_>, directory: &Path) -> Option<IdentityFiles> {
     const FIELDS: [&str; 3] = ["ca", "certificate", "private_key"];
-    let [ca, certificate, private_key] = FIELDS.map(|name| Some(directory.join(r.parsed(name, values::file)?)));
+    let [ca, certificate, private_key] =
+        FIELDS.map(|name| r.parsed(name, values::file).map(|path| directory.join(path)).unwrap_or_default());
     if !FIELDS.iter().any(|name| r.has(name)) {
         return None;
     }
     let fix = "set ca, certificate and private_key, all three (`redirector pki` makes them), or none";
-    Some(IdentityFiles {
-        ca: r.require("ca", ca, PathBuf::new(), fix),
-        certificate: r.require("certificate", certificate, PathBuf::new(), fix),
-        private_key: r.require("private_key", private_key, PathBuf::new(), fix),
-    })
+    for name in FIELDS {
+        r.require(name, fix);
+    }
+    Some(IdentityFiles { ca, certificate, private_key })
 }
 
 fn read_key_file(path: &Path) -> Result<Key, InvalidValue> {

@@ -13,16 +13,14 @@ use redirector_types::node::NodeId;
 
 use super::pools::weight;
 use super::reader::Reader;
-use super::values::{self, InvalidValue, PLACEHOLDER_ADDRESS, VLANS};
-use crate::{Config, Forward, MemberConfig, MemberLinkConfig, WitnessConfig};
-
-const ADD_NAME: &str = "add the name of that host, as in name = \"lb1\"";
+use super::values::{self, PLACEHOLDER_ADDRESS, VLANS};
+use crate::{Config, Forward, InterfaceName, MemberConfig, MemberLinkConfig, WitnessConfig};
 
 /// Gives a configuration its members and witnesses. A text without `[[member]]` keeps those of `running`, so that one
 /// file of services fits a cluster whichever hosts have joined it.
 pub(super) fn read(root: &mut Reader<'_>, config: &mut Config, running: Option<&Config>) {
-    config.members = root.tables("member").into_iter().map(member).collect();
-    config.witnesses = root.tables("witness").into_iter().map(witness).collect();
+    config.members = root.tables("member", member);
+    config.witnesses = root.tables("witness", witness);
     if let Some(running) = running.filter(|_| !root.has("member")) {
         config.members.clone_from(&running.members);
         if !root.has("witness") {
@@ -58,27 +56,21 @@ pub(super) fn id(r: &mut Reader<'_>) -> Option<NodeId> {
     r.number("id", 1..=254).map(NodeId)
 }
 
-fn member(mut r: Reader<'_>) -> MemberConfig {
-    let name = r.parsed("name", values::name);
-    let address = r.parsed("address", values::address);
-    let interface = r.parsed("interface", values::interface);
-    let address = r.require("address", address, PLACEHOLDER_ADDRESS, "add the address at which its peers reach it");
-    let member = MemberConfig {
-        name: r.require("name", name, String::new(), ADD_NAME),
-        id: id(&mut r).unwrap_or(NodeId::NONE),
+fn member(r: &mut Reader<'_>) -> MemberConfig {
+    let name = name(r);
+    let address = address(r, "add the address at which its peers reach it");
+    MemberConfig {
+        name,
         address,
-        interface: r
-            .require("interface", interface, String::new(), "add the interface that this node reaches it by")
-            .into(),
+        interface: interface(r),
+        id: id(r).unwrap_or(NodeId::NONE),
         next_hop: r.parsed("next_hop", values::address).unwrap_or(address),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
         forward: r.choice("forward").unwrap_or(Forward::L2),
-        weight: weight(&mut r, "write 1 to 65535; `redirector drain` takes a node out of service"),
-        sources: sources(&mut r),
-        links: r.tables("link").into_iter().map(member_link).collect(),
-    };
-    r.finish();
-    member
+        weight: weight(r, "write 1 to 65535; `redirector drain` takes a node out of service"),
+        sources: sources(r),
+        links: r.tables("link", member_link),
+    }
 }
 
 fn sources(r: &mut Reader<'_>) -> Vec<IpAddr> {
@@ -90,46 +82,44 @@ fn sources(r: &mut Reader<'_>) -> Vec<IpAddr> {
 
     if sources.chunk_by(|one, next| one.is_ipv6() == next.is_ipv6()).any(|family| family.len() > snat::ADDRESSES) {
         let message = format!("the member has more than {} source addresses of one family", snat::ADDRESSES);
-        r.report("source", InvalidValue::new(message, "remove the last ones; more backends or nodes add ports too"));
+        r.report("source", message, "remove the last ones; more backends or nodes add ports too");
     } else if let Some((_, source)) = sources.iter().enumerate().find(|(at, source)| sources[..*at].contains(source)) {
-        r.report("source", InvalidValue::new(format!("{source} is listed twice"), "list each address once"));
+        r.report("source", format!("{source} is listed twice"), "list each address once");
     }
     if sources.iter().any(|source| matches!(source, IpAddr::V6(v6) if v6.is_unicast_link_local())) {
-        r.report("source", InvalidValue::new("a link-local address cannot be a source address", fix));
+        r.report("source", "a link-local address cannot be a source address", fix);
     }
     sources
 }
 
-fn witness(mut r: Reader<'_>) -> WitnessConfig {
-    let name = r.parsed("name", values::name);
-    let address = r.parsed("address", values::address);
-    let witness = WitnessConfig {
-        name: r.require("name", name, String::new(), ADD_NAME),
-        id: id(&mut r).unwrap_or(NodeId::NONE),
-        address: r.require(
-            "address",
-            address,
-            PLACEHOLDER_ADDRESS,
-            "add the address at which the nodes' agents reach it",
-        ),
-    };
-    r.finish();
-    witness
+fn witness(r: &mut Reader<'_>) -> WitnessConfig {
+    WitnessConfig {
+        name: name(r),
+        address: address(r, "add the address at which the nodes' agents reach it"),
+        id: id(r).unwrap_or(NodeId::NONE),
+    }
 }
 
-fn member_link(mut r: Reader<'_>) -> MemberLinkConfig {
-    let address = r.parsed("address", values::address);
-    let interface = r.parsed("interface", values::interface);
-    let address =
-        r.require("address", address, PLACEHOLDER_ADDRESS, "add the node's address on that interface's network");
-    let link = MemberLinkConfig {
+fn member_link(r: &mut Reader<'_>) -> MemberLinkConfig {
+    let address = address(r, "add the node's address on that interface's network");
+    MemberLinkConfig {
         address,
-        interface: r
-            .require("interface", interface, String::new(), "add the interface that this node reaches it by")
-            .into(),
+        interface: interface(r),
         next_hop: r.parsed("next_hop", values::address).unwrap_or(address),
         vlan: r.number("vlan", VLANS).unwrap_or(0),
-    };
-    r.finish();
-    link
+    }
+}
+
+fn name(r: &mut Reader<'_>) -> String {
+    r.required("name", values::name, "add the name of that host, as in name = \"lb1\"").unwrap_or_default()
+}
+
+fn address(r: &mut Reader<'_>, fix: &str) -> IpAddr {
+    r.required("address", values::address, fix).unwrap_or(PLACEHOLDER_ADDRESS)
+}
+
+fn interface(r: &mut Reader<'_>) -> InterfaceName {
+    r.required("interface", values::interface, "add the interface that this node reaches it by")
+        .unwrap_or_default()
+        .into()
 }

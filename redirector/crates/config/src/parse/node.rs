@@ -14,9 +14,9 @@ use crate::{LogFormat, NodeConfig};
 const ONLY_NODE: NodeId = NodeId(1);
 
 pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
-    let has_certificate = root.has_inner("cluster", "certificate");
+    let has_certificate = root.peek("cluster").is_some_and(|cluster| cluster.has("certificate"));
     let name = host_name();
-    let mut node = NodeConfig {
+    let default = NodeConfig {
         id: default_id(&name, has_certificate),
         name,
         pin_dir: "/sys/fs/bpf/redirector".into(),
@@ -29,21 +29,23 @@ pub(crate) fn node(root: &mut Reader<'_>) -> NodeConfig {
         local_clients: false,
         log_format: LogFormat::default(),
     };
+    root.table("node", |r| with_fields(r, default.clone(), has_certificate)).unwrap_or(default)
+}
 
-    let Some(mut r) = root.table("node") else { return node };
+/// Replaces the defaults in `node` by the fields that the table has.
+fn with_fields(r: &mut Reader<'_>, mut node: NodeConfig, has_certificate: bool) -> NodeConfig {
     node.name = r.parsed("name", values::name).unwrap_or(node.name);
-    node.id = members::id(&mut r).unwrap_or(default_id(&node.name, has_certificate));
+    node.id = members::id(r).unwrap_or(default_id(&node.name, has_certificate));
     node.pin_dir = r.parsed("pin_dir", directory).unwrap_or(node.pin_dir);
     node.data_dir = r.parsed("data_dir", directory).unwrap_or(node.data_dir);
     node.run_dir = r.parsed("run_dir", directory).unwrap_or(node.run_dir);
-    listener::read(&mut r, &mut node);
+    listener::read(r, &mut node);
     let fix = "write a list of whole commands, as in [[\"/usr/local/bin/check\", \"web\"]]";
     let commands = r.item("check_commands").and_then(|item| item.elements(fix)).unwrap_or_default();
     node.check_commands = commands.iter().filter_map(|item| check_command(item, fix)).collect();
     node.check_user = r.parsed("check_user", values::name).unwrap_or(node.check_user);
     node.local_clients = r.flag("local_clients").unwrap_or(false);
     node.log_format = r.choice("log_format").unwrap_or_default();
-    r.finish();
     node
 }
 

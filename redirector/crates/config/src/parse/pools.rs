@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use super::probe;
 use super::reader::Reader;
-use super::values::Host;
-use super::values::{self, InvalidValue, PLACEHOLDER_ADDRESS, VLANS};
+use super::values::{self, Host, PLACEHOLDER_ADDRESS, VLANS};
 use crate::model::{checks, group};
 use crate::*;
 
@@ -18,15 +17,14 @@ const MIN_MIGRATION_TIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=D
 /// Range of the time for which unknown UDP flows count as old. Zero: old flows of stateless services move at once.
 const UDP_MIGRATION_TIMES: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(24 * 3600);
 
-pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
-    let name = r.parsed("name", values::name);
-    let name = r.require("name", name, String::new(), "add a name, unique among the pools");
+pub(super) fn pool(r: &mut Reader<'_>) -> PoolConfig {
+    let name = r.required("name", values::name, "add a name, unique among the pools").unwrap_or_default();
     let mode = r.choice("mode").unwrap_or(Mode::L2);
     let min_migration_time = r.duration("min_migration_time", MIN_MIGRATION_TIMES);
     let udp_migration_time = r.duration("udp_migration_time", UDP_MIGRATION_TIMES).unwrap_or(Duration::from_secs(10));
 
-    let group = r.table("group").map(group::group);
-    let mut health = r.table("health").map_or_else(PoolHealthConfig::default, checks::health);
+    let group = r.table("group", group::group);
+    let mut health = r.table("health", checks::health).unwrap_or_default();
     if group.is_some() {
         // The supervisor checks the application. A standby would fail these checks, and so be down just when it is
         // promoted.
@@ -34,21 +32,21 @@ pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
         health.passive_check = PassiveCheckMode::Off;
     }
 
-    let mut probe = r.table("probe").and_then(probe::probe);
+    let mut probe = r.table("probe", probe::probe).flatten();
     let backup = r.parsed("backup", values::name);
     let one_active = r.flag("one_active").unwrap_or(false) || group.is_some();
     let dns = r.parsed("dns", values::dns_name);
     let resolver = r.parsed("resolver", values::name_server);
-    let backends: Vec<_> = r.tables("backend").into_iter().map(|own| backend(own, &r, mode, probe.as_ref())).collect();
+    let probe_table = r.peek("probe");
+    let backends = r.tables("backend", |r| backend(r, mode, probe_table.as_ref(), probe.as_ref()));
     if let Some(probe) = probe.as_mut().filter(|probe| lacks_port(probe)) {
         // The pool's probe needs no port if every backend has its own. It then shows the first backend's port.
         let have_own_probes = dns.is_none() && backends.iter().all(|backend| backend.probe.is_some());
         match backends.iter().find_map(|backend| backend.probe.as_ref()?.request.port()).filter(|_| have_own_probes) {
             Some(port) => probe.request.set_port(port),
-            None => require_probe_port(&mut r),
+            None => require_probe_port(r),
         }
     }
-    r.finish();
     PoolConfig {
         name,
         mode,
@@ -65,44 +63,48 @@ pub(super) fn pool(mut r: Reader<'_>) -> PoolConfig {
     }
 }
 
-fn backend<'a>(mut r: Reader<'a>, pool: &Reader<'a>, mode: Mode, pool_probe: Option<&ProbeConfig>) -> BackendConfig {
-    let name = r.parsed("name", values::name);
-    let host = r.parsed("address", values::host_and_port);
-    let (host, port_of_address) =
-        r.require("address", host, (Host::Address(PLACEHOLDER_ADDRESS), None), "add the backend's own address");
+/// Reads a backend. `probe_table` is its pool's `[pool.probe]`, and `pool_probe` what was read from it.
+fn backend<'a>(
+    r: &mut Reader<'a>,
+    mode: Mode,
+    probe_table: Option<&Reader<'a>>,
+    pool_probe: Option<&ProbeConfig>,
+) -> BackendConfig {
+    let name = r.required("name", values::name, "add a name, unique in the pool").unwrap_or_default();
+    let (host, port_of_address) = r
+        .required("address", values::host_and_port, "add the backend's own address")
+        .unwrap_or((Host::Address(PLACEHOLDER_ADDRESS), None));
     let (address, dns) = match host {
         Host::Address(address) => (address, None),
         Host::Name(name) => (PLACEHOLDER_ADDRESS, Some(name)),
     };
-    let mut paths: Vec<PathConfig> = r.tables("path").into_iter().map(|r| path(r, mode, address)).collect();
+    let mut paths = r.tables("path", |r| path(r, mode, address));
     if paths.is_empty() {
         paths.push(PathConfig::direct(address));
     }
-    let port = backend_port(&mut r, mode, port_of_address);
-    let backend = BackendConfig {
-        name: r.require("name", name, String::new(), "add a name, unique in the pool"),
+    let port = backend_port(r, mode, port_of_address);
+    BackendConfig {
+        name,
         address,
         dns,
         port,
-        weight: weight(&mut r, "write 1 to 65535, or use state = \"draining\""),
+        weight: weight(r, "write 1 to 65535, or use state = \"draining\""),
         state: r.choice("state").unwrap_or(BackendState::Active),
         max_connections: r.number("max_connections", 1..=u32::MAX),
-        probe: backend_probe(&mut r, pool, pool_probe, port),
+        probe: backend_probe(r, probe_table, pool_probe, port),
         paths,
-    };
-    r.finish();
-    backend
+    }
 }
 
 fn backend_port(r: &mut Reader<'_>, mode: Mode, of_address: Option<u16>) -> Option<u16> {
     let own = r.number("port", 1..=u16::MAX);
     if own.is_some() && of_address.is_some() {
-        r.report("port", InvalidValue::new("the address has a port already", "keep one of the two"));
+        r.report("port", "the address has a port already", "keep one of the two");
     } else if own.or(of_address).is_some() && !mode.is_translated() {
         let fix =
             "set mode = \"snat\" or \"nat\" in the pool, or remove the port: the backend then gets that of the service";
         let field = if own.is_some() { "port" } else { "address" };
-        r.report(field, InvalidValue::new("only the modes \"snat\" and \"nat\" can change the port", fix));
+        r.report(field, "only the modes \"snat\" and \"nat\" can change the port", fix);
     }
     own.or(of_address)
 }
@@ -110,27 +112,26 @@ fn backend_port(r: &mut Reader<'_>, mode: Mode, of_address: Option<u16>) -> Opti
 /// Returns the probe of a backend, if it differs from that of its pool. A probe that names no port goes to the backend's.
 fn backend_probe<'a>(
     r: &mut Reader<'a>,
-    pool: &Reader<'a>,
+    probe_table: Option<&Reader<'a>>,
     pool_probe: Option<&ProbeConfig>,
     port: Option<u16>,
 ) -> Option<Box<ProbeConfig>> {
-    let (mut own, names_port) = match r.table("probe") {
-        Some(table) => {
-            // Without a `kind`, the table only overrides single fields of the pool's probe.
-            let table = if table.has("kind") { table } else { table.inheriting(pool, "probe") };
-            let names_port = table.has("port");
-            (probe::probe(table)?, names_port)
+    let written = r.table("probe", |table| {
+        // Without a `kind`, the table only overrides single fields of the pool's probe.
+        if !table.has("kind") {
+            table.inherit(probe_table);
         }
-        None => (pool_probe.filter(|_| port.is_some())?.clone(), pool.has_inner("probe", "port")),
+        (probe::probe(table), table.has("port"))
+    });
+    let (mut own, names_port) = match written {
+        Some((own, names_port)) => (own?, names_port),
+        None => (pool_probe.filter(|_| port.is_some())?.clone(), probe_table?.has("port")),
     };
     if let Some(port) = port.filter(|_| !names_port) {
         own.request.set_port(port);
     }
     if own.target == ProbeTarget::Vip && pool_probe.is_none_or(|probe| probe.target != ProbeTarget::Vip) {
-        r.report(
-            "probe",
-            InvalidValue::new("the probe of the pool does not go to the VIP", "move `target` to [pool.probe]"),
-        );
+        r.report("probe", "the probe of the pool does not go to the VIP", "move `target` to [pool.probe]");
     }
     if lacks_port(&own) {
         require_probe_port(r);
@@ -143,22 +144,22 @@ fn lacks_port(probe: &ProbeConfig) -> bool {
 }
 
 /// Reports that the probe of a pool or a backend has no port.
-fn require_probe_port(r: &mut Reader<'_>) {
-    if let Some(probe) = r.table("probe") {
-        probe.require("port", None, (), "add the port to probe");
+fn require_probe_port(r: &Reader<'_>) {
+    if let Some(probe) = r.peek("probe") {
+        probe.require("port", "add the port to probe");
     }
 }
 
 /// Reads a weight. Zero has an error of its own: it is usually an attempt to take something out of service.
 pub(super) fn weight(r: &mut Reader<'_>, fix: &str) -> u32 {
     if r.item("weight").is_some_and(|weight| weight.is_zero()) {
-        r.report("weight", InvalidValue::new("the weight must not be 0", fix));
+        r.report("weight", "the weight must not be 0", fix);
         return 1;
     }
     r.number("weight", WEIGHTS).unwrap_or(1)
 }
 
-fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
+fn path(r: &mut Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
     let remote = r.parsed("remote", values::address).unwrap_or(backend);
     let path = PathConfig {
         interface: r.parsed("interface", values::interface).map(Into::into),
@@ -170,8 +171,7 @@ fn path(mut r: Reader<'_>, mode: Mode, backend: IpAddr) -> PathConfig {
     };
     for name in ["remote", "source"].into_iter().filter(|name| !mode.is_tunnel() && r.has(name)) {
         let message = format!("{name:?} has no effect in this mode: there is no tunnel");
-        r.report(name, InvalidValue::new(message, "remove it, or set the pool's mode to \"ipip\" or \"gue\""));
+        r.report(name, message, "remove it, or set the pool's mode to \"ipip\" or \"gue\"");
     }
-    r.finish();
     path
 }

@@ -43,27 +43,22 @@ enum Kind {
 }
 
 /// Reads `[pool.probe]`.
-pub(crate) fn probe(mut r: Reader<'_>) -> Option<ProbeConfig> {
+pub(crate) fn probe(r: &mut Reader<'_>) -> Option<ProbeConfig> {
     let kind = r.choice("kind");
     let fix = "add kind = \"tcp\", \"http\", \"https\", \"grpc\", \"mysql\", \"postgres\", \"redis\", \"ldap\", \"icmp\", \
                \"udp\", \"dns\", \"sip\", \"neighbour\" or \"command\"";
-    if kind.is_none() {
-        r.require("kind", None, (), fix);
-    }
+    r.require("kind", fix);
 
     // The timing is read without a valid kind too, so that all errors are reported at once.
-    let login = kind.map(|kind| login(&mut r, kind)).unwrap_or_default();
-    let default = ProbeConfig::new(kind.map_or(ProbeKind::Icmp, |kind| request(&mut r, kind, &login)));
+    let login = kind.map(|kind| login(r, kind)).unwrap_or_default();
+    let default = ProbeConfig::new(kind.map_or(ProbeKind::Icmp, |kind| request(r, kind, &login)));
     let interval = r.duration("interval", INTERVAL).unwrap_or(default.interval);
     let timeout = r.duration("timeout", TIMEOUT).unwrap_or(interval.min(*TIMEOUT.end()));
     if timeout > interval {
         let timeout = humantime::format_duration(timeout);
         let interval = humantime::format_duration(interval);
         let message = format!("the timeout of {timeout} is longer than the interval of {interval}");
-        r.report(
-            "timeout",
-            InvalidValue::new(message, format!("write a timeout of at most \"{interval}\", or a longer interval")),
-        );
+        r.report("timeout", message, format!("write a timeout of at most \"{interval}\", or a longer interval"));
     }
 
     let rise = r.number("rise", 1..=100).unwrap_or(default.rise);
@@ -72,20 +67,19 @@ pub(crate) fn probe(mut r: Reader<'_>) -> Option<ProbeConfig> {
     if kind.is_some() && target == ProbeTarget::Vip && default.request.port().is_none() {
         let message = format!("a probe of kind {:?} cannot go to the VIP", default.kind());
         let fix = "remove `target`, or write a kind with a port, as in kind = \"tcp\"";
-        r.report("target", InvalidValue::new(message, fix));
+        r.report("target", message, fix);
     }
-    r.finish();
     kind.map(|_| ProbeConfig { login, request: default.request, target, interval, timeout, rise, fall })
 }
 
 /// Reads the table `probe` of a check that goes to this host itself.
 pub(crate) fn local(r: &mut Reader<'_>) -> Option<ProbeConfig> {
-    let local = r.table("probe").and_then(probe)?;
+    let local = r.table("probe", probe).flatten()?;
     if local.target == ProbeTarget::Vip {
-        r.report("probe", InvalidValue::new("a local check goes to this host itself", "remove `target`"));
+        r.report("probe", "a local check goes to this host itself", "remove `target`");
     } else if local.request == ProbeKind::Neighbour {
         let fix = "write kind = \"command\" with a program that checks the router";
-        r.report("probe", InvalidValue::new("a local check has no next hop", fix));
+        r.report("probe", "a local check has no next hop", fix);
     }
     Some(local)
 }
@@ -99,7 +93,7 @@ fn login(r: &mut Reader<'_>, kind: Kind) -> ProbeLogin {
     let ca = r.parsed("ca", absolute);
     let host = r.parsed("host", domain);
     if ca.is_some() && !tls {
-        r.report("ca", InvalidValue::new("the probe does not use TLS", "add tls = true"));
+        r.report("ca", "the probe does not use TLS", "add tls = true");
     }
     if kind == Kind::Tcp {
         return ProbeLogin { tls, ca, host, user: None, password_file: None };
@@ -108,10 +102,10 @@ fn login(r: &mut Reader<'_>, kind: Kind) -> ProbeLogin {
     let user = r.parsed("user", plain);
     let password_file = r.parsed("password_file", password_file);
     if user.is_some() && !matches!(kind, Kind::Mysql | Kind::Postgres) {
-        r.require("password_file", None, (), "add the file with the user's password, or remove `user`");
+        r.require("password_file", "add the file with the user's password, or remove `user`");
     }
     if password_file.is_some() && kind == Kind::Ldap {
-        r.require("user", None, (), "add the DN to bind as, as in user = \"cn=probe,dc=example,dc=org\"");
+        r.require("user", "add the DN to bind as, as in user = \"cn=probe,dc=example,dc=org\"");
     }
     ProbeLogin { tls, ca, host, user, password_file }
 }
@@ -130,7 +124,7 @@ fn password_file(text: &str) -> Result<PathBuf, InvalidValue> {
 
 fn request(r: &mut Reader<'_>, kind: Kind, login: &ProbeLogin) -> ProbeKind {
     match kind {
-        Kind::Tcp => ProbeKind::Tcp { port: port(r, None), steps: r.tables("steps").into_iter().map(step).collect() },
+        Kind::Tcp => ProbeKind::Tcp { port: port(r, None), steps: r.tables("steps", step) },
         Kind::Http | Kind::Https => http(r, if login.tls { 443 } else { 80 }),
         Kind::Grpc => {
             let port = port(r, None);
@@ -147,19 +141,14 @@ fn request(r: &mut Reader<'_>, kind: Kind, login: &ProbeLogin) -> ProbeKind {
         Kind::Ldap => ProbeKind::Ldap { port: port(r, Some(if login.tls { 636 } else { 389 })) },
         Kind::Icmp => ProbeKind::Icmp,
         Kind::Udp => {
-            let send = r.parsed("send", bytes);
-            let receive = r.parsed("receive", bytes);
-            let send = r.require(
-                "send",
-                send,
-                Bytes(Vec::new()),
-                "add the datagram in hexadecimal, as in send = \"70696e67\"",
-            );
-            ProbeKind::Udp { port: port(r, None), send, receive: receive.unwrap_or(Bytes(Vec::new())) }
+            let fix = "add the datagram in hexadecimal, as in send = \"70696e67\"";
+            let send = r.required("send", bytes, fix).unwrap_or_default();
+            let receive = r.parsed("receive", bytes).unwrap_or_default();
+            ProbeKind::Udp { port: port(r, None), send, receive }
         }
         Kind::Dns => {
-            let name = r.parsed("name", |text| if text == "." { Ok(text.to_owned()) } else { domain(text) });
-            let name = r.require("name", name, String::new(), "add a name to resolve, as in name = \"example.org\"");
+            let fix = "add a name to resolve, as in name = \"example.org\"";
+            let name = r.required("name", domain_or_root, fix).unwrap_or_default();
             let query_type = r.choice("query_type").unwrap_or(QueryType::A);
             let fix = "write a list of accepted codes, as in response_codes = [\"NOERROR\", \"REFUSED\"]";
             let codes = r.item("response_codes").and_then(|item| item.list(fix, Item::choice));
@@ -182,22 +171,15 @@ fn query(r: &mut Reader<'_>) -> Option<String> {
 
 fn query_result(r: &mut Reader<'_>) -> Option<String> {
     let result = r.parsed("receive", plain)?;
-    r.require("query", None, (), "add the query whose result `receive` is");
+    r.require("query", "add the query whose result `receive` is");
     Some(result)
 }
 
-fn step(mut r: Reader<'_>) -> TcpStep {
-    let step = TcpStep { send: r.parsed("send", step_text), expect: r.parsed("expect", step_text) };
+fn step(r: &mut Reader<'_>) -> TcpStep {
     if !r.has("send") {
-        r.require(
-            "expect",
-            None,
-            (),
-            "add `send`, `expect` or both, as in { send = \"PING\\r\\n\", expect = \"+PONG\" }",
-        );
+        r.require("expect", "add `send`, `expect` or both, as in { send = \"PING\\r\\n\", expect = \"+PONG\" }");
     }
-    r.finish();
-    step
+    TcpStep { send: r.parsed("send", step_text), expect: r.parsed("expect", step_text) }
 }
 
 /// Reads `command`: a program and its arguments.
@@ -205,12 +187,9 @@ pub(crate) fn command(r: &mut Reader<'_>) -> Vec<String> {
     let fix = "write an absolute path and arguments, as in command = [\"/usr/local/bin/check\", \"web\"]";
     let words = r.item("command").and_then(|item| item.elements(fix));
     let words: Vec<String> = words.iter().flatten().filter_map(|word| word.parsed(plain)).collect();
-    if !words.first().is_some_and(|first| first.starts_with('/')) {
-        if r.has("command") {
-            r.report("command", InvalidValue::new("the command does not begin with an absolute path", fix))
-        } else {
-            r.require("command", None, (), fix)
-        }
+    r.require("command", fix);
+    if r.has("command") && !words.first().is_some_and(|first| first.starts_with('/')) {
+        r.report("command", "the command does not begin with an absolute path", fix);
     }
     words
 }
@@ -233,7 +212,7 @@ fn http(r: &mut Reader<'_>, default_port: u16) -> ProbeKind {
 const HEADERS_FIX: &str = "write a list as in headers = [\"X-Forwarded-Proto: https\"]";
 
 fn headers(r: &mut Reader<'_>) -> Vec<(String, String)> {
-    r.item("headers").and_then(|item| item.list(HEADERS_FIX, |line| line.parsed(header))).unwrap_or_default()
+    r.parsed_list("headers", header, HEADERS_FIX)
 }
 
 /// Parses a header into its name and its value (RFC 9110, section 5).
@@ -314,6 +293,10 @@ pub(crate) fn absolute(text: &str) -> Result<PathBuf, InvalidValue> {
             "write a path that starts with /, the same on every node",
         ))
     }
+}
+
+fn domain_or_root(text: &str) -> Result<String, InvalidValue> {
+    if text == "." { Ok(text.to_owned()) } else { domain(text) }
 }
 
 /// Parses a host name, with or without its last dot.

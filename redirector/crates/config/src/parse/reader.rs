@@ -19,6 +19,9 @@ use super::diagnostic::DiagnosticCollector;
 use super::recorder::{self, ValueKind};
 use super::values::{self, InvalidValue};
 
+/// Converts a string of the file.
+type Parser<T> = fn(&str) -> Result<T, InvalidValue>;
+
 /// One table being read.
 pub(crate) struct Reader<'a> {
     table: &'a DeTable<'a>,
@@ -44,11 +47,15 @@ pub(crate) struct Item<'a> {
 
 impl<'a> Reader<'a> {
     pub(crate) fn root(table: &'a DeTable<'a>, errors: &'a DiagnosticCollector<'a>) -> Self {
-        Self { table, defaults: None, path: Rc::from(""), known: Vec::new(), errors }
+        Self::new(table, String::new(), errors)
+    }
+
+    fn new(table: &'a DeTable<'a>, path: String, errors: &'a DiagnosticCollector<'a>) -> Self {
+        Self { table, defaults: None, path: path.into(), known: Vec::new(), errors }
     }
 
     /// Returns the full path of a field, such as `pool[0].name`.
-    pub(crate) fn path(&self, name: &str) -> String {
+    fn path(&self, name: &str) -> String {
         path(&self.path, name)
     }
 
@@ -60,14 +67,14 @@ impl<'a> Reader<'a> {
         Some(self.table.get(name).or_else(|| self.defaults?.get(name))?.get_ref())
     }
 
-    /// Takes the fields that this table lacks from the table `name` in `outer`.
-    pub(super) fn inheriting(self, outer: &Self, name: &str) -> Self {
-        Self { defaults: outer.get(name).and_then(DeValue::as_table), ..self }
+    /// Takes the fields that this table lacks from another one.
+    pub(super) fn inherit(&mut self, defaults: Option<&Self>) {
+        self.defaults = defaults.map(|defaults| defaults.table);
     }
 
-    /// Returns whether the subtable `table` has the field `name`.
-    pub(crate) fn has_inner(&self, table: &str, name: &str) -> bool {
-        self.get(table).and_then(DeValue::as_table).is_some_and(|table| table.get(name).is_some())
+    /// Returns a subtable for a look at its fields. Unlike [`Reader::table`], this reports nothing.
+    pub(super) fn peek(&self, name: &str) -> Option<Self> {
+        Some(Self::new(self.get(name)?.as_table()?, self.path(name), self.errors))
     }
 
     #[cfg(test)]
@@ -84,23 +91,24 @@ impl<'a> Reader<'a> {
         Some(Item { value, table: self.path.clone(), name, index: None, errors: self.errors })
     }
 
-    /// Returns a table, if it exists.
-    pub(crate) fn table(&mut self, name: &'static str) -> Option<Self> {
+    /// Reads a table, if it exists, and reports the fields that `read` has not asked for.
+    pub(crate) fn table<T>(&mut self, name: &'static str, read: impl FnOnce(&mut Self) -> T) -> Option<T> {
         #[cfg(test)]
         self.record(name, Some(ValueKind::Table));
         let item = self.item(name)?;
-        item.table(|| format!("write [{}] on a line of its own", item.header()))
+        item.table(|| format!("write [{}] on a line of its own", item.header()), read)
     }
 
-    /// Returns a list of tables. It is empty if the field does not exist.
-    pub(crate) fn tables(&mut self, name: &'static str) -> Vec<Self> {
+    /// As [`Reader::table`], for a list of tables. It is empty if the field does not exist.
+    pub(crate) fn tables<T>(&mut self, name: &'static str, read: impl Fn(&mut Self) -> T) -> Vec<T> {
         #[cfg(test)]
         self.record(name, Some(ValueKind::Tables));
         let Some(item) = self.item(name) else { return Vec::new() };
         let Some(array) = item.value.as_array() else {
             return item.report_type("a list", &item.tables_fix()).unwrap_or_default();
         };
-        (0..).zip(array).filter_map(|(index, value)| item.element(index, value).table(|| item.tables_fix())).collect()
+        let elements = (0..).zip(array).map(|(index, value)| item.element(index, value));
+        elements.filter_map(|element| element.table(|| item.tables_fix(), &read)).collect()
     }
 
     /// Reads a string, and converts it with `read`.
@@ -155,18 +163,27 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reports a required field if it is missing. Returns the value that was read, or else the placeholder, so that
-    /// reading goes on.
-    pub(crate) fn require<T>(&self, name: &str, value: Option<T>, placeholder: T, fix: &str) -> T {
-        if value.is_none() && !self.has(name) {
+    /// Reports a required field if it is missing.
+    pub(crate) fn require(&self, name: &str, fix: &str) {
+        if !self.has(name) {
             self.errors.report_missing(&self.path(name), format!("{name:?} is missing"), fix);
         }
-        value.unwrap_or(placeholder)
+    }
+
+    /// As [`Reader::parsed`], for a required field. After `None`, the caller goes on with a placeholder.
+    pub(crate) fn required<T>(&mut self, name: &'static str, read: Parser<T>, fix: &str) -> Option<T> {
+        self.require(name, fix);
+        self.parsed(name, read)
+    }
+
+    /// Reads a list of strings, and converts each with `read`. An empty list is an error, and a missing one is empty.
+    pub(crate) fn parsed_list<T>(&mut self, name: &'static str, read: Parser<T>, fix: &str) -> Vec<T> {
+        self.item(name).and_then(|item| item.list(fix, |element| element.parsed(read))).unwrap_or_default()
     }
 
     /// Reports an error at one of this table's fields.
-    pub(crate) fn report(&self, name: &str, invalid: InvalidValue) {
-        self.errors.report(&self.path(name), invalid.message, invalid.fix);
+    pub(crate) fn report(&self, name: &str, message: impl Into<String>, fix: impl Into<String>) {
+        self.errors.report(&self.path(name), message, fix);
     }
 
     /// Reports the fields that no getter has read.
@@ -284,9 +301,12 @@ impl<'a> Item<'a> {
         if self.is_list() { self.list(fix, read) } else { Some(vec![read(self)?]) }
     }
 
-    fn table(&self, fix: impl Fn() -> String) -> Option<Reader<'a>> {
+    fn table<T>(&self, fix: impl Fn() -> String, read: impl FnOnce(&mut Reader<'a>) -> T) -> Option<T> {
         let Some(table) = self.value.as_table() else { return self.report_type("a table", &fix()) };
-        Some(Reader { table, defaults: None, path: self.field().into(), known: Vec::new(), errors: self.errors })
+        let mut reader = Reader::new(table, self.field(), self.errors);
+        let value = read(&mut reader);
+        reader.finish();
+        Some(value)
     }
 }
 

@@ -27,26 +27,26 @@ const DOWN_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::
 /// Reads the whole file. Relative paths start at `directory`.
 pub(crate) fn config(root: &mut Reader<'_>, directory: Option<&Path>, running: Option<&Config>) -> Config {
     let directory = directory.unwrap_or(Path::new(""));
-    let interfaces: Vec<InterfaceConfig> = root.tables("interface").into_iter().map(interface).collect();
+    let interfaces = root.tables("interface", interface);
     let mut config = Config {
         node: node(root),
-        cluster: root.table("cluster").map_or_else(cluster_of_one, |r| cluster(r, directory)),
-        map_sizes: root.table("map_sizes").map_or_else(MapSizesConfig::default, map_sizes),
-        liveness: root.table("liveness").map_or_else(LivenessConfig::default, liveness),
-        limits: root.table("limits").map_or_else(LimitsConfig::default, limits),
-        flow_timeouts: root.table("flow_timeouts").map_or_else(FlowTimeoutsConfig::default, timeouts),
-        replication: root.table("replication").map_or_else(ReplicationConfig::default, replication),
-        shedding: root.table("shedding").map_or_else(SheddingConfig::default, host::shedding),
-        health: root.table("health").map_or_else(HealthConfig::default, host::health),
-        hooks: root.tables("hook").into_iter().map(hook::hook).collect(),
+        cluster: root.table("cluster", |r| cluster(r, directory)).unwrap_or_else(cluster_of_one),
+        map_sizes: root.table("map_sizes", map_sizes).unwrap_or_default(),
+        liveness: root.table("liveness", liveness).unwrap_or_default(),
+        limits: root.table("limits", limits).unwrap_or_default(),
+        flow_timeouts: root.table("flow_timeouts", timeouts).unwrap_or_default(),
+        replication: root.table("replication", replication).unwrap_or_default(),
+        shedding: root.table("shedding", host::shedding).unwrap_or_default(),
+        health: root.table("health", host::health).unwrap_or_default(),
+        hooks: root.tables("hook", hook::hook),
         members: Vec::new(),
         witnesses: Vec::new(),
-        vips: root.tables("vip").into_iter().map(vips::vip).collect(),
-        services: root.tables("service").into_iter().map(service).collect(),
-        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
+        vips: root.tables("vip", vips::vip),
+        services: root.tables("service", service),
+        pools: root.tables("pool", |r| Arc::new(pool(r))),
         interfaces,
         confirm_within: Duration::ZERO,
-        decap: root.table("decap").map(decap::decap),
+        decap: root.table("decap", decap::decap),
     };
     members::read(root, &mut config, running);
     config.add_implied();
@@ -60,17 +60,17 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
         root.item(name);
     }
     let mut config = Config {
-        liveness: root.table("liveness").map_or_else(LivenessConfig::default, liveness),
-        limits: root.table("limits").map_or_else(LimitsConfig::default, limits),
-        flow_timeouts: root.table("flow_timeouts").map_or_else(FlowTimeoutsConfig::default, timeouts),
-        replication: root.table("replication").map_or_else(ReplicationConfig::default, replication),
-        shedding: root.table("shedding").map_or_else(SheddingConfig::default, host::shedding),
-        health: root.table("health").map_or_else(HealthConfig::default, host::health),
+        liveness: root.table("liveness", liveness).unwrap_or_default(),
+        limits: root.table("limits", limits).unwrap_or_default(),
+        flow_timeouts: root.table("flow_timeouts", timeouts).unwrap_or_default(),
+        replication: root.table("replication", replication).unwrap_or_default(),
+        shedding: root.table("shedding", host::shedding).unwrap_or_default(),
+        health: root.table("health", host::health).unwrap_or_default(),
         members: Vec::new(),
         witnesses: Vec::new(),
-        vips: root.tables("vip").into_iter().map(vips::vip).collect(),
-        services: root.tables("service").into_iter().map(service).collect(),
-        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
+        vips: root.tables("vip", vips::vip),
+        services: root.tables("service", service),
+        pools: root.tables("pool", |r| Arc::new(pool(r))),
         confirm_within: Duration::ZERO,
         ..own.clone()
     };
@@ -83,39 +83,35 @@ pub(crate) fn shared(root: &mut Reader<'_>, own: &Config) -> Config {
 pub(crate) fn bundle(root: &mut Reader<'_>, text: &str) -> Bundle {
     Bundle {
         text: text.to_owned(),
-        vips: root.tables("vip").into_iter().map(vips::vip).collect(),
-        services: root.tables("service").into_iter().map(service).collect(),
-        pools: root.tables("pool").into_iter().map(|r| Arc::new(pool(r))).collect(),
+        vips: root.tables("vip", vips::vip),
+        services: root.tables("service", service),
+        pools: root.tables("pool", |r| Arc::new(pool(r))),
     }
 }
 
-fn liveness(mut r: Reader<'_>) -> LivenessConfig {
+fn liveness(r: &mut Reader<'_>) -> LivenessConfig {
     let default = LivenessConfig::default();
-    let liveness = LivenessConfig {
+    LivenessConfig {
         heartbeat: r.parsed("heartbeat", values::heartbeats).unwrap_or(default.heartbeat),
         down_after: r.duration("down_after", DOWN_AFTER).unwrap_or(default.down_after),
-    };
-    r.finish();
-    liveness
+    }
 }
 
-fn map_sizes(mut r: Reader<'_>) -> MapSizesConfig {
+fn map_sizes(r: &mut Reader<'_>) -> MapSizesConfig {
     let default = MapSizesConfig::default();
-    let map_sizes = MapSizesConfig {
+    MapSizesConfig {
         flows4: r.size("flows4", 1024..=1 << 26).unwrap_or(default.flows4),
         flows6: r.size("flows6", 1024..=1 << 26).unwrap_or(default.flows6),
         services: r.size("services", 16..=1 << 20).unwrap_or(default.services),
         backends: r.size("backends", 16..=BACKENDS_MAX).unwrap_or(default.backends),
         vips: r.size("vips", 16..=1 << 20).unwrap_or(default.vips),
         pools: r.size("pools", 16..=1 << 15).unwrap_or(default.pools),
-    };
-    r.finish();
-    map_sizes
+    }
 }
 
-fn limits(mut r: Reader<'_>) -> LimitsConfig {
+fn limits(r: &mut Reader<'_>) -> LimitsConfig {
     let default = LimitsConfig::default();
-    let limits = LimitsConfig {
+    LimitsConfig {
         new_flows_per_second: r.number("new_flows_per_second", 0..=u32::MAX).unwrap_or(default.new_flows_per_second),
         new_flows_per_source: r.number("new_flows_per_source", 0..=u32::MAX).unwrap_or(default.new_flows_per_source),
         replies_per_second: r.number("replies_per_second", 0..=u32::MAX).unwrap_or(default.replies_per_second),
@@ -123,38 +119,29 @@ fn limits(mut r: Reader<'_>) -> LimitsConfig {
             .number("flow_inserts_per_second", 0..=u32::MAX)
             .unwrap_or(default.flow_inserts_per_second),
         min_shed_level: r.number("min_shed_level", 0..=3).unwrap_or(default.min_shed_level),
-    };
-    r.finish();
-    limits
+    }
 }
 
-fn replication(mut r: Reader<'_>) -> ReplicationConfig {
+fn replication(r: &mut Reader<'_>) -> ReplicationConfig {
     let default = ReplicationConfig::default();
-    let replication = ReplicationConfig { enabled: r.flag("enabled").unwrap_or(default.enabled) };
-    r.finish();
-    replication
+    ReplicationConfig { enabled: r.flag("enabled").unwrap_or(default.enabled) }
 }
 
-fn timeouts(mut r: Reader<'_>) -> FlowTimeoutsConfig {
+fn timeouts(r: &mut Reader<'_>) -> FlowTimeoutsConfig {
     let default = FlowTimeoutsConfig::default();
-    let timeouts = FlowTimeoutsConfig {
+    FlowTimeoutsConfig {
         tcp_syn: r.duration("tcp_syn", IDLE_TIMES).unwrap_or(default.tcp_syn),
         tcp_established: r.duration("tcp_established", IDLE_TIMES).unwrap_or(default.tcp_established),
         tcp_close: r.duration("tcp_close", IDLE_TIMES).unwrap_or(default.tcp_close),
         udp: r.duration("udp", IDLE_TIMES).unwrap_or(default.udp),
         udp_stream: r.duration("udp_stream", IDLE_TIMES).unwrap_or(default.udp_stream),
-    };
-    r.finish();
-    timeouts
+    }
 }
 
-fn interface(mut r: Reader<'_>) -> InterfaceConfig {
-    let name = r.parsed("name", values::interface);
-    let interface = InterfaceConfig {
-        name: r.require("name", name, String::new(), "add name = \"eth0\""),
+fn interface(r: &mut Reader<'_>) -> InterfaceConfig {
+    InterfaceConfig {
+        name: r.required("name", values::interface, "add name = \"eth0\"").unwrap_or_default(),
         alias: r.parsed("alias", values::interface),
         mode: r.choice("mode").unwrap_or(XdpMode::Auto),
-    };
-    r.finish();
-    interface
+    }
 }

@@ -1,20 +1,21 @@
 //! Reads `[[service]]`.
 
 use super::reader::{Item, Reader};
-use super::values::{self, InvalidValue, PLACEHOLDER_ADDRESS};
+use super::values::{self, PLACEHOLDER_ADDRESS};
 use crate::model::canary;
 use crate::{HashBy, PortRange, Prefix, Priority, Protocol, Scheduler, ServiceConfig};
 
-pub(super) fn service(mut r: Reader<'_>) -> ServiceConfig {
-    let name = r.parsed("name", values::name);
-    let vip = r.parsed("vip", values::vip);
+pub(super) fn service(r: &mut Reader<'_>) -> ServiceConfig {
+    let name = r.required("name", values::name, "add a name, unique among the services");
+    let vip = r.required("vip", values::vip, "add the address of a [[vip]]");
+    r.require("protocol", "add protocol = \"tcp\", \"udp\" or \"icmp\"");
     let protocol = r.choice("protocol");
-    let pool = r.parsed("pool", values::name);
     let mut service = ServiceConfig {
-        name: r.require("name", name, String::new(), "add a name, unique among the services"),
-        vip: r.require("vip", vip, PLACEHOLDER_ADDRESS.into(), "add the address of a [[vip]]"),
-        protocol: r.require("protocol", protocol, Protocol::Tcp, "add protocol = \"tcp\", \"udp\" or \"icmp\""),
-        ports: ports_of(&mut r, protocol),
+        name: name.unwrap_or_default(),
+        vip: vip.unwrap_or(PLACEHOLDER_ADDRESS.into()),
+        protocol: protocol.unwrap_or(Protocol::Tcp),
+        pool: r.required("pool", values::name, "add the name of a [[pool]]").unwrap_or_default(),
+        ports: ports_of(r, protocol),
         priority: r.choice("priority").unwrap_or(Priority::Normal),
         priority_from_dscp: r.flag("priority_from_dscp").unwrap_or(false),
         // A drain must see idle connections. Most UDP flows are a single request, and would only fill the flow table.
@@ -22,33 +23,30 @@ pub(super) fn service(mut r: Reader<'_>) -> ServiceConfig {
         hash: r.choice("hash").unwrap_or(HashBy::Flow),
         scheduler: r.choice("scheduler").unwrap_or_default(),
         one_reply: false,
-        clients: clients(&mut r),
-        pool: r.require("pool", pool, String::new(), "add the name of a [[pool]]"),
-        canary: r.table("canary").map(canary::canary),
+        clients: clients(r),
+        canary: r.table("canary", canary::canary),
     };
-    service.one_reply = one_reply(&mut r, protocol, &service.ports);
-    if let Some(conflict) = scheduler_conflict(&service).filter(|_| protocol.is_some()) {
-        r.report("scheduler", conflict);
+    service.one_reply = one_reply(r, protocol, &service.ports);
+    if let Some((message, fix)) = scheduler_conflict(&service).filter(|_| protocol.is_some()) {
+        r.report("scheduler", message, fix);
     }
-    r.finish();
     service
 }
 
-/// Returns why a service cannot have its scheduler.
-fn scheduler_conflict(service: &ServiceConfig) -> Option<InvalidValue> {
-    let (message, fix) = match service.scheduler {
-        Scheduler::Hash => return None,
+/// Returns why a service cannot have its scheduler, and the fix.
+fn scheduler_conflict(service: &ServiceConfig) -> Option<(&'static str, &'static str)> {
+    match service.scheduler {
+        Scheduler::Hash => None,
         _ if service.hash != HashBy::Flow => {
-            ("only the scheduler \"hash\" keeps flows together", "remove `scheduler` or `hash`")
+            Some(("only the scheduler \"hash\" keeps flows together", "remove `scheduler` or `hash`"))
         }
-        _ if service.protocol == Protocol::Icmp => ("ICMP has no connections to schedule", "remove `scheduler`"),
+        _ if service.protocol == Protocol::Icmp => Some(("ICMP has no connections to schedule", "remove `scheduler`")),
         Scheduler::PerDatagram if service.protocol == Protocol::Tcp => {
-            ("\"per-datagram\" is for UDP services only", "write \"round-robin\"")
+            Some(("\"per-datagram\" is for UDP services only", "write \"round-robin\""))
         }
-        Scheduler::PerDatagram if service.stateful => ("\"per-datagram\" tracks no flows", "remove `stateful`"),
-        _ => return None,
-    };
-    Some(InvalidValue::new(message, fix))
+        Scheduler::PerDatagram if service.stateful => Some(("\"per-datagram\" tracks no flows", "remove `stateful`")),
+        _ => None,
+    }
 }
 
 /// Reads `one_reply`. Only DNS has it by default: with a wrong guess, a second reply could reach the port's next client.
@@ -60,7 +58,7 @@ fn one_reply(r: &mut Reader<'_>, protocol: Option<Protocol>, ports: &[PortRange]
         return written.unwrap_or(ports == [DNS]);
     }
     if written.is_some() && protocol.is_some() {
-        r.report("one_reply", InvalidValue::new("\"one_reply\" is for UDP services only", "remove it"));
+        r.report("one_reply", "\"one_reply\" is for UDP services only", "remove it");
     }
     false
 }
@@ -68,33 +66,34 @@ fn one_reply(r: &mut Reader<'_>, protocol: Option<Protocol>, ports: &[PortRange]
 fn clients(r: &mut Reader<'_>) -> Vec<Prefix> {
     let fix =
         "write a list of prefixes, as in clients = [\"192.0.2.0/24\"], or remove it: then all clients are allowed";
-    r.item("clients").and_then(|item| item.list(fix, |prefix| prefix.parsed(values::prefix))).unwrap_or_default()
+    r.parsed_list("clients", values::prefix, fix)
 }
 
 fn ports_of(r: &mut Reader<'_>, protocol: Option<Protocol>) -> Vec<PortRange> {
     let item = r.item("ports");
     if protocol == Some(Protocol::Icmp) {
         if item.is_some() {
-            r.report("ports", InvalidValue::new("ICMP has no ports", "remove \"ports\""));
+            r.report("ports", "ICMP has no ports", "remove \"ports\"");
         }
         return vec![PortRange::ANY];
     }
 
     let fix = "add ports = 80, \"5060-5080\", \"any\" or a list of these";
+    // If the protocol has an error, it is unknown whether the service needs ports.
+    if protocol.is_some() {
+        r.require("ports", fix);
+    }
     let mut ports: Vec<PortRange> = match &item {
         Some(item) if item.is_list() => item.elements(fix).unwrap_or_default().iter().filter_map(port_range).collect(),
-        Some(item) => port_range(item).into_iter().collect(),
-        None if protocol.is_some() => r.require("ports", None, Vec::new(), fix),
-        // The protocol has an error, so it is unknown whether the service needs ports.
-        None => Vec::new(),
+        single => single.iter().filter_map(port_range).collect(),
     };
     ports.sort();
     if item.is_some_and(|item| item.is_list() && item.elements(fix).is_some_and(|list| list.is_empty())) {
-        r.report("ports", InvalidValue::new("the list of ports is empty", fix));
+        r.report("ports", "the list of ports is empty", fix);
     }
     if let Some(pair) = ports.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
         let message = format!("ports {} and {} of this service overlap", pair[0], pair[1]);
-        r.report("ports", InvalidValue::new(message, "list each port once"));
+        r.report("ports", message, "list each port once");
     }
     ports
 }

@@ -2,31 +2,26 @@
 
 use super::probe;
 use super::reader::Reader;
-use super::values::{self, InvalidValue};
+use super::values;
 use crate::{Advertise, DefaultAction, Echo, VipConfig};
 
-pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
-    let address = r.parsed("address", values::vip);
+pub(super) fn vip(r: &mut Reader<'_>) -> VipConfig {
+    let address = r.required("address", values::vip, "add address = \"192.0.2.1\" or a prefix");
     let fix = "write the names of members, the preferred one first, as in nodes = [\"lb1\", \"lb2\"]";
     let mut vip = VipConfig {
-        address: r.require(
-            "address",
-            address,
-            values::PLACEHOLDER_ADDRESS.into(),
-            "add address = \"192.0.2.1\" or a prefix",
-        ),
+        address: address.unwrap_or(values::PLACEHOLDER_ADDRESS.into()),
         default_action: r.choice("default_action").unwrap_or(DefaultAction::Drop),
         icmp_echo: r.choice("icmp_echo").unwrap_or(Echo::Answer),
         advertise: r.choice("advertise").unwrap_or(Advertise::Auto),
         interface: r.parsed("interface", values::interface).map(Into::into),
-        nodes: r.item("nodes").and_then(|names| names.list(fix, |name| name.parsed(values::name))).unwrap_or_default(),
+        nodes: r.parsed_list("nodes", values::name, fix),
         preempt: r.flag("preempt").unwrap_or(false),
         withdraw_when_down: r.flag("withdraw_when_down").unwrap_or(false),
         last_resort: r.flag("last_resort").unwrap_or(false),
         follows: r.parsed("follows", values::vip),
         prefix_length: r.number("prefix_length", 1..=128),
         one_active: r.flag("one_active"),
-        probe: probe::local(&mut r),
+        probe: probe::local(r),
         is_managed: false,
     };
     // A floating VIP is not balanced: the holder's kernel gets all its packets.
@@ -34,39 +29,25 @@ pub(super) fn vip(mut r: Reader<'_>) -> VipConfig {
         vip.default_action = DefaultAction::Pass;
         vip.icmp_echo = Echo::Pass;
     }
-    reject_unsuitable_fields(&r, &vip);
-    r.finish();
+    reject_unsuitable_fields(r, &vip);
     vip
 }
 
 /// Reports the fields that make no sense with the VIP's `advertise`.
 fn reject_unsuitable_fields(r: &Reader<'_>, vip: &VipConfig) {
     if vip.advertise == Advertise::Floating {
-        reject(
-            r,
-            &["default_action", "icmp_echo"],
-            "has no effect: the holder's own stack gets all packets",
-            "remove it",
-        );
+        let why = "has no effect: the holder's own stack gets all packets";
+        reject(r, &["default_action", "icmp_echo"], why, "remove it");
         if vip.address.is_single() && vip.prefix_length > Some(vip.address.length()) {
             reject(r, &["prefix_length"], "is longer than the address", "write that of the subnet, such as 24");
         }
         if vip.follows.is_some() {
-            reject(
-                r,
-                &["nodes", "preempt", "last_resort"],
-                "belongs to the first VIP of the group",
-                "move it to that [[vip]]",
-            );
+            let why = "belongs to the first VIP of the group";
+            reject(r, &["nodes", "preempt", "last_resort"], why, "move it to that [[vip]]");
         }
     } else {
-        let fix = "write advertise = \"floating\", or remove it";
-        reject(
-            r,
-            &["follows", "prefix_length", "one_active", "probe", "last_resort"],
-            "is for floating VIPs only",
-            fix,
-        );
+        let fields = ["follows", "prefix_length", "one_active", "probe", "last_resort"];
+        reject(r, &fields, "is for floating VIPs only", "write advertise = \"floating\", or remove it");
     }
     if !vip.has_holder() {
         reject(r, &["nodes"], "is for VIPs that one node holds", "write advertise = \"arp\", or remove it");
@@ -82,6 +63,6 @@ fn reject_unsuitable_fields(r: &Reader<'_>, vip: &VipConfig) {
 /// Reports each of the fields `names` that the table has.
 fn reject(r: &Reader<'_>, names: &[&str], why: &str, fix: &str) {
     for name in names.iter().filter(|name| r.has(name)) {
-        r.report(name, InvalidValue::new(format!("{name:?} {why}"), fix));
+        r.report(name, format!("{name:?} {why}"), fix);
     }
 }
