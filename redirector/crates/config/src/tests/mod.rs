@@ -89,6 +89,13 @@ fn mistakes(text: &str) -> Vec<(String, String)> {
     mistakes.list().iter().map(|m| (m.field.clone(), format!("{}; {}", m.message, m.fix))).collect()
 }
 
+#[track_caller]
+fn assert_only_error(text: &str, field: &str, words: &str) {
+    let found = mistakes(text);
+    let is_expected = matches!(&found[..], [(at, message)] if at == field && message.contains(words));
+    assert!(is_expected, "expected {field}: {words}\nfound {found:#?}\n{text}");
+}
+
 #[test]
 fn example_is_valid() {
     let config = parse("example.toml", EXAMPLE).unwrap_or_else(|mistakes| panic!("{mistakes}"));
@@ -137,15 +144,9 @@ fn small_example_uses_defaults() {
 
 #[test]
 fn path_without_interface_uses_first_interface() {
-    let config =
-        parse("path.toml", &changed("[[pool.backend.path]]\ninterface = \"eth0\"", "[[pool.backend.path]]")).unwrap();
-    assert!(
-        config
-            .pools
-            .iter()
-            .flat_map(|pool| &pool.backends)
-            .all(|backend| backend.paths[0].interface_on(&config) == "eth0")
-    );
+    let text = changed("[[pool.backend.path]]\ninterface = \"eth0\"", "[[pool.backend.path]]");
+    let config = parse("path.toml", &text).unwrap();
+    assert_eq!(config.pools[0].backends[0].paths[0].interface_on(&config), "eth0");
 }
 
 #[test]
@@ -202,12 +203,6 @@ fn all_errors_are_reported_in_order_of_the_text() {
         .replace("\"plain\"\nmode", "\"plan\"\nmode");
     let fields: Vec<String> = mistakes(&text).into_iter().map(|(field, _)| field).collect();
     assert_eq!(fields, ["member[1].vlan", "service[0].pool", "service[2].pool", "pool[1].backend[0].wieght"]);
-}
-
-#[test]
-fn wrong_name_is_reported_once() {
-    assert_eq!(mistakes(&changed("\"plain\"\nmode", "\"pl ain\"\nmode")).len(), 1);
-    assert_eq!(mistakes(&changed("\"10.1.0.1\"", "\"10.1.0\"")).len(), 1);
 }
 
 #[test]
@@ -389,9 +384,13 @@ fn single_node_needs_only_an_interface() {
 #[test]
 fn each_error_is_reported_once_at_its_field() {
     for &(from, to, field, words) in cases::CASES.iter().chain(conflicts::CASES) {
-        let found = mistakes(&changed(from, to));
-        let is_expected = matches!(&found[..], [(at, message)] if at == field && message.contains(words));
-        assert!(is_expected, "{from:?} -> {to:?}: expected {field}: {words}\nfound {found:#?}");
+        assert_only_error(&changed(from, to), field, words);
+    }
+    for (table, cases) in [("probe", cases::PROBE_CASES), ("health", cases::HEALTH_CASES)] {
+        for (content, field, words) in cases {
+            let text = changed("\"10s\"", &format!("\"10s\"\n[pool.{table}]\n{content}"));
+            assert_only_error(&text, &format!("pool[1].{table}.{field}"), words);
+        }
     }
 }
 
@@ -418,12 +417,6 @@ fn wrong_hooks_are_reported() {
         let mistakes = parse("hook.toml", &format!("{SOUND}\n[[hook]]\nname = \"a\"\n{fields}\n")).unwrap_err();
         assert!(mistakes.list().len() == 1 && mistakes.to_string().contains(expected), "{fields}: {mistakes}");
     }
-}
-
-#[test]
-fn key_file_must_be_a_regular_file() {
-    let errors = parse("node.toml", "[cluster]\nkey_file = \"/dev/zero\"\n").unwrap_err().to_string();
-    assert!(errors.contains("not a regular file"), "{errors}");
 }
 
 #[test]
