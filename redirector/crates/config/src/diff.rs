@@ -12,20 +12,18 @@ use serde_json::Value;
 use super::{Config, PoolConfig, Scheduler};
 
 /// One difference between two configurations.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     /// The kind of the object.
     pub kind: Kind,
     /// Its name or address, or `pool/backend`. Empty for objects that a file has once.
     pub name: String,
     /// How it differs.
-    #[serde(flatten)]
     pub what: Difference,
 }
 
 /// Kinds of objects in a configuration. Differences are listed in this order: objects that others refer to come first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "each is the table that it names")]
 pub enum Kind {
     Node,
@@ -50,8 +48,7 @@ pub enum Kind {
 }
 
 /// How an object differs.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(tag = "what", rename_all = "lowercase")]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Difference {
     /// Only the new configuration has it.
     Added,

@@ -337,16 +337,6 @@ fn differences_name_object_and_field() {
     );
 }
 
-#[test]
-fn differences_are_serialised() {
-    let changes = diff(&sound(), &parse("new", &changed("weight = 5", "weight = 6")).unwrap());
-    let json = serde_json::to_value(&changes).unwrap();
-    assert_eq!(
-        json,
-        serde_json::json!([{ "kind": "backend", "name": "tunnel/t1", "what": "changed", "field": "weight", "old": 5, "new": 6 }])
-    );
-}
-
 proptest! {
     /// Damaged text never panics, and each error has a place, a message and a fix that can be printed.
     #[test]
