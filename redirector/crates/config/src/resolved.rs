@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::parse::values;
 use super::{
-    BackendConfig, BackendState, Config, Mode, NamedObjects, Objects, PoolConfig, Renames, ServiceConfig, checked,
-    validate,
+    BackendConfig, BackendState, Config, Mode, NamedObjects, Objects, PoolConfig, Renames, ServiceConfig, validate,
 };
 
 /// Ends the name of an entry that is no answer, but an edited backend with its first address and port.
@@ -246,8 +245,8 @@ fn rejection(site: &Config, address: IpAddr) -> Option<String> {
     if site.vips.iter().any(|vip| vip.address.contains(address)) {
         return Some(format!("{address} is a VIP"));
     }
-    let mistakes = checked("", "", |_, notes, _| validate::check(site, notes)).err()?;
-    mistakes.list().first().map(|mistake| mistake.message.clone())
+    let errors = validate::check_without_text(site).err()?;
+    errors.list().first().map(|error| error.message.clone())
 }
 
 #[cfg(test)]

@@ -25,9 +25,7 @@ pub(crate) fn check(config: &Config, errors: &DiagnosticCollector) {
             None => (format!("vip[{index}].address"), "write an address or a prefix that belongs to services only"),
         };
         let next = reserved.range(vip.address.address()..).next();
-        if let Some((address, owner)) = next.filter(|(address, _)| vip.address.contains(**address))
-            && !errors.has_error_at(&field)
-        {
+        if let Some((address, owner)) = next.filter(|(address, _)| vip.address.contains(**address)) {
             let message = if vip.address.is_single() {
                 format!("{address} is the address of {owner}")
             } else {
@@ -61,14 +59,8 @@ pub(super) fn check_backends(config: &Config, errors: &DiagnosticCollector) {
             } else {
                 continue;
             };
-            let field = format!("pool[{pool_index}].backend[{index}].address");
-            if !errors.has_error_at(&field) {
-                errors.report(
-                    &field,
-                    format!("{} is an address of node {}, {problem}", backend.address, member.name),
-                    fix,
-                );
-            }
+            let message = format!("{} is an address of node {}, {problem}", backend.address, member.name);
+            errors.report(&format!("pool[{pool_index}].backend[{index}].address"), message, fix);
         }
     }
 }

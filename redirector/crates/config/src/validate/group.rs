@@ -12,39 +12,24 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
         let path = format!("pool[{index}]");
         if config.voters().count() < 3 {
             let message = "a group needs three voters: of two, neither could tell a dead host from a broken network";
-            errors.report(
-                &format!("{path}.group"),
-                message,
-                "add a [[witness]] on a third host, or a third [[member]]",
-            );
+            let fix = "add a [[witness]] on a third host, or a third [[member]]";
+            errors.report(&format!("{path}.group"), message, fix);
         }
         if let Some(user) = ports.insert(group.port, format!("the group {:?}", pool.name)) {
-            errors.report(
-                &format!("{path}.group"),
-                format!("UDP port {} is used by {user}", group.port),
-                "give this group its own `port`",
-            );
+            let message = format!("UDP port {} is used by {user}", group.port);
+            errors.report(&format!("{path}.group"), message, "give this group its own `port`");
         }
         if pool.mode != Mode::L2 {
-            errors.report(
-                &format!("{path}.mode"),
-                "the instances of a group run on nodes, which get their packets directly",
-                "remove `mode`",
-            );
+            let message = "the instances of a group run on nodes, which get their packets directly";
+            errors.report(&format!("{path}.mode"), message, "remove `mode`");
         }
         if pool.dns.is_some() {
-            errors.report(
-                &format!("{path}.dns"),
-                "the instances of a group are not found by DNS",
-                "list them as [[pool.backend]]",
-            );
+            let message = "the instances of a group are not found by DNS";
+            errors.report(&format!("{path}.dns"), message, "list them as [[pool.backend]]");
         }
         if pool.probes().next().is_some() {
-            errors.report(
-                &format!("{path}.probe"),
-                "the supervisor checks the application of a group",
-                "move the probe to `supervise --probe`",
-            );
+            let message = "the supervisor checks the application of a group";
+            errors.report(&format!("{path}.probe"), message, "move the probe to `supervise --probe`");
         }
         check_instances(config, pool, &path, errors);
     }
@@ -52,11 +37,8 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
 
 fn check_instances(config: &Config, pool: &PoolConfig, path: &str, errors: &DiagnosticCollector) {
     if pool.backends.len() > GroupConfig::INSTANCES_MAX {
-        errors.report(
-            &format!("{path}.backend"),
-            format!("a group has at most {} instances", GroupConfig::INSTANCES_MAX),
-            "remove some",
-        );
+        let message = format!("a group has at most {} instances", GroupConfig::INSTANCES_MAX);
+        errors.report(&format!("{path}.backend"), message, "remove some");
     }
     let mut used = HashSet::new();
     for (index, backend) in pool.backends.iter().enumerate() {

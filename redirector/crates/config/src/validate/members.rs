@@ -87,7 +87,7 @@ fn check_credentials(config: &Config, errors: &DiagnosticCollector) {
         let fix = "make another key by `openssl rand -hex 16`: backends must not know the nodes' key";
         errors.report("cluster.path_heartbeat_key", "this is the key of the nodes", fix);
     }
-    if config.voters().count() > 1 && config.cluster.identity.is_none() && !errors.has_error_at("cluster.certificate") {
+    if config.voters().count() > 1 && config.cluster.identity.is_none() {
         let fix = "run `redirector init`, or add `ca`, `certificate` and `private_key` to [cluster]; `redirector pki` creates them";
         errors.report("cluster.certificate", "the nodes of a cluster need certificates to trust each other", fix);
     }
@@ -103,12 +103,9 @@ fn distinct_ids(config: &Config, errors: &DiagnosticCollector) {
     let mut first = HashMap::new();
     for (index, (id, name)) in config.named_voters().enumerate() {
         if let Some(other) = first.insert(id, name) {
+            let message = format!("{name} would have the same id in packets as {other}");
             let fix = "choose another name for the newer one: names that differ only in a number always work";
-            errors.report(
-                &voter_field(config, index, "name"),
-                format!("{name} would have the same id in packets as {other}"),
-                fix,
-            );
+            errors.report(&voter_field(config, index, "name"), message, fix);
         }
     }
 }

@@ -141,12 +141,9 @@ fn check_advertise(config: &Config, errors: &DiagnosticCollector) {
             errors.report(&format!("vip[{index}].advertise"), message, fix);
         }
         if !vip.has_holder() && vip.interface.is_some() {
+            let message = "an interface is possible for advertise = \"arp\" or \"floating\" only";
             let fix = "add advertise = \"arp\", or remove it";
-            errors.report(
-                &format!("vip[{index}].interface"),
-                "an interface is possible for advertise = \"arp\" or \"floating\" only",
-                fix,
-            );
+            errors.report(&format!("vip[{index}].interface"), message, fix);
         }
     }
 }

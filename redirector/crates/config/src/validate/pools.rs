@@ -59,11 +59,8 @@ fn check_paths(mode: Mode, backend: &BackendConfig, field: impl Fn(usize) -> Str
         let source_field = format!("{}.source", field(index));
         if !path.remote.is_unspecified() && source.address().is_ipv4() != path.remote.is_ipv4() {
             let message = format!("source {source} and far end {} are of different families", path.remote);
-            errors.report(
-                &source_field,
-                message,
-                "write both in one family; packets inside the tunnel may have the other",
-            );
+            let fix = "write both in one family; packets inside the tunnel may have the other";
+            errors.report(&source_field, message, fix);
         }
         if mode == Mode::Gue && !source.is_single() {
             let fix = "write one address: GUE varies the UDP source port instead";

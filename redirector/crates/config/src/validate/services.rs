@@ -8,12 +8,8 @@ use crate::{Config, PortRange, Protocol, ServiceConfig};
 
 pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
     let services = &config.services;
-    check_unique(
-        errors,
-        services.iter().map(|service| &service.name),
-        |i| format!("service[{i}].name"),
-        "give it a name of its own",
-    );
+    let names = services.iter().map(|service| &service.name);
+    check_unique(errors, names, |i| format!("service[{i}].name"), "give it a name of its own");
 
     // A reference to a VIP or pool is checked only if all of these could be read: it may mean the invalid one.
     let vips: HashSet<_> = config.vips.iter().map(|vip| vip.address).collect();
@@ -37,11 +33,8 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
         }
         if !has_invalid_pool && !pools.contains(service.pool.as_str()) {
             let message = format!("there is no pool {:?}", service.pool);
-            errors.report(
-                &format!("service[{index}].pool"),
-                message,
-                "add the [[pool]], correct the name, or remove the service",
-            );
+            let fix = "add the [[pool]], correct the name, or remove the service";
+            errors.report(&format!("service[{index}].pool"), message, fix);
         }
     }
     check_overlaps(services, errors);

@@ -100,11 +100,8 @@ fn families(addresses: &[IpAddr]) -> String {
 fn other_uses(config: &Config, member: &MemberConfig, source: IpAddr, errors: &DiagnosticCollector) {
     let message = format!("{source} is the source address of {}, and gets the replies of backends", member.name);
     for (index, _) in config.services.iter().enumerate().filter(|(_, service)| service.vip == source.into()) {
-        errors.report(
-            &format!("service[{index}].vip"),
-            &message,
-            "give the service another VIP, or the member another source",
-        );
+        let fix = "give the service another VIP, or the member another source";
+        errors.report(&format!("service[{index}].vip"), &message, fix);
     }
 
     for (index, vip) in config.vips.iter().enumerate().filter(|(_, vip)| vip.address.contains(source)) {
