@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::ArgGroup;
 use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
-use redirector_policy::backend::record::BackendPhase;
+use redirector_status::backend_state;
 
 use super::connect::{NodeAgent, print_changes};
 use super::target::Node;
@@ -103,10 +103,9 @@ impl ServiceArgs {
 /// Waits until a backend of the canary's pool has passed a check and gets new flows. Until the promotion, the service's
 /// own pool serves in place of a failed canary, so the operator may not have noticed the failure.
 fn wait_for_healthy_backend(agent: &NodeAgent, service: &str, pool: &str) -> Result<()> {
-    const HEALTHY: [BackendPhase; 3] = [BackendPhase::Alive, BackendPhase::Busy, BackendPhase::SlowStart];
     let healthy = poll(FIRST_CHECK_TIMEOUT, || {
         let backends: Vec<view::Backend> = agent.client().get("/v1/backends")?;
-        Ok(backends.into_iter().find(|backend| backend.pool == pool && HEALTHY.contains(&backend.state)))
+        Ok(backends.into_iter().find(|backend| backend.pool == pool && backend_state::passes_checks(backend.state)))
     })?;
     ensure!(
         healthy.is_some(),

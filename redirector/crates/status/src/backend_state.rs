@@ -22,3 +22,13 @@ pub fn in_maps(state: BackendState, has_usable_path: bool) -> BackendPhase {
 pub fn without_checks(phase: BackendPhase) -> BackendPhase {
     if phase == BackendPhase::Alive { BackendPhase::Unwatched } else { phase }
 }
+
+/// Returns whether a backend has passed a check, and gets new flows.
+pub fn passes_checks(phase: BackendPhase) -> bool {
+    matches!(phase, BackendPhase::Alive | BackendPhase::Busy | BackendPhase::SlowStart)
+}
+
+/// Returns whether a backend counts as healthy. One without checks does, because it gets new flows too.
+pub fn is_healthy(phase: BackendPhase) -> bool {
+    passes_checks(phase) || phase == BackendPhase::Unwatched
+}

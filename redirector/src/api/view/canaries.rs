@@ -3,15 +3,12 @@
 use redirector_config::CanaryShare;
 use redirector_ebpf::tables::service::WHOLE_SHARE;
 use redirector_policy::backend::record::BackendPhase;
+use redirector_status::backend_state;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Backend, CanaryRule, Service, Source, backends, services};
 use crate::api::Problem;
-
-/// The states in which a backend passes its checks, and gets new flows.
-const HEALTHY_STATES: [BackendPhase; 4] =
-    [BackendPhase::Alive, BackendPhase::Busy, BackendPhase::SlowStart, BackendPhase::Unwatched];
 
 /// A service with a canary.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -74,7 +71,7 @@ fn side(pool: &str, share_parts: u16, backends: &[Backend]) -> CanarySide {
         CanarySide { pool: pool.to_owned(), share: CanaryShare(share_parts).percent(), ..Default::default() };
     for backend in backends.iter().filter(|backend| backend.pool == pool) {
         side.backends += usize::from(backend.state != BackendPhase::Removed);
-        side.healthy_backends += usize::from(HEALTHY_STATES.contains(&backend.state));
+        side.healthy_backends += usize::from(backend_state::is_healthy(backend.state));
         side.flows += backend.flows;
         side.packets += backend.packets;
         side.bytes += backend.bytes;
