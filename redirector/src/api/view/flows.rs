@@ -9,7 +9,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::read;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
-use redirector_ebpf::tables::flow::{FlowState, WAYS};
+use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::{Service, option};
 use redirector_ebpf::tables::snat::Phase;
@@ -192,9 +192,7 @@ pub(crate) fn flow_page(source: &dyn Source, filter: &FlowFilter) -> Result<Flow
 
 /// Returns a flow's position in both tables. The IPv6 table follows the IPv4 table.
 fn position(flow: &TrackedFlow) -> u64 {
-    let (bucket, way) = flow.place;
-    let place = u64::from(bucket) * WAYS as u64 + way as u64;
-    (u64::from(flow.v6) << 40) | place
+    (u64::from(flow.v6) << 40) | u64::from(flow.index())
 }
 
 /// Fields that all flows on a backend share.

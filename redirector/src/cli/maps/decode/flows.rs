@@ -61,19 +61,14 @@ fn flow_entry(decoder: &Decoder, flow: &Flow) -> Entry {
         assured: flow.entry.is_assured(), ambiguous: flow.entry.ambiguous().then_some(true),
         service: decoder.names.service(flow.record.service), age_s: age_s(flow),
         snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version,
-        counted_for: decoder.names.backend_if(decoder.maps.flows.counted_backend(flow.v6, index(flow))))
-    .at(index(flow))
+        counted_for: decoder.names.backend_if(decoder.maps.flows.counted_backend(flow.v6, flow.index())))
+    .at(flow.index())
 }
 
 fn snat_port(Decoder { names, node, .. }: &Decoder, flow: &Flow) -> Entry {
     entry!(protocol: protocol(flow.record.tuple.protocol), source: flow.translated_source(&node.snat_sources) =>
         client: flow.source(), backend: names.backend_if(flow.entry.backend()),
         node: names.node(NodeId(flow.record.binding.member())), vip: flow.destination())
-}
-
-fn index(flow: &Flow) -> u32 {
-    let (bucket, way) = flow.place;
-    bucket * WAYS as u32 + way as u32
 }
 
 fn age_s(flow: &Flow) -> u64 {
