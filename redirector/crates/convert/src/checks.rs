@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::render::{list, string};
 use super::scripts;
 use super::site::{Pool, Probe, ProbeRequest, Timing};
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK|PING_CHECK|UDP_CHECK";
 /// Settings that checks inherit from their real server and virtual server.
@@ -50,7 +50,7 @@ pub(super) fn add_probes(pool: &mut Pool, servers: &[RealServer<'_>], check_user
     let probes: Vec<Option<Probe>> = servers.iter().map(|server| first_check(server, check_user)).collect();
     for block in servers.iter().flat_map(|server| [server.block, server.virtual_server]) {
         for unused in block.all(INHERITED).into_iter().filter(|line| line.outcome().is_none()) {
-            unused.mark(Outcome::Unneeded, "no probe uses it");
+            unused.mark_unneeded("no probe uses it");
         }
     }
     if probes.iter().all(|probe| *probe == probes[0]) {
@@ -68,7 +68,7 @@ fn first_check(server: &RealServer<'_>, check_user: &mut Option<String>) -> Opti
     for check in checks {
         match first {
             None => first = convert(server, check, check_user),
-            Some(_) => check.mark(Outcome::Lost, "a backend has one probe, beside its L4 check"),
+            Some(_) => check.mark_lost("a backend has one probe, beside its L4 check"),
         }
     }
     first
@@ -112,7 +112,7 @@ const SMTP_STEPS: &str =
 fn http(server: &RealServer<'_>, check: &Statement) -> Option<Keys> {
     let urls = check.all("url");
     let Some((url, further)) = urls.split_first() else { return check.lose("it has no `url`") };
-    further.iter().for_each(|url| url.mark(Outcome::Lost, "a probe asks for one path"));
+    further.iter().for_each(|url| url.mark_lost("a probe asks for one path"));
     url.mark_used();
     let path = url.value("path").unwrap_or_else(|| "/".to_owned());
     if !path.starts_with('/') || !path.chars().all(|c| c.is_ascii_graphic()) || path.len() > TEXT_BYTES_MAX {
@@ -169,7 +169,7 @@ fn dns(check: &Statement) -> Option<Keys> {
     if !["A", "NS", "CNAME", "SOA", "MX", "TXT", "AAAA"].contains(&query_type.as_str()) {
         return check.lose("its `type` is not valid");
     }
-    check.mark(Outcome::Changed, "the DNS answer must have a record");
+    check.mark_changed("the DNS answer must have a record");
     Some(vec![("name", string(&name)), ("query_type", string(&query_type))])
 }
 

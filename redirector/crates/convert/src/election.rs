@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use super::instances::Group;
 use super::site::Site;
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 /// How keepalived chooses the master of one virtual router.
 pub(super) struct Election<'a> {
@@ -79,18 +79,17 @@ impl<'a> Election<'a> {
 
     fn mark_differences(&self) {
         if self.preempt && self.gaps().any(|gap| gap == 0) {
-            self.line()
-                .mark(Outcome::Changed, "of two nodes with equal priorities, the first in `nodes` preempts the other");
+            self.line().mark_changed("of two nodes with equal priorities, the first in `nodes` preempts the other");
         }
         for group in &self.ranked {
             if group.preempts() != self.ranked[0].preempts() {
-                preemption_line(group).mark(Outcome::Changed, format!("`preempt` is {} for all nodes", self.preempt));
+                preemption_line(group).mark_changed(format!("`preempt` is {} for all nodes", self.preempt));
             }
             for delay in group.instances[0].all("preempt_delay") {
                 if group.preempts() {
-                    delay.mark(Outcome::Changed, "the VIP moves without this delay")
+                    delay.mark_changed("the VIP moves without this delay")
                 } else {
-                    delay.mark(Outcome::Unneeded, "the VIP does not return")
+                    delay.mark_unneeded("the VIP does not return")
                 }
             }
         }

@@ -4,7 +4,7 @@ use super::instances::Group;
 use super::mail::MailAlerts;
 use super::scripts::{self, shell_word};
 use super::site::{DEFAULT_INTERFACE, EventPair, Hook, LocalCheck, Probe, ProbeRequest, Role, Site, Vip};
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 const SERVICE_EVENTS: EventPair = EventPair { up: "service-up", down: "service-down" };
 const BACKEND_EVENTS: EventPair = EventPair { up: "backend-up", down: "backend-down" };
@@ -92,12 +92,12 @@ impl<'a> Hooks<'a> {
     fn script(&self, block: &Statement, keyword: &str, arguments: &str) -> Option<String> {
         let lines = block.all(keyword);
         let (line, duplicates) = lines.split_first()?;
-        duplicates.iter().for_each(|line| line.mark(Outcome::Unneeded, "keepalived runs only the first one"));
+        duplicates.iter().for_each(|line| line.mark_unneeded("keepalived runs only the first one"));
         let script = scripts::script(line)? + arguments;
         if !arguments.is_empty() {
-            line.mark(Outcome::Changed, "it gets the state BACKUP also after a fault");
+            line.mark_changed("it gets the state BACKUP also after a fault");
         }
-        line.mark(Outcome::Changed, "it runs in a [[hook]], which ends the processes that it leaves behind");
+        line.mark_changed("it runs in a [[hook]], which ends the processes that it leaves behind");
         let user = line.words.get(2).cloned().or_else(|| scripts::default_user(self.node));
         Some(as_user(user.as_deref(), &scripts::command(&script)))
     }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 /// The keywords that choose the master.
 const ELECTION: &str = "state|priority|nopreempt|preempt|preempt_delay";
@@ -41,7 +41,7 @@ impl<'a> Group<'a> {
     pub(super) fn is_master(&self) -> bool {
         let Some(state) = self.instances[0].take("state") else { return false };
         if !["MASTER", "BACKUP"].contains(&state.word(1)) || state.words.len() > 2 {
-            state.mark(Outcome::Lost, "the value is not valid");
+            state.mark_lost("the value is not valid");
         }
         state.word(1) == "MASTER"
     }
@@ -49,7 +49,7 @@ impl<'a> Group<'a> {
     pub(super) fn preempts(&self) -> bool {
         match self.instances[0].take("nopreempt|preempt") {
             Some(line) if line.word(0) == "nopreempt" && self.is_master() => {
-                line.mark(Outcome::Unneeded, "keepalived ignores it with `state MASTER`, so `preempt` is true");
+                line.mark_unneeded("keepalived ignores it with `state MASTER`, so `preempt` is true");
                 true
             }
             Some(line) => line.word(0) == "preempt",
@@ -104,10 +104,7 @@ pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
             |group: &&mut Group<'_>| group.sync_group.zip(sync_group).is_some_and(|(a, b)| std::ptr::eq(a, b));
         match groups.iter_mut().find(is_same) {
             Some(group) => {
-                instance
-                    .all(ELECTION)
-                    .iter()
-                    .for_each(|line| line.mark(Outcome::Unneeded, "its group's first instance decides"));
+                instance.all(ELECTION).iter().for_each(|line| line.mark_unneeded("its group's first instance decides"));
                 group.instances.push(instance);
                 group.addresses.extend(addresses);
             }
@@ -116,7 +113,7 @@ pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
     }
     let blocks = sync_groups.iter().copied().chain(entries.iter().map(|(_, entry)| *entry));
     for unused in blocks.filter(|block| block.outcome().is_none()) {
-        unused.mark(Outcome::Lost, "it names no vrrp_instance that is carried over");
+        unused.mark_lost("it names no vrrp_instance that is carried over");
     }
     groups
 }
@@ -127,14 +124,14 @@ fn addresses<'a>(instance: &'a Statement, interface: Option<&String>, earlier: &
     let entries = instance.entries("virtual_ipaddress|virtual_ipaddress_excluded");
     for new in entries.iter().filter_map(|entry| address(entry, interface)) {
         if addresses.iter().any(|old| old.address == new.address) || earlier.iter().any(|old| old.has(new.address)) {
-            new.entry.mark(Outcome::Lost, "an earlier line has this address");
+            new.entry.mark_lost("an earlier line has this address");
         } else {
             addresses.push(new);
         }
     }
     if addresses.is_empty() {
         let cause = entries.first().and_then(|entry| entry.outcome()).map(|(_, reason)| format!(": {reason}"));
-        instance.mark(Outcome::Lost, format!("it has no address{}", cause.unwrap_or_default()));
+        instance.mark_lost(format!("it has no address{}", cause.unwrap_or_default()));
     }
     addresses
 }
@@ -146,9 +143,9 @@ fn address<'a>(entry: &'a Statement, default_interface: Option<&String>) -> Opti
     let device = entry.option("dev").and_then(|name| interface_name(entry, name));
     let mut options = entry.words[1..].chunks(2).map(|pair| pair[0].as_str());
     if options.any(|option| !["dev", "label", "brd", "broadcast", "scope"].contains(&option)) {
-        entry.mark(Outcome::Changed, "only the address and its `dev` are carried over");
+        entry.mark_changed("only the address and its `dev` are carried over");
     } else if entry.words.len() > 1 + 2 * usize::from(device.is_some()) {
-        entry.mark(Outcome::Changed, "the VIP has no label, scope or broadcast address");
+        entry.mark_changed("the VIP has no label, scope or broadcast address");
     }
     entry.mark_used();
     Some(Address { entry, address, prefix_length, interface: device.or_else(|| default_interface.cloned()) })

@@ -148,7 +148,7 @@ fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
         for globals in node.all("global_defs") {
             globals.mark_used();
             for unused in globals.all("script_user").into_iter().filter(|line| line.outcome().is_none()) {
-                unused.mark(Outcome::Unneeded, "no script runs as this user");
+                unused.mark_unneeded("no script runs as this user");
             }
         }
     }

@@ -26,7 +26,7 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
         let Some((pools, real_servers)) = server.pools(site) else { continue };
         server.services = translatable(site, &server.services, &lines, &pools);
         if server.services.first().is_none_or(|first| first.name() != first.pool) {
-            block.mark(Outcome::Lost, SHARED_PORT_REASON);
+            block.mark_lost(SHARED_PORT_REASON);
             continue;
         }
         let overlaps = |old: &&Service| server.services.iter().any(|new| overlap(old, new));
@@ -35,10 +35,7 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
         match site.services.iter().find(overlaps) {
             Some(_) if is_known => {}
             Some(old) => {
-                block.mark(
-                    Outcome::Lost,
-                    format!("an earlier virtual_server differs from it, and became {}", old.name()),
-                );
+                block.mark_lost(format!("an earlier virtual_server differs from it, and became {}", old.name()));
                 continue;
             }
             None => {
@@ -47,10 +44,7 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
             }
         }
         if server.services.iter().any(|service| !groups.iter().any(|group| group.has(service.vip))) {
-            block.mark(
-                Outcome::Changed,
-                "no vrrp_instance has its address, so ports without a virtual_server are dropped",
-            );
+            block.mark_changed("no vrrp_instance has its address, so ports without a virtual_server are dropped");
         }
         block.mark_used();
         hooks.add_virtual_server(block, &server.services[0].name());
@@ -77,7 +71,7 @@ fn translatable(site: &Site, services: &[Service], lines: &[&Statement], pools: 
     for (service, line) in services.iter().zip(lines) {
         let sources = reply_sources(service, pools);
         if service.port == 0 && has_own_port || sources.iter().any(|new| taken.iter().any(|old| overlap(old, new))) {
-            line.mark(Outcome::Lost, SHARED_PORT_REASON);
+            line.mark_lost(SHARED_PORT_REASON);
         } else {
             taken.extend(sources);
             kept.push(service.clone());
@@ -189,16 +183,16 @@ fn balancing(block: &Statement, protocol: &str) -> Option<(&'static str, &'stati
     let algorithm = block.take("lb_algo|lvs_sched");
     let mut balancing = algorithm.and_then(|line| scheduler(block, line));
     if let Some(line) = block.take("persistence_timeout").filter(|line| line.word(1) != "0") {
-        line.mark(Outcome::Changed, "a client keeps its backend without a time limit, until the pool changes");
+        line.mark_changed("a client keeps its backend without a time limit, until the pool changes");
         if let (Some(algorithm), Some(("scheduler", _))) = (algorithm, balancing) {
-            algorithm.mark(Outcome::Changed, "with persistence, a hash of the client's address chooses the backend");
+            algorithm.mark_changed("with persistence, a hash of the client's address chooses the backend");
         }
         balancing = Some(("hash", "client"));
     }
     match block.take("ops") {
-        Some(line) if protocol != "udp" => line.mark(Outcome::Unneeded, "it has an effect on UDP only"),
+        Some(line) if protocol != "udp" => line.mark_unneeded("it has an effect on UDP only"),
         Some(line) if matches!(balancing, Some(("hash", _))) => {
-            line.mark(Outcome::Unneeded, "the hash chooses for each datagram")
+            line.mark_unneeded("the hash chooses for each datagram")
         }
         Some(_) => return Some(("scheduler", "per-datagram")),
         None => {}
@@ -213,12 +207,12 @@ fn scheduler(block: &Statement, line: &Statement) -> Option<(&'static str, &'sta
         "rr" | "wrr" => Some(("scheduler", "round-robin")),
         "lc" | "wlc" => Some(("scheduler", "least-connections")),
         "sed" | "nq" | "twos" => {
-            line.mark(Outcome::Changed, "the backend with the fewest connections for its weight is chosen");
+            line.mark_changed("the backend with the fewest connections for its weight is chosen");
             Some(("scheduler", "least-connections"))
         }
         "fo" | "ovf" => line.lose("all backends share the load; `one_active` uses only the first"),
         _ => {
-            line.mark(Outcome::Changed, "a hash of the connection chooses the backend, and not its load");
+            line.mark_changed("a hash of the connection chooses the backend, and not its load");
             None
         }
     }
@@ -231,7 +225,7 @@ fn mode(line: &Statement) -> Option<&'static str> {
         ("NAT", _) => Some("nat"),
         ("TUN", None | Some("ipip")) => Some("ipip"),
         ("TUN", Some("gue")) => {
-            line.mark(Outcome::Changed, "the tunnel goes to UDP port 6080, where `redirector run --decap` must run");
+            line.mark_changed("the tunnel goes to UDP port 6080, where `redirector run --decap` must run");
             Some("gue")
         }
         _ => line.lose("the modes are DR, NAT, and TUN with ipip or gue"),
@@ -268,7 +262,7 @@ impl<'a> VirtualServer<'a> {
         checks::add_probes(&mut pool, &servers, &mut site.check_user);
         for (keyword, default) in [("quorum", "1"), ("hysteresis", "0")] {
             if let Some(line) = self.block.take(keyword).filter(|line| line.word(1) != default) {
-                line.mark(Outcome::Lost, "a pool serves as long as one backend is healthy");
+                line.mark_lost("a pool serves as long as one backend is healthy");
             }
         }
         let backup = self.sorry_pool(site, &pool, default_mode);
@@ -332,7 +326,7 @@ impl<'a> VirtualServer<'a> {
         let weight = line.argument().unwrap_or(1);
         match self.block.take("lb_algo|lvs_sched").map(|scheduler| scheduler.word(1)) {
             Some(scheduler @ ("rr" | "lc")) if weight > 1 => {
-                line.mark(Outcome::Unneeded, format!("the scheduler {scheduler} ignores weights"));
+                line.mark_unneeded(format!("the scheduler {scheduler} ignores weights"));
                 1
             }
             _ => weight,

@@ -2,7 +2,7 @@
 
 use super::scripts::shell_word;
 use super::site::{EventPair, Hook};
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 /// The keywords of `global_defs` that say how mail is sent.
 const DELIVERY_KEYWORDS: &str =
@@ -54,7 +54,7 @@ impl<'a> MailAlerts<'a> {
             if script.is_none() {
                 line.mark_all_unneeded("no mail is sent: that needs a server, a recipient and smtp_alert");
             } else if matches!(line.word(0), "smtp_helo_name" | "no_email_faults") {
-                line.mark(Outcome::Lost, "the hook for mail lacks this");
+                line.mark_lost("the hook for mail lacks this");
             } else {
                 line.mark_used();
             }
@@ -74,7 +74,7 @@ impl<'a> MailAlerts<'a> {
         if self.events.is_empty() || recipients.is_empty() {
             return None;
         }
-        server.mark(Outcome::Changed, "a [[hook]] sends the mail with curl, and names the event in the subject");
+        server.mark_changed("a [[hook]] sends the mail with curl, and names the event in the subject");
 
         let host = if server.word(1).contains(':') { format!("[{}]", server.word(1)) } else { server.word(1).into() };
         let url = format!("smtp://{host}:{}", server.words.get(2).map_or("25", String::as_str));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::instances::Group;
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 const SOURCE: &str = "unicast_src_ip|mcast_src_ip";
 
@@ -48,7 +48,7 @@ pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<
         if members.contains(&Some(*address)) {
             line.mark_used()
         } else {
-            line.mark(Outcome::Lost, "no [[member]] has this address: name the nodes with --node")
+            line.mark_lost("no [[member]] has this address: name the nodes with --node")
         }
     }
     match members.len() {
@@ -66,7 +66,7 @@ fn keep_one_family(nodes: &mut [NodeAddresses<'_>], given: &[IpAddr]) {
     let is_ipv4 = given.first().map_or_else(|| all.any(|(address, _)| address.is_ipv4()), IpAddr::is_ipv4);
     for list in nodes.iter_mut().flat_map(|node| [&mut node.own, &mut node.peers]) {
         for (_, line) in list.extract_if(.., |(address, _)| address.is_ipv4() != is_ipv4) {
-            line.mark(Outcome::Unneeded, "a [[member]] has one address, and holds VIPs of both families");
+            line.mark_unneeded("a [[member]] has one address, and holds VIPs of both families");
         }
     }
 }

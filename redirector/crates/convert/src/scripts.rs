@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::site::Timing;
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 /// Longest script, in bytes. A word of a command may have 1,024, and hooks join scripts.
 const SCRIPT_MAX: usize = 400;
@@ -21,7 +21,7 @@ pub(super) fn script(statement: &Statement) -> Option<String> {
 /// As [`script`], for a keyword that has no further argument.
 pub(super) fn only_script(statement: &Statement) -> Option<String> {
     if statement.words.len() > 2 {
-        statement.mark(Outcome::Changed, "only the first word is the script: arguments need quotes");
+        statement.mark_changed("only the first word is the script: arguments need quotes");
     }
     script(statement)
 }
@@ -59,7 +59,7 @@ pub(super) fn default_user(node: &Statement) -> Option<String> {
 fn user_name(statement: &Statement) -> Option<String> {
     let name = statement.word(1);
     if statement.words.len() > 2 {
-        statement.mark(Outcome::Changed, "scripts run with the user's own group");
+        statement.mark_changed("scripts run with the user's own group");
     }
     if (1..=32).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
         Some(name.to_owned())
@@ -73,7 +73,7 @@ pub(super) fn choose_user(node: &Statement, block: &Statement, check_user: &mut 
     let user = block.take("user").and_then(user_name).or_else(|| default_user(node)).unwrap_or_else(|| "root".into());
     let chosen = check_user.get_or_insert_with(|| user.clone());
     if *chosen != user {
-        block.mark(Outcome::Changed, format!("it runs as {chosen} instead of {user}: a node has one `check_user`"));
+        block.mark_changed(format!("it runs as {chosen} instead of {user}: a node has one `check_user`"));
     }
 }
 
@@ -89,7 +89,7 @@ fn clamped_time(statement: Option<&Statement>, default: Duration, shortest_ms: u
     let wanted = statement.and_then(Statement::seconds).unwrap_or(default);
     let time = wanted.clamp(Duration::from_millis(shortest_ms), longest);
     if let Some(statement) = statement.filter(|_| time != wanted) {
-        statement.mark(Outcome::Changed, format!("it is {time:?}: a probe has limits, and ends within its interval"));
+        statement.mark_changed(format!("it is {time:?}: a probe has limits, and ends within its interval"));
     }
     time
 }

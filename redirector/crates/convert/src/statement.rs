@@ -89,15 +89,27 @@ impl Statement {
         self.mark(Outcome::Used, "");
     }
 
+    pub(super) fn mark_changed(&self, reason: impl Into<String>) {
+        self.mark(Outcome::Changed, reason);
+    }
+
+    pub(super) fn mark_lost(&self, reason: impl Into<String>) {
+        self.mark(Outcome::Lost, reason);
+    }
+
+    pub(super) fn mark_unneeded(&self, reason: impl Into<String>) {
+        self.mark(Outcome::Unneeded, reason);
+    }
+
     /// Marks the statement and all of its block as not needed.
     pub(super) fn mark_all_unneeded(&self, reason: &str) {
-        self.mark(Outcome::Unneeded, reason);
+        self.mark_unneeded(reason);
         self.block.iter().for_each(|inner| inner.mark_all_unneeded(reason));
     }
 
     /// Marks the statement as lost. Always returns `None`, so that the caller can return it.
     pub(super) fn lose<T>(&self, reason: impl Into<String>) -> Option<T> {
-        self.mark(Outcome::Lost, reason);
+        self.mark_lost(reason);
         None
     }
 
@@ -110,7 +122,7 @@ impl Statement {
     pub(super) fn take(&self, keywords: &str) -> Option<&Self> {
         let mut all = self.all(keywords);
         let last = all.pop()?;
-        all.iter().for_each(|earlier| earlier.mark(Outcome::Lost, format!("{} sets this again", last.location)));
+        all.iter().for_each(|earlier| earlier.mark_lost(format!("{} sets this again", last.location)));
         last.mark_used();
         Some(last)
     }
@@ -121,7 +133,7 @@ impl Statement {
         for list in &lists {
             match list.words.len() {
                 1 => list.mark_used(),
-                _ => list.mark(Outcome::Lost, "the entries of a list belong between braces"),
+                _ => list.mark_lost("the entries of a list belong between braces"),
             }
         }
         lists.into_iter().filter(|list| list.words.len() == 1).flat_map(|list| &list.block).collect()

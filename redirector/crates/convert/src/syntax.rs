@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::{Path, PathBuf};
 
-use super::statement::{Location, Outcome, Statement};
+use super::statement::{Location, Statement};
 
 /// Deepest nesting of blocks. keepalived needs four levels.
 const DEPTH_MAX: usize = 32;
@@ -57,7 +57,7 @@ pub(super) fn parse(sources: &[Source], include: Include<'_>) -> Parsed {
     }
     for (location, _) in conditionals.into_iter().filter(|(_, applies)| !applies) {
         let line = Statement::new(location, vec!["@".into()]);
-        line.mark(Outcome::Lost, "the condition holds for none of the nodes");
+        line.mark_lost("the condition holds for none of the nodes");
         parsed.directives.push(line);
     }
     parsed
@@ -186,7 +186,7 @@ impl<'a> Parser<'a> {
         let line = Statement::new(location.clone(), vec!["include".into(), pattern.into()]);
         line.mark_used();
         let sources = (self.include)(&directory.join(pattern)).unwrap_or_else(|error| {
-            line.mark(Outcome::Lost, error);
+            line.mark_lost(error);
             Vec::new()
         });
         for source in sources {
@@ -195,7 +195,7 @@ impl<'a> Parser<'a> {
                 || self.open_files.len() > DEPTH_MAX
                 || self.includes > INCLUDES_MAX
             {
-                line.mark(Outcome::Lost, "the files include each other without an end");
+                line.mark_lost("the files include each other without an end");
             } else {
                 self.read_file(&source);
             }
@@ -257,7 +257,7 @@ impl<'a> Parser<'a> {
 
     fn reject(&mut self, text: &str, location: &Location, reason: &str) {
         let line = Statement::new(location.clone(), vec![text.into()]);
-        line.mark(Outcome::Lost, reason);
+        line.mark_lost(reason);
         self.directives.push(line);
     }
 }

@@ -6,7 +6,7 @@ use super::election::{Election, WeightEffect};
 use super::instances::Group;
 use super::scripts::{self, shell_word};
 use super::site::{LocalCheck, Probe, ProbeRequest, Timing};
-use super::statement::{Outcome, Statement};
+use super::statement::Statement;
 
 /// The keywords that list what an instance tracks.
 pub(super) const LISTS: &str = "track_script|track_process|track_interface";
@@ -35,25 +35,22 @@ pub(super) fn check(group: &Group<'_>, election: &Election<'_>, check_user: &mut
     let mut parts: Vec<String> = Vec::new();
     for Tracked { entry, script, timing: own_timing, weight } in &all {
         if *own_timing != timing {
-            entry.mark(Outcome::Changed, "a VIP has one probe: it runs all checks with the timing of the first");
+            entry.mark_changed("a VIP has one probe: it runs all checks with the timing of the first");
         }
         // A script whose result does not count still runs: many restart their application.
         let ignored = format!("( {script} ) || true");
         let part = match election.effect_of(*weight, total) {
             _ if *weight == 0 => script.clone(),
             WeightEffect::Never => {
-                entry.mark(Outcome::Changed, NO_EFFECT);
+                entry.mark_changed(NO_EFFECT);
                 ignored
             }
             _ if !is_weighted => {
-                entry.mark(Outcome::Lost, "a VIP has one probe, in which only the checks without a weight count");
+                entry.mark_lost("a VIP has one probe, in which only the checks without a weight count");
                 ignored
             }
             WeightEffect::Sometimes => {
-                entry.mark(
-                    Outcome::Changed,
-                    "each failure moves the VIP to a node that passes all checks, whatever the weight",
-                );
+                entry.mark_changed("each failure moves the VIP to a node that passes all checks, whatever the weight");
                 script.clone()
             }
             WeightEffect::Always => script.clone(),
@@ -76,14 +73,12 @@ fn tracked_in<'a>(group: &Group<'a>, block: &'a Statement, check_user: &mut Opti
         entries("track_script").filter_map(|entry| script(group.node, entry, check_user)).collect();
     let ignores_weights = group.ignores_weights_in(block);
     for ignored in all.extract_if(.., |tracked| ignores_weights && tracked.weight != 0) {
-        ignored.entry.mark(Outcome::Unneeded, "keepalived runs no weighted script of an instance in a sync group");
+        ignored.entry.mark_unneeded("keepalived runs no weighted script of an instance in a sync group");
     }
     all.extend(entries("track_process").filter_map(|entry| process(group.node, entry)));
     all.extend(entries("track_interface").filter_map(|entry| interface(group, entry)));
     for tracked in all.iter_mut().filter(|tracked| ignores_weights && tracked.weight != 0) {
-        tracked
-            .entry
-            .mark(Outcome::Changed, "its weight does not count in a sync group: the holder must pass this check");
+        tracked.entry.mark_changed("its weight does not count in a sync group: the holder must pass this check");
         tracked.weight = 0;
     }
     all
@@ -99,7 +94,7 @@ pub(super) fn mark_untracked(node: &Statement) {
 fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<String>) -> Option<Tracked<'a>> {
     let (definition, weight) = definition(node, "vrrp_script", entry)?;
     let Some(script) = definition.take("script").and_then(scripts::only_script) else {
-        definition.mark(Outcome::Lost, "it has no valid `script`");
+        definition.mark_lost("it has no valid `script`");
         return entry.lose("its vrrp_script is not carried over");
     };
     scripts::choose_user(node, definition, check_user);
@@ -113,7 +108,7 @@ fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<St
 fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
     let (definition, weight) = definition(node, "vrrp_track_process", entry)?;
     let Some(name) = definition.value::<String>("process").filter(|name| name.len() <= 15) else {
-        definition.mark(Outcome::Lost, "only the name of a process, without arguments, is carried over");
+        definition.mark_lost("only the name of a process, without arguments, is carried over");
         return entry.lose("its vrrp_track_process is not carried over");
     };
     let script = match definition.value::<u32>("quorum") {
@@ -126,7 +121,7 @@ fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
 fn interface<'a>(group: &Group<'_>, entry: &'a Statement) -> Option<Tracked<'a>> {
     let name = super::instances::interface_name(entry, entry.word(0))?;
     if group.interface.as_ref() == Some(&name) {
-        entry.mark(Outcome::Unneeded, "a node that its peers cannot reach loses its VIPs");
+        entry.mark_unneeded("a node that its peers cannot reach loses its VIPs");
         return None;
     }
     let weight = check_weight(entry, entry.option("weight"))?;
@@ -143,7 +138,7 @@ fn definition<'a>(node: &'a Statement, keyword: &str, entry: &Statement) -> Opti
         (None, Some(default)) => {
             let Some(weight) = check_weight(default, Some(default.word(1))) else {
                 let (_, reason) = default.outcome()?;
-                definition.mark(Outcome::Lost, &reason);
+                definition.mark_lost(&reason);
                 return entry.lose(reason);
             };
             check_weight(entry, None)?;
@@ -161,7 +156,7 @@ fn check_weight(statement: &Statement, weight: Option<&str>) -> Option<i32> {
         return statement.lose("a probe cannot be reversed");
     }
     if weight.is_none() && statement.words.len() > 1 {
-        statement.mark(Outcome::Changed, "only the first word of an entry counts");
+        statement.mark_changed("only the first word of an entry counts");
     }
     statement.mark_used();
     match weight.unwrap_or("0").parse() {

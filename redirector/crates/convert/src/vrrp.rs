@@ -3,7 +3,6 @@
 use super::election::Election;
 use super::instances::{Address, Group, bits};
 use super::site::{Alias, LocalCheck, Role, Site, Vip};
-use super::statement::Outcome;
 use super::tracking;
 
 /// Adds the VIPs of all nodes. The site has its members and services already.
@@ -51,16 +50,16 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
         let Address { entry, address, .. } = own;
         let interface = own.interface.as_ref().map(|name| site.shared_name(group.id, name).to_owned());
         if !peers.iter().all(|peer| peer.has(*address)) {
-            entry.mark(Outcome::Changed, "another node's file lacks it, but all nodes share the VIPs");
+            entry.mark_changed("another node's file lacks it, but all nodes share the VIPs");
         }
         if let Some(earlier) = site.vips.iter().find(|vip| vip.address == *address) {
             if earlier.interface != interface {
-                entry.mark(Outcome::Lost, "another node has it on another interface: check `name` and `alias` of each");
+                entry.mark_lost("another node has it on another interface: check `name` and `alias` of each");
             }
             continue;
         }
         let role = if site.members.contains(&Some(*address)) {
-            entry.mark(Outcome::Lost, "this is the address of a node: a VIP needs an address of its own");
+            entry.mark_lost("this is the address of a node: a VIP needs an address of its own");
             continue;
         } else if site.services.iter().any(|service| service.vip == *address) {
             has_balanced = true;
@@ -79,14 +78,14 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
     }
     if has_balanced && !election.preempt {
         let reason = "a balanced VIP returns to the first of its `nodes`; only connections to its other ports break";
-        election.line().mark(Outcome::Changed, reason);
+        election.line().mark_changed(reason);
     }
     for block in peers.iter().flat_map(|group| group.blocks()) {
         if leader.is_none() {
             let reason = "a balanced VIP follows no probe; `redirector supervise` drains a node";
-            block.all(tracking::LISTS).iter().for_each(|list| list.mark(Outcome::Lost, reason));
+            block.all(tracking::LISTS).iter().for_each(|list| list.mark_lost(reason));
         } else if has_balanced {
-            block.mark(Outcome::Changed, "its balanced VIPs and gateways do not move with its floating ones");
+            block.mark_changed("its balanced VIPs and gateways do not move with its floating ones");
         }
     }
 }
@@ -98,7 +97,7 @@ fn has_other_ports(site: &Site, peers: &[&Group<'_>], own: &Address<'_>) -> bool
         if no_accept_lines.len() == peers.len() {
             line.mark_used()
         } else {
-            line.mark(Outcome::Changed, "all nodes drop the ports without a virtual_server")
+            line.mark_changed("all nodes drop the ports without a virtual_server")
         }
     }
     if !no_accept_lines.is_empty() {
@@ -107,8 +106,7 @@ fn has_other_ports(site: &Site, peers: &[&Group<'_>], own: &Address<'_>) -> bool
     let mut services = site.services.iter().filter(|service| service.vip == own.address);
     let has_nat = services.any(|service| site.pools.iter().any(|pool| pool.name == service.pool && pool.mode == "nat"));
     if has_nat {
-        own.entry.mark(
-            Outcome::Changed,
+        own.entry.mark_changed(
             "with mode \"nat\", ports without a virtual_server are dropped: programs on the nodes need a floating VIP",
         );
     }
@@ -126,14 +124,11 @@ fn is_gateway(site: &Site, candidate: &Address<'_>) -> bool {
 
 fn floating(site: &mut Site, peers: &[&Group<'_>], election: &Election<'_>) -> Role {
     for line in peers.iter().filter_map(|group| group.no_accept_line()) {
-        line.mark(
-            Outcome::Lost,
-            "keepalived drops packets to the address, but the holder of a floating VIP accepts them",
-        );
+        line.mark_lost("keepalived drops packets to the address, but the holder of a floating VIP accepts them");
     }
     let check = shared_check(site, peers, election);
     if check.is_some() && election.preempt && election.nodes.len() > 2 {
-        election.line().mark(Outcome::Changed, "while this node is alive and its probe fails, no other node preempts");
+        election.line().mark_changed("while this node is alive and its probe fails, no other node preempts");
     }
     Role::Floating { nodes: election.nodes.clone(), preempt: election.preempt, check }
 }
@@ -145,11 +140,10 @@ fn shared_check(site: &mut Site, peers: &[&Group<'_>], election: &Election<'_>) 
     for (group, own) in peers.iter().zip(&probes).filter(|(_, own)| own.as_ref() != Some(shared)) {
         let reason = "all nodes run one probe, which is that of another node's file";
         match own {
-            Some(_) => group
-                .blocks()
-                .flat_map(|block| block.all(tracking::LISTS))
-                .for_each(|list| list.mark(Outcome::Lost, reason)),
-            None => group.instances[0].mark(Outcome::Changed, reason),
+            Some(_) => {
+                group.blocks().flat_map(|block| block.all(tracking::LISTS)).for_each(|list| list.mark_lost(reason))
+            }
+            None => group.instances[0].mark_changed(reason),
         }
     }
     Some(shared.clone())
@@ -161,6 +155,6 @@ fn prefix_length(own: &Address<'_>, role: &Role) -> Option<u32> {
     if length > 0 && matches!(role, Role::Floating { .. } | Role::Follows(_)) {
         return Some(length);
     }
-    own.entry.mark(Outcome::Changed, "the VIP has no subnet: the node's own address must provide the route");
+    own.entry.mark_changed("the VIP has no subnet: the node's own address must provide the route");
     None
 }
