@@ -141,7 +141,7 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 fn probe(text: &str) -> Result<Box<ProbeConfig>, String> {
-    let probe = redirector_config::parse_local_probe("--probe", text).map_err(|mistakes| mistakes.to_string())?;
+    let probe = redirector_config::parse_local_probe("--probe", text).map_err(|errors| errors.to_string())?;
     probe.map(Box::new).ok_or_else(|| "write a table, as in '{ kind = \"http\", port = 80 }'".to_owned())
 }
 

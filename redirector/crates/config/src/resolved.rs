@@ -299,8 +299,8 @@ mod tests {
     #[test]
     fn wrong_dns_name_is_the_only_error_of_its_pool() {
         for name in ["", "10.0.0.1", "web..org", "web.example.org:80"] {
-            let mistakes = parse("test", &SITE.replace("web.example.org.", name)).unwrap_err();
-            assert!(matches!(mistakes.list(), [one] if one.field == "pool[0].dns"), "{mistakes}");
+            let errors = parse("test", &SITE.replace("web.example.org.", name)).unwrap_err();
+            assert!(matches!(errors.list(), [one] if one.field == "pool[0].dns"), "{errors}");
         }
     }
 

@@ -64,7 +64,7 @@ impl Views {
         let breakers = view::breakers(source).unwrap_or_default();
         if is_witness {
             let certificate_expires_at_s =
-                source.status::<NodeSnapshot>().ok().and_then(|findings| findings.certificate_expires_at_s);
+                source.status::<NodeSnapshot>().ok().and_then(|snapshot| snapshot.certificate_expires_at_s);
             return Ok(Self { nodes: view::nodes(source)?, breakers, certificate_expires_at_s, ..Self::default() });
         }
         let view::Survey { summary, nodes, services, vips, backends } = view::survey(source)?;

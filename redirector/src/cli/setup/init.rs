@@ -227,8 +227,8 @@ fn reload(agent: &NodeAgent) -> Result<()> {
 
 /// Returns whether the agent uses a certificate. `None` if it does not respond.
 fn has_certificate(agent: &NodeAgent) -> Option<bool> {
-    let findings = agent.quick_client().status::<NodeSnapshot>().ok()?;
-    Some(findings.certificate_expires_at_s.is_some())
+    let snapshot = agent.quick_client().status::<NodeSnapshot>().ok()?;
+    Some(snapshot.certificate_expires_at_s.is_some())
 }
 
 /// Creates the cluster of the members that the files list, unless this node is in one. A node without peers may do that

@@ -58,7 +58,7 @@ fn backend_overrides_fields_of_the_probe() {
 }
 
 #[test]
-fn mistakes_name_their_field() {
+fn errors_name_their_field() {
     for (service, pool, backend, field) in [
         ("", "", "address = '10.0.0.300'", "address"),
         ("", "", "address = '10.0.0.1:8080'", "address"),
@@ -71,7 +71,7 @@ fn mistakes_name_their_field() {
         ("scheduler = 'per-datagram'", "", "address = '10.0.0.1'", "scheduler"),
         ("scheduler = 'round-robin'\nhash = 'client'", "", "address = '10.0.0.1'", "scheduler"),
     ] {
-        let mistakes = site(service, pool, backend).unwrap_err();
-        assert!(matches!(mistakes.list(), [one] if one.field.ends_with(field)), "{mistakes}");
+        let errors = site(service, pool, backend).unwrap_err();
+        assert!(matches!(errors.list(), [one] if one.field.ends_with(field)), "{errors}");
     }
 }

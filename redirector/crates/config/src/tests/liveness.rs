@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{SOUND, assert_only_error, changed, differences, mistakes, sound};
+use super::{SOUND, assert_only_error, changed, differences, errors, sound};
 use crate::{HeartbeatTiming, parse};
 
 const NEW: &str = "a1b2c3d4e5f60718293a4b5c6d7e8f90";
@@ -117,6 +117,6 @@ fn next_hop_of_a_member_is_no_other_member() {
         changed("\"10.0.0.2\"\ninterface", &format!("\"10.0.0.2\"\nnext_hop = \"{next_hop}\"\ninterface"))
     };
     assert!(parse("router.toml", &via("10.0.0.254")).is_ok());
-    let (field, message) = mistakes(&via("10.0.0.1")).remove(0);
+    let (field, message) = errors(&via("10.0.0.1")).remove(0);
     assert!(field == "member[1].next_hop" && message.contains("the address of node n1"), "{field}: {message}");
 }

@@ -21,7 +21,7 @@ fn members(names: &[&str]) -> String {
 }
 
 fn merged(text: &str, own: &Config) -> Config {
-    merge("cluster.toml", text, own).unwrap_or_else(|mistakes| panic!("{mistakes}"))
+    merge("cluster.toml", text, own).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 #[test]
@@ -87,8 +87,8 @@ fn file_of_another_site_gets_one_error_that_says_so() {
         (include_str!("../../../../example-small.toml").to_owned(), "is for a single node"),
         (members(&["east"]), "lists only east, but this cluster has north, south"),
     ] {
-        let mistakes = parse_any("lb.toml", &text, &running).unwrap_err();
-        assert!(matches!(mistakes.list(), [only] if only.message.contains(why)), "{mistakes}");
+        let errors = parse_any("lb.toml", &text, &running).unwrap_err();
+        assert!(matches!(errors.list(), [only] if only.message.contains(why)), "{errors}");
     }
 }
 
@@ -104,8 +104,8 @@ fn member_keeps_an_id_that_is_not_that_of_its_name() {
 fn names_in_a_vip_are_checked_as_soon_as_the_members_are_known() {
     let own = node("name = 'north'");
     merged(SERVICES, &own);
-    let mistakes = merge("cluster.toml", SERVICES, &merged(&members(&["north", "east"]), &own)).unwrap_err();
-    assert!(mistakes.to_string().contains("no node of the cluster is called south"), "{mistakes}");
+    let errors = merge("cluster.toml", SERVICES, &merged(&members(&["north", "east"]), &own)).unwrap_err();
+    assert!(errors.to_string().contains("no node of the cluster is called south"), "{errors}");
 }
 
 #[test]

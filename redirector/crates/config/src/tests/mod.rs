@@ -76,7 +76,7 @@ source = "10.3.0.0/24"
 "#;
 
 fn sound() -> Config {
-    parse("sound.toml", SOUND).unwrap_or_else(|mistakes| panic!("{mistakes}"))
+    parse("sound.toml", SOUND).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
 fn changed(from: &str, to: &str) -> String {
@@ -84,21 +84,21 @@ fn changed(from: &str, to: &str) -> String {
     SOUND.replacen(from, to, 1)
 }
 
-fn mistakes(text: &str) -> Vec<(String, String)> {
-    let mistakes = parse("broken.toml", text).expect_err(text);
-    mistakes.list().iter().map(|m| (m.field.clone(), format!("{}; {}", m.message, m.fix))).collect()
+fn errors(text: &str) -> Vec<(String, String)> {
+    let errors = parse("broken.toml", text).expect_err(text);
+    errors.list().iter().map(|m| (m.field.clone(), format!("{}; {}", m.message, m.fix))).collect()
 }
 
 #[track_caller]
 fn assert_only_error(text: &str, field: &str, words: &str) {
-    let found = mistakes(text);
+    let found = errors(text);
     let is_expected = matches!(&found[..], [(at, message)] if at == field && message.contains(words));
     assert!(is_expected, "expected {field}: {words}\nfound {found:#?}\n{text}");
 }
 
 #[test]
 fn example_is_valid() {
-    let config = parse("example.toml", EXAMPLE).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+    let config = parse("example.toml", EXAMPLE).unwrap_or_else(|errors| panic!("{errors}"));
     assert_eq!(config.services[0].ports.len(), 3);
     assert_eq!(config.pools[0].backends[0].paths[1].vlan, 12);
     assert_eq!(config.decap, Some(parse_decap("example.toml", EXAMPLE).unwrap()));
@@ -123,19 +123,19 @@ fn merge_changes_only_shared_settings() {
         .replacen("[[interface]]\nname = \"eth0\"", "[[interface]]\nname = \"eth7\"", 1)
         .replacen("name = \"b1\"", "name = \"b9\"", 1);
     assert!(parse("other.toml", &other).is_err());
-    let merged = merge("other.toml", &other, &own).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+    let merged = merge("other.toml", &other, &own).unwrap_or_else(|errors| panic!("{errors}"));
     assert_eq!((&merged.node, &merged.cluster, &merged.interfaces), (&own.node, &own.cluster, &own.interfaces));
     assert_eq!(merged.pools[0].backends[0].name, "b9");
     let unknown = other.replacen("interface = \"eth0\"\nsource", "interface = \"eth7\"\nsource", 1);
-    let mistakes = merge("other.toml", &unknown, &own).expect_err("this node has no such interface");
-    assert_eq!(mistakes.list().len(), 1, "{mistakes}");
+    let errors = merge("other.toml", &unknown, &own).expect_err("this node has no such interface");
+    assert_eq!(errors.list().len(), 1, "{errors}");
     assert!(merge("other.toml", &format!("{other}\n[[servise]]"), &own).is_err());
 }
 
 #[test]
 fn small_example_uses_defaults() {
     let text = include_str!("../../../../example-small.toml");
-    let config = parse("example-small.toml", text).unwrap_or_else(|mistakes| panic!("{mistakes}"));
+    let config = parse("example-small.toml", text).unwrap_or_else(|errors| panic!("{errors}"));
     let backend = &config.pools[0].backends[1];
     assert_eq!((config.pools[0].mode, backend.weight), (Mode::L2, 1));
     let [path] = &backend.paths[..] else { panic!("one path, found {:?}", backend.paths) };
@@ -184,16 +184,16 @@ fn more_backends_than_map_entries_are_an_error() {
     }
     let words = "17 backends do not fit into a map of 16; set backends = 17 or more in [map_sizes], and remove \
                  existing maps by `redirector unload`";
-    assert_eq!(mistakes(&text), [("map_sizes.backends".to_owned(), words.to_owned())]);
+    assert_eq!(errors(&text), [("map_sizes.backends".to_owned(), words.to_owned())]);
 }
 
 #[test]
 fn four_paths_and_equal_paths_are_errors() {
     let path = |vlan: u8| format!("[[pool.backend.path]]\ninterface = \"eth0\"\nvlan = {vlan}\n");
     let four: String = SOUND.to_owned() + &(1..=3).map(path).collect::<String>();
-    assert_eq!(mistakes(&four)[0].0, "pool[1].backend[0].path[3]");
+    assert_eq!(errors(&four)[0].0, "pool[1].backend[0].path[3]");
     let twice = SOUND.to_owned() + &path(1) + &path(1);
-    assert_eq!(mistakes(&twice)[0].0, "pool[1].backend[0].path[2]");
+    assert_eq!(errors(&twice)[0].0, "pool[1].backend[0].path[2]");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn all_errors_are_reported_in_order_of_the_text() {
     let text = changed("\"n2\"", "\"n2\"\nvlan = -1")
         .replace("weight = 5", "wieght = 5")
         .replace("\"plain\"\nmode", "\"plan\"\nmode");
-    let fields: Vec<String> = mistakes(&text).into_iter().map(|(field, _)| field).collect();
+    let fields: Vec<String> = errors(&text).into_iter().map(|(field, _)| field).collect();
     assert_eq!(fields, ["member[1].vlan", "service[0].pool", "service[2].pool", "pool[1].backend[0].wieght"]);
 }
 
@@ -210,26 +210,26 @@ fn syntax_errors_are_all_reported_without_their_consequences() {
     let text = changed("name = \"n2\"", "name = = 2")
         .replace("weight = 5", "weight 5")
         .replace("min_migration_time = \"10s\"", "min_migration_tme = \"10s\"");
-    let mistakes = parse("broken.toml", &text).unwrap_err();
-    let lines: Vec<(usize, &str)> = mistakes.list().iter().map(|m| (m.line, m.field.as_str())).collect();
+    let errors = parse("broken.toml", &text).unwrap_err();
+    let lines: Vec<(usize, &str)> = errors.list().iter().map(|m| (m.line, m.field.as_str())).collect();
     let line = |what: &str| text.lines().position(|line| line == what).unwrap() + 1;
     assert!(lines.iter().any(|&(at, field)| at == line("name = = 2") && field.is_empty()), "{lines:?}");
     assert!(lines.iter().any(|&(at, field)| at == line("weight 5") && field.is_empty()), "{lines:?}");
     assert!(lines.contains(&(line("min_migration_tme = \"10s\""), "pool[1].min_migration_tme")), "{lines:?}");
-    assert!(lines.len() <= 4, "{mistakes}");
+    assert!(lines.len() <= 4, "{errors}");
 }
 
 #[test]
 fn duplicate_keys_are_reported() {
-    let mistakes = parse("twice.toml", &changed("weight = 5", "weight = 5\nweight = 6")).unwrap_err();
-    assert!(mistakes.list()[0].fix.contains("keep one of the two"), "{mistakes}");
+    let errors = parse("twice.toml", &changed("weight = 5", "weight = 5\nweight = 6")).unwrap_err();
+    assert!(errors.list()[0].fix.contains("keep one of the two"), "{errors}");
 }
 
 #[test]
 fn error_is_printed_with_file_line_column_field_and_fix() {
-    let mistakes = parse("node.toml", &changed("weight = 5", "weight = 0")).unwrap_err();
-    let mistake = &mistakes.list()[0];
-    assert_eq!((mistake.line, mistake.column), (55, 10));
+    let errors = parse("node.toml", &changed("weight = 5", "weight = 0")).unwrap_err();
+    let error = &errors.list()[0];
+    assert_eq!((error.line, error.column), (55, 10));
     let expected = r#"error: the weight must not be 0
   --> node.toml:55:10
    |
@@ -239,8 +239,8 @@ fn error_is_printed_with_file_line_column_field_and_fix() {
    = help: write 1 to 65535, or use state = "draining"
 
 1 error in node.toml"#;
-    assert_eq!(mistakes.to_string(), expected);
-    assert!(mistakes.render(true).contains("\x1b["));
+    assert_eq!(errors.to_string(), expected);
+    assert!(errors.render(true).contains("\x1b["));
 }
 
 #[test]
@@ -344,16 +344,16 @@ proptest! {
         let boundary = |mut at: usize| { while !EXAMPLE.is_char_boundary(at) { at -= 1 } at };
         let end = boundary((at + length).min(EXAMPLE.len()));
         let text = format!("{}{by}{}", &EXAMPLE[..boundary(at).min(end)], &EXAMPLE[end..]);
-        if let Err(mistakes) = parse("damaged.toml", &text) {
-            prop_assert!(!mistakes.list().is_empty() && !mistakes.to_string().is_empty());
-            prop_assert!(mistakes.list().iter().all(|m| !m.message.is_empty() && !m.fix.is_empty() && m.line > 0));
+        if let Err(errors) = parse("damaged.toml", &text) {
+            prop_assert!(!errors.list().is_empty() && !errors.to_string().is_empty());
+            prop_assert!(errors.list().iter().all(|m| !m.message.is_empty() && !m.fix.is_empty() && m.line > 0));
         }
     }
 
     #[test]
     fn random_text_is_read_or_reported(text in ".{0,200}") {
-        if let Err(mistakes) = parse("noise.toml", &text) {
-            prop_assert!(!mistakes.to_string().is_empty());
+        if let Err(errors) = parse("noise.toml", &text) {
+            prop_assert!(!errors.to_string().is_empty());
         }
     }
 }
@@ -404,8 +404,8 @@ fn wrong_hooks_are_reported() {
         ("command = [\"/a\"]\non = [\"vip-lost\"]", "vip-released"),
         ("command = [\"/a\"]\n[[hook]]\nname = \"a\"\ncommand = [\"/b\"]", "a name of its own"),
     ] {
-        let mistakes = parse("hook.toml", &format!("{SOUND}\n[[hook]]\nname = \"a\"\n{fields}\n")).unwrap_err();
-        assert!(mistakes.list().len() == 1 && mistakes.to_string().contains(expected), "{fields}: {mistakes}");
+        let errors = parse("hook.toml", &format!("{SOUND}\n[[hook]]\nname = \"a\"\n{fields}\n")).unwrap_err();
+        assert!(errors.list().len() == 1 && errors.to_string().contains(expected), "{fields}: {errors}");
     }
 }
 

@@ -125,7 +125,7 @@ fn backup_pool_gets_only_addresses_of_its_services_family_from_dns() {
 }
 
 #[test]
-fn each_mistake_is_reported_once_at_its_field() {
+fn each_error_is_reported_once_at_its_field() {
     let member = |id| format!("{{ name = 'n{id}', address = '192.0.2.{id}', interface = 'eth0' }},");
     let five = format!("member = [{}", [3, 4, 5].map(member).concat());
     let floating = "vip = [{ address = '10.0.0.101', advertise = 'floating' }, ";

@@ -55,7 +55,7 @@ mod tests {
     use crate::parse;
 
     #[test]
-    fn mistakes_of_floating_vips_name_their_field() {
+    fn errors_of_floating_vips_name_their_field() {
         let node = "[node]\nname = 'lb1'\n[[interface]]\nname = 'eth0'\n";
         let floating = "advertise = \"floating\"";
         let first = format!("[[vip]]\naddress = \"192.0.2.1\"\n{floating}\n");

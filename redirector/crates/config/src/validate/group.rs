@@ -56,7 +56,7 @@ mod tests {
     use crate::parse;
 
     #[test]
-    fn mistakes_of_groups_name_their_field() {
+    fn errors_of_groups_name_their_field() {
         let [node, cluster] = [
             include_str!("../../../../examples/standby/node.toml"),
             include_str!("../../../../examples/standby/cluster.toml"),
