@@ -172,7 +172,7 @@ impl Args {
         let short = scope != Scope::Full;
         match name {
             Name::Compare => compare::run(&self.comparison, scope, rounds, &mut rows),
-            Name::HostDeath => failover::host_death::run(&self.failover, rounds, &mut rows),
+            Name::HostDeath => failover::host_death::run(rounds, &mut rows),
             Name::SnatDeath => snat_death::run(short, &mut rows),
             Name::Standby => standby::run(short, &mut rows),
             _ => failover::run(&self.failover, short, &mut rows),

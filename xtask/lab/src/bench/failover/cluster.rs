@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use fastrand::Rng;
 
-use super::Args;
 use super::figures::Kill;
 use super::scenario::{Scenario, Testbed};
+use super::{DATAGRAMS_PER_SECOND, Profile};
 use crate::bench::name_of;
 use crate::testbed::{Config, Fault, Lab, Topology, VIPS4, VIPS6, client_addresses, retry, vip4, vip6};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Stream};
@@ -29,16 +29,14 @@ pub(super) struct Cluster {
     lab: Lab,
     pub(super) testbed: Testbed,
     web: Vec<SocketAddr>,
-    rate: u32,
-    flows: u32,
 }
 
 impl Cluster {
     /// Brings up a cluster, and waits until all paths are alive.
-    pub(super) fn up(args: &Args, testbed: Testbed) -> Result<Self> {
+    pub(super) fn up(profile: Profile, testbed: Testbed) -> Result<Self> {
         let between = testbed == Testbed::Fabrics;
-        let topology = Topology { nodes: args.nodes, between, ..Topology::for_test("failover") };
-        let heartbeat = Some(name_of(args.profile));
+        let topology = Topology { between, ..Topology::for_test("failover") };
+        let heartbeat = Some(name_of(profile));
         let mut config = Config { heartbeat, ..Config::standard(&topology).with_echo() };
         // Packets of moved slots go to the previous owner first, for as long as new flows may be idle. Shorten this
         // time, since the next fault waits for it.
@@ -58,10 +56,10 @@ impl Cluster {
         lab.start_decaps()?;
         lab.start_agents()?;
         lab.wait_for_paths()?;
-        Ok(Self { lab, testbed, web: config.targets(HTTP_PORT), rate: args.rate, flows: args.stream_flows })
+        Ok(Self { lab, testbed, web: config.targets(HTTP_PORT) })
     }
 
-    /// Chooses a victim and flows that it owns, and measures the fault. Even runs use IPv6.
+    /// Chooses a victim and a flow that it owns, and measures the fault. Even runs use IPv6.
     pub(super) fn run(&self, scenario: Scenario, number: u32, random: &mut Rng) -> Result<Kill> {
         let vip = if number.is_multiple_of(2) { IpAddr::from(vip6(STATEFUL_VIP)) } else { vip4(STATEFUL_VIP).into() };
         let victim = match scenario {
@@ -71,12 +69,9 @@ impl Cluster {
         };
 
         let target = SocketAddr::new(vip, ECHO_PORT);
-        let mut stream = Stream { per_second: self.rate, flows: Vec::new() };
-        for _ in 0..self.flows {
-            // Flows of moved slots may belong to the previous owner for a while.
-            let source = retry(|| self.lab.source_of(&victim, random_sources(vip, random), target))?;
-            stream.flows.push((source, target));
-        }
+        // Flows of moved slots may belong to the previous owner for a while.
+        let source = retry(|| self.lab.source_of(&victim, random_sources(vip, random), target))?;
+        let stream = Stream { per_second: DATAGRAMS_PER_SECOND, flows: vec![(source, target)] };
         self.measure(scenario, &victim, &stream, random)
     }
 
@@ -89,10 +84,7 @@ impl Cluster {
         let fault_at = workload.streaming_for().saturating_sub(fault_time.elapsed());
         let during = workload.measure_outage()?;
         workload.start_stream(stream)?;
-        // Without a fault, each flow gets a reply within two of its intervals.
-        let flow = during.flows.iter().max_by_key(|flow| flow.gap_max_us);
-        let normal_gap_us = 2_000_000 * stream.flows.len() as u64 / u64::from(stream.per_second.max(1));
-        let first = flow.filter(|flow| flow.gap_max_us > normal_gap_us.max(MACHINE_GAP_US));
+        let first = during.flows.iter().find(|flow| flow.gap_max_us > MACHINE_GAP_US);
         let first = first.map(|flow| (flow.gap_at_us + flow.gap_max_us).saturating_sub(fault_at.as_micros() as u64));
         repair(&self.lab, &fault)?;
         let (returned, long) = workload.measure_recovery()?;

@@ -11,7 +11,7 @@ use xtask::step;
 
 use super::keepalived::{Keepalived, TcpBalancer, Vrrp};
 use super::site::Site;
-use super::{Args, MAX_FAULTS_PER_SYSTEM, Profile, cluster};
+use super::{DATAGRAMS_PER_SECOND, MAX_FAULTS_PER_SYSTEM, Profile, cluster};
 use crate::bench::name_of;
 use crate::bench::percentiles::Percentiles;
 use crate::bench::rows::Rows;
@@ -90,16 +90,16 @@ struct Death {
 }
 
 /// Kills the holder of each system five times, or `rounds` times.
-pub(in crate::bench) fn run(args: &Args, rounds: Option<usize>, rows: &mut Rows) -> Result<()> {
+pub(in crate::bench) fn run(rounds: Option<usize>, rows: &mut Rows) -> Result<()> {
     let kills = rounds.unwrap_or(MAX_FAULTS_PER_SYSTEM as usize);
 
     println!("  default settings: {kills} deaths of each system, and one after a pool change");
     // These mostly wait, and their gaps are far longer than a delay by a busy CPU.
-    let measured: Result<Vec<Row>> = step::in_parallel(DEFAULT.systems, |one| one.measure(args, kills));
+    let measured: Result<Vec<Row>> = step::in_parallel(DEFAULT.systems, |one| one.measure(kills));
     DEFAULT.record(measured?, rows)?;
 
     println!("  fast settings: {kills} deaths of each system");
-    let measured: Result<Vec<Row>> = FAST.systems.iter().map(|one| one.measure(args, kills)).collect();
+    let measured: Result<Vec<Row>> = FAST.systems.iter().map(|one| one.measure(kills)).collect();
     FAST.record(measured?, rows)
 }
 
@@ -138,26 +138,24 @@ impl System {
         matches!(self, Self::Redirector(Profile::Standard) | Self::Keepalived(Vrrp::Default, TcpBalancer::Nftables))
     }
 
-    fn measure(self, args: &Args, kills: usize) -> Result<Row> {
+    fn measure(self, kills: usize) -> Result<Row> {
         let row = match self {
-            Self::Redirector(profile) => Redirector::up(args, profile).and_then(|site| self.kill(&site, args, kills)),
-            Self::Keepalived(vrrp, tcp) => {
-                Keepalived::up(args, vrrp, tcp).and_then(|site| self.kill(&site, args, kills))
-            }
+            Self::Redirector(profile) => Redirector::up(profile).and_then(|site| self.kill(&site, kills)),
+            Self::Keepalived(vrrp, tcp) => Keepalived::up(vrrp, tcp).and_then(|site| self.kill(&site, kills)),
         };
         row.with_context(|| format!("{}, {}", self.name(), self.settings()))
     }
 
-    fn kill(self, site: &impl Site, args: &Args, kills: usize) -> Result<Row> {
+    fn kill(self, site: &impl Site, kills: usize) -> Result<Row> {
         let mut each = Vec::new();
         for number in 1..=kills {
-            let death = kill_holder(site, args, || Ok(()))?;
+            let death = kill_holder(site, || Ok(()))?;
             if number < kills || self.has_pool_change() {
                 site.revive(&death.node)?;
             }
             each.push(death);
         }
-        let changed = self.has_pool_change().then(|| kill_holder(site, args, || change_pool(site))).transpose()?;
+        let changed = self.has_pool_change().then(|| kill_holder(site, || change_pool(site))).transpose()?;
 
         Ok(Row {
             system: self.name(),
@@ -182,9 +180,9 @@ fn web() -> [SocketAddr; 1] {
 }
 
 /// Opens connections through the holder, runs `before`, and kills the holder.
-fn kill_holder(site: &impl Site, args: &Args, before: impl FnOnce() -> Result<()>) -> Result<Death> {
+fn kill_holder(site: &impl Site, before: impl FnOnce() -> Result<()>) -> Result<Death> {
     let node = site.holder()?;
-    let stream = Stream::new(args.rate, &[(vip4(1), ECHO_PORT).into()], 1);
+    let stream = Stream::new(DATAGRAMS_PER_SECOND, &[(vip4(1), ECHO_PORT).into()], 1);
     let mut workload = Workload::for_failover(site.lab(), &stream, &web(), CONNECTIONS)?;
     before()?;
     thread::sleep(Duration::from_millis(fastrand::u64(DEATH_DELAY_MS)));
@@ -217,8 +215,8 @@ struct Redirector {
 }
 
 impl Redirector {
-    fn up(args: &Args, profile: Profile) -> Result<Self> {
-        let topology = Topology { nodes: args.nodes, ..Topology::for_test("death") };
+    fn up(profile: Profile) -> Result<Self> {
+        let topology = Topology::for_test("death");
         let mut config = Config { heartbeat: Some(name_of(profile)), ..Config::standard(&topology) };
         config.vip.truncate(1);
         config.service.truncate(1);

@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use xtask::step;
 
-use super::Args;
 use super::site::Site;
 use crate::bench::compare::start_haproxy;
 use crate::testbed::{Lab, Role, Topology, retry, vip4};
@@ -46,10 +45,10 @@ pub(super) struct Keepalived {
 
 impl Keepalived {
     /// Brings the nodes up and waits until one holds the VIP.
-    pub(super) fn up(args: &Args, vrrp: Vrrp, tcp: TcpBalancer) -> Result<Self> {
+    pub(super) fn up(vrrp: Vrrp, tcp: TcpBalancer) -> Result<Self> {
         // Both kinds may be up at once.
         let name = if tcp == TcpBalancer::Haproxy { "haproxy" } else { "keepalived" };
-        let topology = Topology { nodes: args.nodes, ..Topology::for_test(name) };
+        let topology = Topology::for_test(name);
         let mut lab = Lab::up(&topology)?;
         lab.serve_realtime()?;
         let vip = vip4(1);

@@ -1,6 +1,6 @@
 //! `bench failover`: measures how long each fault interrupts a stream through a real cluster, and what else it breaks.
 //!
-//! Each run of a fault chooses a random victim, and another node as ingress. It streams flows that the victim owns,
+//! Each run of a fault chooses a random victim, and another node as ingress. It streams a flow that the victim owns,
 //! beside long TCP connections, and injects the fault at a random time. When replies come again or a time limit ends,
 //! it heals the cluster. [`host_death`] has the comparison with keepalived.
 
@@ -21,6 +21,9 @@ use scenario::Scenario;
 use super::name_of;
 use super::rows::{ROUNDS_MIN, Rows};
 
+/// Rate of the stream that measures a gap. It has one flow, so the precision is 0.5 ms.
+const DATAGRAMS_PER_SECOND: u32 = 2_000;
+
 /// Options of `bench failover`.
 #[derive(clap::Args, Debug)]
 #[group(id = "failover")]
@@ -35,15 +38,6 @@ pub(super) struct Args {
     /// Faults to inject. Default: all
     #[arg(long = "fault", value_enum, value_name = "NAME")]
     scenarios: Vec<Scenario>,
-    /// Datagrams a second
-    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    rate: u32,
-    /// Number of flows that share this rate. Fewer flows measure gaps more precisely
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
-    stream_flows: u32,
-    /// Number of nodes
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=32))]
-    nodes: u8,
     /// Seed of an earlier run, to repeat its random choices
     #[arg(long)]
     seed: Option<u64>,
@@ -100,7 +94,7 @@ fn run_scenario(
         let is_worn = scenario.is_death() && kills > MAX_FAULTS_PER_SYSTEM && number % MAX_FAULTS_PER_SYSTEM == 1;
         let cluster = match up.take().filter(|cluster| cluster.testbed == scenario.testbed() && !is_worn) {
             Some(cluster) => cluster,
-            None => Cluster::up(args, scenario.testbed())?,
+            None => Cluster::up(args.profile, scenario.testbed())?,
         };
         let kill = cluster.run(scenario, number, &mut random).with_context(|| format!("run {number} of {kills}"))?;
         println!("  {number:>3} of {kills}: {}, gap {:.1} ms", kill.node, kill.gap_ms);
