@@ -88,24 +88,7 @@ impl Cluster {
         let first = first.map(|flow| (flow.gap_at_us + flow.gap_max_us).saturating_sub(fault_at.as_micros() as u64));
         repair(&self.lab, &fault)?;
         let (returned, long) = workload.measure_recovery()?;
-        let ms = |us: u64| us as f64 / 1000.0;
-        Ok(Kill {
-            node: victim.to_owned(),
-            gap_ms: ms(during.gap_max_us),
-            first_ms: first.map(ms),
-            lost: during.lost,
-            duplicated: during.duplicated,
-            reordered: during.reordered,
-            moved: during.moved,
-            connections: long.opened,
-            broken_connections: long.broken,
-            wait_max_ms: ms(long.wait_max_us),
-            return_gap_ms: ms(returned.gap_max_us),
-            return_lost: returned.lost,
-            lateness_ms: ms(during.lateness_max_us),
-            realtime: during.realtime,
-            steal_pct: during.steal_pct,
-        })
+        Ok(Kill { node: victim.to_owned(), first_ms: first.map(|us| us as f64 / 1e3), during, returned, long })
     }
 
     /// Routes the VIPs to a random node other than the victim.

@@ -8,37 +8,20 @@ use super::Profile;
 use super::scenario::Scenario;
 use crate::bench::name_of;
 use crate::bench::percentiles::Percentiles;
+use crate::traffic::{LongReport, StreamReport};
 
 /// Results of one fault.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Kill {
     pub(super) node: String,
-    /// Longest time without a reply.
-    pub(super) gap_ms: f64,
     /// Time from the fault to the first reply after the longest gap, which the new owner's first packet caused. `None`
     /// if no gap was longer than the normal interval of replies.
     pub(super) first_ms: Option<f64>,
-    /// Datagrams without a reply.
-    pub(super) lost: u64,
-    pub(super) duplicated: u64,
-    /// Replies that came after a later one.
-    pub(super) reordered: u64,
-    /// Flows with replies from more than one backend.
-    pub(super) moved: u64,
-    pub(super) connections: u64,
-    pub(super) broken_connections: u64,
-    /// Longest wait of a connection for a reply.
-    pub(super) wait_max_ms: f64,
-    /// Longest time without a reply while the cluster healed.
-    pub(super) return_gap_ms: f64,
-    /// Datagrams lost while the cluster healed.
-    pub(super) return_lost: u64,
-    /// Greatest delay of the sender.
-    pub(super) lateness_ms: f64,
-    /// Whether sender and receiver ran at real-time priority.
-    pub(super) realtime: bool,
-    /// Share of CPU time that the hypervisor gave to other guests.
-    pub(super) steal_pct: f64,
+    /// The stream from before the fault until replies came again.
+    pub(super) during: StreamReport,
+    /// The stream while the cluster healed.
+    pub(super) returned: StreamReport,
+    pub(super) long: LongReport,
 }
 
 /// Summary of all runs of a fault.
@@ -70,24 +53,26 @@ impl Outcome {
     /// Summarises these results.
     pub(super) fn of(scenario: Scenario, profile: Profile, each: Vec<Kill>) -> Self {
         let sum = |of: fn(&Kill) -> u64| each.iter().map(of).sum();
+        let counts = |of: fn(&Kill) -> u64| Percentiles::of(each.iter().map(|kill| of(kill) as f64));
+        let times_ms = |us: fn(&Kill) -> u64| Percentiles::of(each.iter().map(|kill| us(kill) as f64 / 1e3));
         let first: Vec<f64> = each.iter().filter_map(|kill| kill.first_ms).collect();
         Self {
             fault: name_of(scenario),
             profile: name_of(profile),
             kills: each.len(),
-            gap_ms: Percentiles::of(each.iter().map(|kill| kill.gap_ms)),
-            lost: Percentiles::of(each.iter().map(|kill| kill.lost as f64)),
+            gap_ms: times_ms(|kill| kill.during.gap_max_us),
+            lost: counts(|kill| kill.during.lost),
             first_ms: if first.is_empty() { None } else { Some(Percentiles::of(first)) },
-            connections: sum(|kill| kill.connections),
-            broken_connections: sum(|kill| kill.broken_connections),
-            wait_ms: Percentiles::of(each.iter().map(|kill| kill.wait_max_ms)),
-            moved: sum(|kill| kill.moved),
-            duplicated: sum(|kill| kill.duplicated),
-            reordered: sum(|kill| kill.reordered),
-            return_gap_ms: Percentiles::of(each.iter().map(|kill| kill.return_gap_ms)),
-            return_lost: Percentiles::of(each.iter().map(|kill| kill.return_lost as f64)),
-            lateness_ms_max: each.iter().map(|kill| kill.lateness_ms).fold(0.0, f64::max),
-            steal_pct: each.iter().map(|kill| kill.steal_pct).sum::<f64>() / each.len().max(1) as f64,
+            connections: sum(|kill| kill.long.opened),
+            broken_connections: sum(|kill| kill.long.broken),
+            wait_ms: times_ms(|kill| kill.long.wait_max_us),
+            moved: sum(|kill| kill.during.moved),
+            duplicated: sum(|kill| kill.during.duplicated),
+            reordered: sum(|kill| kill.during.reordered),
+            return_gap_ms: times_ms(|kill| kill.returned.gap_max_us),
+            return_lost: counts(|kill| kill.returned.lost),
+            lateness_ms_max: times_ms(|kill| kill.during.lateness_max_us).max,
+            steal_pct: each.iter().map(|kill| kill.during.steal_pct).sum::<f64>() / each.len().max(1) as f64,
             targets: scenario.targets().iter().copied().collect(),
             each,
         }

@@ -97,7 +97,7 @@ fn run_scenario(
             None => Cluster::up(args.profile, scenario.testbed())?,
         };
         let kill = cluster.run(scenario, number, &mut random).with_context(|| format!("run {number} of {kills}"))?;
-        println!("  {number:>3} of {kills}: {}, gap {:.1} ms", kill.node, kill.gap_ms);
+        println!("  {number:>3} of {kills}: {}, gap {:.1} ms", kill.node, kill.during.gap_max_us as f64 / 1e3);
         results.push(kill);
         *up = Some(cluster);
     }
