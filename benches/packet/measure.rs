@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use aya::Ebpf;
 use aya::maps::{Array, MapData, ProgramArray};
 use aya::programs::{ProgramFd, TestRun as _, TestRunOptions, Xdp};
-use lab::bench::machine::{Slices, disturbances, undisturbed};
+use lab::bench::machine::{Slices, disturbances};
 use lab::bench::rows::host_error;
 use redirector_base::real_time;
 use redirector_ebpf::bench::{Run, TEMPLATE};
@@ -44,8 +44,8 @@ pub(crate) struct Bench {
     /// The first source port of the flows with source NAT. The others follow it.
     first_binding: u16,
     slices: Slices,
-    /// Bursts during which the hypervisor or another thread took the CPU.
-    disturbed_bursts: u64,
+    /// Whether the hypervisor or another thread has taken the CPU during a burst of the current slice.
+    is_disturbed: bool,
 }
 
 /// Pins this thread to one CPU until dropped.
@@ -98,7 +98,7 @@ impl Bench {
             base: 0,
             first_binding: 0,
             slices: Slices::default(),
-            disturbed_bursts: 0,
+            is_disturbed: false,
         })
     }
 
@@ -259,18 +259,17 @@ impl Bench {
         Ok(())
     }
 
-    /// Repeats a slice until it is undisturbed, or up to the limit.
+    /// Repeats a slice until it is undisturbed, or up to the limit. Program and floor drop slices by this same rule.
     fn undisturbed(&mut self, slice: impl Fn(&mut Self) -> Result<f64>) -> Result<f64> {
-        let mut slices = self.slices;
-        let disturbed_bursts = std::cell::Cell::new(self.disturbed_bursts);
-        let slice = || {
-            let time = slice(self);
-            disturbed_bursts.set(self.disturbed_bursts);
-            time
-        };
-        let time = undisturbed(&mut slices, slice, || disturbed_bursts.get());
-        self.slices = slices;
-        time
+        let mut repetitions = 0;
+        loop {
+            self.is_disturbed = false;
+            let time = slice(self)?;
+            if !self.is_disturbed || !self.slices.should_repeat(repetitions) {
+                return Ok(time);
+            }
+            repetitions += 1;
+        }
     }
 
     /// Runs a slice. Returns nanoseconds per packet.
@@ -308,7 +307,7 @@ impl Bench {
         let alone = Pinned::alone_on(1)?;
         let before = disturbances();
         wrapper.test_run(options)?;
-        self.disturbed_bursts += u64::from(disturbances() != before);
+        self.is_disturbed |= disturbances() != before;
         drop(alone);
         let result = self.run.get(&0, 0)?;
         ensure!(result.counter == u64::from(packets), "the wrapper stopped after {} packets", result.counter);

@@ -2,13 +2,12 @@
 
 use std::fs;
 
-use anyhow::Result;
 use procfs::{Current as _, LoadAverage};
 use redirector_base::proc::CpuTime;
 use serde::Serialize;
 
 /// Maximum number of repetitions of a disturbed slice.
-const MAX_REPETITIONS: usize = 4;
+const MAX_REPETITIONS: u32 = 4;
 
 /// Load of the machine during a measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -51,40 +50,23 @@ pub struct Slices {
     pub slices_disturbed: u64,
 }
 
-/// Returns the clock ticks that the hypervisor has given to other guests.
-fn stolen() -> u64 {
-    CpuTime::now().map_or(0, |time| time.stolen)
+impl Slices {
+    /// Counts a disturbed slice that was already repeated this often. Returns whether to repeat it once more.
+    pub fn should_repeat(&mut self, repetitions: u32) -> bool {
+        if repetitions < MAX_REPETITIONS {
+            self.slices_dropped += 1;
+            return true;
+        }
+        self.slices_disturbed += 1;
+        false
+    }
 }
 
 /// Returns the counters that change if a slice is disturbed: stolen ticks, and involuntary context switches of this
 /// thread.
 pub fn disturbances() -> (u64, i64) {
-    (stolen(), redirector_base::real_time::involuntary_switches())
-}
-
-/// Measures a slice, and repeats it at most four times if `disturbances` changed during it. Returns the last one. Adds
-/// the numbers of disturbed slices to `slices`. Use it for the program and for the floor, so that both drop slices by
-/// the same rule.
-///
-/// # Errors
-/// If the slice fails.
-pub fn undisturbed<T, D: PartialEq>(
-    slices: &mut Slices,
-    mut slice: impl FnMut() -> Result<T>,
-    mut disturbances: impl FnMut() -> D,
-) -> Result<T> {
-    let mut taken = 0;
-    loop {
-        let before = disturbances();
-        let value = slice()?;
-        taken += 1;
-        let is_disturbed = disturbances() != before;
-        if !is_disturbed || taken > MAX_REPETITIONS {
-            slices.slices_disturbed += u64::from(is_disturbed);
-            return Ok(value);
-        }
-        slices.slices_dropped += 1;
-    }
+    let stolen = CpuTime::now().map_or(0, |time| time.stolen);
+    (stolen, redirector_base::real_time::involuntary_switches())
 }
 
 /// Describes CPUs and kernel.
@@ -106,40 +88,11 @@ pub fn describe() -> String {
 mod tests {
     use super::*;
 
-    /// Measures slices with these numbers of stolen ticks. Returns the number of the slice that was kept, and the
-    /// numbers of dropped and disturbed ones.
-    fn kept_slice(ticks: &[u64]) -> (usize, u64, u64) {
-        let slices = std::cell::Cell::new(0);
-        let slice = || {
-            slices.set(slices.get() + 1);
-            Ok(slices.get())
-        };
-        let stolen = || ticks[..slices.get()].iter().sum::<u64>();
-        let mut counts = Slices::default();
-        let kept = undisturbed(&mut counts, slice, stolen).unwrap();
-        (kept, counts.slices_dropped, counts.slices_disturbed)
-    }
-
     #[test]
     fn disturbed_slice_is_repeated_at_most_four_times() {
-        assert_eq!(kept_slice(&[0]), (1, 0, 0));
-        assert_eq!(kept_slice(&[3, 0]), (2, 1, 0));
-        assert_eq!(kept_slice(&[1, 1, 1, 1, 0]), (5, 4, 0));
-        assert_eq!(kept_slice(&[1, 1, 1, 1, 1]), (5, 4, 1));
-    }
-
-    #[test]
-    fn failed_slice_is_not_repeated() {
-        let mut tries = 0;
-        let failed: Result<()> = undisturbed(
-            &mut Slices::default(),
-            || {
-                tries += 1;
-                anyhow::bail!("no")
-            },
-            || 0u64,
-        );
-        assert!(failed.is_err());
-        assert_eq!(tries, 1);
+        let mut slices = Slices::default();
+        let repeats = [0, 1, 2, 3, 4].map(|repetitions| slices.should_repeat(repetitions));
+        assert_eq!(repeats, [true, true, true, true, false]);
+        assert_eq!(slices, Slices { slices_dropped: 4, slices_disturbed: 1 });
     }
 }
