@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::Result;
 use clap::ValueEnum;
+use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use crate::testbed::{Backend, Config, Lab, Pool, Role, Topology, vip4, vip6};
 
@@ -37,6 +38,12 @@ impl fmt::Display for Layout {
 }
 
 impl Layout {
+    /// Returns the parser of `--site`, for all layouts and one further site.
+    pub(super) fn names_and(site: &'static str, help: &'static str) -> PossibleValuesParser {
+        let layouts = Self::value_variants().iter().filter_map(Self::to_possible_value);
+        PossibleValuesParser::new(layouts.chain([PossibleValue::new(site).help(help)]))
+    }
+
     /// Returns whether the nodes run the application.
     pub(super) fn is_on_nodes(self) -> bool {
         matches!(self, Self::TwoServers | Self::Floating)

@@ -18,13 +18,11 @@ pub mod sweep;
 mod verdict;
 
 use std::net::SocketAddr;
-use std::sync::LazyLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
-use clap::builder::PossibleValue;
 use fastrand::Rng;
 pub use layout::Layout;
 use promise::{BAD_LINKS, Promise};
@@ -51,6 +49,9 @@ const NETWORK_ROUNDS: u64 = 3;
 /// How long faults last. The last one is long enough for the cluster to commit that a node is down.
 const DURATIONS_S: [u64; 4] = [4, 5, 7, 13];
 
+/// The site without a [`Layout`]. It promises that no acknowledged write is lost.
+const STANDBY_SITE: &str = "standby";
+
 /// How long and what to run.
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -64,38 +65,12 @@ pub struct Args {
     #[arg(long, conflicts_with = "minutes")]
     round: Option<u64>,
     /// The kind of site
-    #[arg(long, value_enum, default_value = "tier")]
-    site: SiteKind,
+    #[arg(long, default_value = "tier")]
+    #[arg(value_parser = Layout::names_and(STANDBY_SITE, "A standby group with PostgreSQL, and power cuts"))]
+    site: String,
     /// Inject these faults in place of drawn ones, such as 'kill-agent n1 + loss n2 20'. Repeat it for further episodes
     #[arg(long, requires = "round")]
     episode: Vec<String>,
-}
-
-/// What a site promises, and so how it is evaluated.
-#[derive(Clone, Copy, Debug)]
-enum SiteKind {
-    /// Requests get responses, and flows keep their backends.
-    Balancer(Layout),
-    /// No acknowledged write is lost.
-    Standby,
-}
-
-impl ValueEnum for SiteKind {
-    fn value_variants<'a>() -> &'a [Self] {
-        static ALL: LazyLock<Vec<SiteKind>> = LazyLock::new(|| {
-            Layout::value_variants().iter().copied().map(SiteKind::Balancer).chain([SiteKind::Standby]).collect()
-        });
-        &ALL
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        match self {
-            Self::Balancer(layout) => layout.to_possible_value(),
-            Self::Standby => {
-                Some(PossibleValue::new("standby").help("A standby group with PostgreSQL, and power cuts"))
-            }
-        }
-    }
 }
 
 /// Runs rounds, and prints each failure with the command that replays it.
@@ -104,19 +79,20 @@ impl ValueEnum for SiteKind {
 /// An episode fails, or the lab does not start.
 pub fn command(args: &Args) -> Result<()> {
     let started = Instant::now();
+    let layout = Layout::from_str(&args.site, false).ok();
     let mut failures = Vec::new();
     let mut tally = Tally::default();
     for round in args.round.unwrap_or(1).. {
-        failures.extend(match args.site {
-            SiteKind::Balancer(layout) => run_round(layout, args.seed, round, &args.episode, &mut tally)?,
-            SiteKind::Standby if args.episode.is_empty() => run_standby_round(args.seed, round)?,
-            SiteKind::Standby => bail!("the site `standby` has a fixed set of episodes: leave --episode out"),
+        failures.extend(match layout {
+            Some(layout) => run_round(layout, args.seed, round, &args.episode, &mut tally)?,
+            None if args.episode.is_empty() => run_standby_round(args.seed, round)?,
+            None => bail!("the site `{STANDBY_SITE}` has a fixed set of episodes: leave --episode out"),
         });
         if args.round.is_some() || started.elapsed().as_secs() / 60 >= args.minutes {
             break;
         }
     }
-    if matches!(args.site, SiteKind::Balancer(_)) {
+    if layout.is_some() {
         println!("{tally}");
     }
     failures.iter().for_each(|failure| println!("\n{failure}"));

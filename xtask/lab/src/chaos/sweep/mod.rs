@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use clap::builder::{PossibleValue, PossibleValuesParser};
 use promises::{Exemption, Tally, outage};
 use xtask::step;
 
@@ -44,18 +43,14 @@ const POLL: Duration = Duration::from_millis(300);
 #[derive(Debug, Default, clap::Args)]
 pub struct Args {
     /// The kinds of sites; by default all
-    #[arg(long, value_parser = PossibleValuesParser::new(site_names()), value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',')]
+    #[arg(value_parser = Layout::names_and(kubernetes::SITE, "The Helm chart on real kubelets"))]
     pub site: Vec<String>,
     /// Run only the cases whose name contains one of these texts
     pub filter: Vec<String>,
     /// Print the cases, and run none
     #[arg(long)]
     pub list: bool,
-}
-
-fn site_names() -> Vec<PossibleValue> {
-    let layouts = Layout::value_variants().iter().filter_map(Layout::to_possible_value);
-    layouts.chain([PossibleValue::new(kubernetes::SITE).help("The Helm chart on real kubelets")]).collect()
 }
 
 impl Args {
