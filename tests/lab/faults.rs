@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use lab::testbed::{Cut, Fabric, Impairment, Lab, Role, Topology};
+use lab::testbed::{Cut, Fabric, Impairment, Lab, Process, Role, Topology};
 use lab::traffic::{ECHO_PORT, Server, Stream, StreamReport, Streaming, ask};
 
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -204,22 +204,12 @@ fn power_cut_loses_unsynced_data_and_an_image_brings_back_older_data() -> Result
 fn busy_loops_use_cpu_until_healed() -> Result<()> {
     let lab = Lab::up(&Topology { nodes: 2, backends: 0, ..Topology::for_test("busy") })?;
     lab.load_cpu("n1", 2)?;
-    let busy = lab.cpu_load_on("n1")?;
-    ensure!(busy.len() == 2 && lab.cpu_load_on("n2")?.is_empty(), "{busy:?}");
-    let used = || -> Result<u64> {
-        let of = |process: &lab::testbed::Process| -> Result<u64> {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.pid))?;
-            let fields = stat.rsplit_once(") ").context("a process's state")?.1;
-            Ok(fields.split(' ').nth(11).context("its time")?.parse()?)
-        };
-        busy.iter().map(of).sum()
-    };
-    let before = used()?;
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while used()? < before + 20 {
-        ensure!(Instant::now() < deadline, "the busy loops use no CPU time");
-        thread::sleep(Duration::from_millis(20));
-    }
+    let busy = lab.processes()?;
+    ensure!(busy.len() == 2 && busy.iter().all(Process::alive), "{busy:?}");
+    let ticks_of = |process: &Process| Ok(procfs::process::Process::new(process.pid)?.stat()?.utime);
+    let ticks = || busy.iter().map(ticks_of).sum::<Result<u64>>();
+    let before = ticks()?;
+    wait_until("the busy loops use CPU time", || ticks().is_ok_and(|now| now >= before + 20))?;
     for process in &busy {
         let limits = std::fs::read_to_string(format!("/proc/{}/limits", process.pid))?;
         ensure!(limits.contains("Max cpu time              600"), "the busy loops have no time limit: {limits}");
@@ -230,9 +220,10 @@ fn busy_loops_use_cpu_until_healed() -> Result<()> {
         );
     }
     lab.load_cpu("n1", 1)?;
-    ensure!(lab.cpu_load_on("n1")?.len() == 1, "the old busy loops still run");
+    let last = lab.processes()?;
+    ensure!(last.len() == 1 && last[0].alive() && !busy.iter().any(Process::alive), "the old busy loops still run");
     lab.heal()?;
-    ensure!(lab.cpu_load_on("n1")?.is_empty() && lab.processes()?.is_empty(), "busy loops run after healing");
+    ensure!(!last[0].alive() && lab.processes()?.is_empty(), "busy loops run after healing");
     Ok(())
 }
 

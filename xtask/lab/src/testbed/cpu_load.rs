@@ -4,7 +4,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::{Lab, Process};
+use super::Lab;
 
 /// Maximum number of busy loops. More do not increase the load.
 const MAX_PROGRAMS: u16 = 64;
@@ -35,15 +35,5 @@ impl Lab {
     pub(super) fn stop_cpu_load(&self, node: &str) -> Result<()> {
         let busy = self.processes_of(&format!("{node}-{LABEL}"))?;
         busy.iter().try_for_each(|process| process.kill().and_then(|()| process.remove_record(&self.directory)))
-    }
-
-    /// Returns the running busy loops of a node.
-    ///
-    /// # Errors
-    /// The lab's records of its processes cannot be read.
-    pub fn cpu_load_on(&self, node: &str) -> Result<Vec<Process>> {
-        let mut busy = self.processes_of(&format!("{node}-{LABEL}"))?;
-        busy.retain(Process::alive);
-        Ok(busy)
     }
 }
