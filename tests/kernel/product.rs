@@ -1,21 +1,19 @@
 //! The product on this kernel: it serves requests, probes backends at their VIPs, fails over without a broken connection,
 //! and unloads completely.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Json, Lab, Topology};
 use lab::traffic::{HTTP_PORT, KeptConnection, fetch};
 use redirector_health::doctor::{self, TestMode};
-use serde::Deserialize;
 use xtask::step;
 
 /// Time limit for any expected event, on an emulated CPU too.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A peer is suspected after 1.6 s. Emulated agents may send heartbeats late.
 pub(crate) const HEARTBEATS: &str = "200ms x 8";
@@ -23,11 +21,6 @@ pub(crate) const HEARTBEATS: &str = "200ms x 8";
 const PROBE: &str = "kind = \"http\"\ntarget = \"vip\"\ninterval = \"2s\"\ntimeout = \"2s\"";
 /// Time for which a replying peer must not be suspected.
 const OBSERVATION: Duration = Duration::from_secs(5);
-
-#[derive(Debug, Deserialize)]
-struct Stats {
-    reasons: BTreeMap<String, u64>,
-}
 
 #[test]
 fn cluster_serves_fails_over_and_unloads() -> Result<()> {
@@ -45,12 +38,8 @@ fn cluster_serves_fails_over_and_unloads() -> Result<()> {
     lab.start_agents()?;
 
     let targets = config.targets(HTTP_PORT);
-    lab.client().run(|| targets.iter().try_for_each(|target| fetch(*target, "/", None, WAIT_TIMEOUT).map(drop)))??;
-    let n1 = reasons(&lab, "n1")?;
-    let n2 = reasons(&lab, "n2")?;
-    for reason in ["arp-reply-sent", "nd-reply-sent", "served"] {
-        ensure!(n1.contains_key(reason) || n2.contains_key(reason), "no packet was {reason}: n1 {n1:?}, n2 {n2:?}");
-    }
+    fetch_all(&lab, &targets)?;
+    ensure_counted(&lab, &["arp-reply-sent", "nd-reply-sent", "served"])?;
 
     wait_until("all probes reach the VIPs", || {
         let paths: Vec<Json> = lab.paths("n1")?;
@@ -101,11 +90,22 @@ fn unload(lab: &Lab, node: &str) -> Result<()> {
     })
 }
 
-/// Returns a node's packet counters by reason, without zeros.
-pub(crate) fn reasons(lab: &Lab, node: &str) -> Result<BTreeMap<String, u64>> {
-    let Stats { mut reasons } = lab.ask(node, &["get", "stats"])?;
-    reasons.retain(|_, packets| *packets > 0);
-    Ok(reasons)
+/// Sends one request to each target.
+pub(crate) fn fetch_all(lab: &Lab, targets: &[SocketAddr]) -> Result<()> {
+    for &target in targets {
+        lab.client().run(|| fetch(target, "/", None, WAIT_TIMEOUT))?.with_context(|| format!("request to {target}"))?;
+    }
+    Ok(())
+}
+
+/// Checks that n1 or n2 has counted a packet with each of these reasons.
+pub(crate) fn ensure_counted(lab: &Lab, reasons: &[&str]) -> Result<()> {
+    let n1 = lab.packet_counters("n1")?;
+    let n2 = lab.packet_counters("n2")?;
+    for &reason in reasons {
+        ensure!(n1.contains_key(reason) || n2.contains_key(reason), "no packet was {reason}: n1 {n1:?}, n2 {n2:?}");
+    }
+    Ok(())
 }
 
 fn sees_alive(lab: &Lab, node: &str, peer: &str) -> Result<bool> {
@@ -115,9 +115,7 @@ fn sees_alive(lab: &Lab, node: &str, peer: &str) -> Result<bool> {
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds()? {
-        if Instant::now() > deadline {
-            bail!("timeout after {WAIT_TIMEOUT:?}, waiting until {what}");
-        }
+        ensure!(Instant::now() <= deadline, "timeout after {WAIT_TIMEOUT:?}, waiting until {what}");
         thread::sleep(Duration::from_millis(200));
     }
     Ok(())

@@ -5,6 +5,7 @@ mod logs;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use lab::testbed::{Fabric, Lab, Role, Topology, VIPS4, VIPS6, vip4, vip6};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, Load, LongConnections, Server, ask, fetch};
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Time limit for a reply, on a busy machine too.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,8 +56,7 @@ fn check_traffic_and_removal(fabric: Fabric, name: &str) -> Result<()> {
         Ok(())
     })??;
     lab.down()?;
-    ensure!(remains_of(&topology.name)?.is_empty(), "remains: {:?}", remains_of(&topology.name)?);
-    Ok(())
+    ensure_nothing_remains(&topology.name)
 }
 
 #[test]
@@ -155,8 +156,7 @@ fn background_program_is_recorded_and_ends_with_its_lab() -> Result<()> {
     ensure!(process.alive(), "the program has ended: {}", process.log_tail());
     drop(lab);
     ensure!(!process.alive(), "the program survived its lab");
-    ensure!(remains_of(&topology.name)?.is_empty(), "remains: {:?}", remains_of(&topology.name)?);
-    Ok(())
+    ensure_nothing_remains(&topology.name)
 }
 
 /// The next lab takes down what a killed process has left.
@@ -167,9 +167,7 @@ fn abandoned_lab_is_taken_down_by_the_next() -> Result<()> {
     // This pid exceeds the kernel's maximum, so no process has it.
     std::fs::write(lab.directory().join("owner"), "4194305 1")?;
     Lab::up(&Topology { nodes: 0, backends: 0, ..Topology::for_test("next") })?;
-    let left = remains_of(&topology.name)?;
-    ensure!(left.is_empty(), "remains: {left:?}");
-    Ok(())
+    ensure_nothing_remains(&topology.name)
 }
 
 /// Name of the lab that a helper process brings up.
@@ -193,37 +191,30 @@ fn holds_a_lab_until_signal() -> Result<()> {
 
 #[test]
 fn signal_takes_down_the_lab() -> Result<()> {
-    for (signal, what) in [(libc::SIGTERM, "term"), (libc::SIGINT, "int"), (libc::SIGHUP, "hup")] {
+    for (signal, what) in [(Signal::TERM, "term"), (Signal::INT, "int"), (Signal::HUP, "hup")] {
         let topology = Topology::for_test(&format!("held{what}"));
         let mut helper = std::process::Command::new(std::env::current_exe()?);
         helper.args(["--exact", "holds_a_lab_until_signal", "--ignored", "--nocapture"]);
         let mut helper = helper.env(LAB_NAME_ENV, &topology.name).spawn()?;
         let ready = Path::new("/run/redirector-lab").join(&topology.name).join("ready");
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        while !ready.exists() {
-            ensure!(helper.try_wait()?.is_none() && Instant::now() < deadline, "the helper has brought up no lab");
-            thread::sleep(Duration::from_millis(20));
-        }
+        wait_until("the helper has brought up its lab", || ready.exists())?;
         let sleeper = Lab::open(&topology.name)?.process("n1-sleeper")?;
-        // SAFETY: integers only; the child was not waited for, so the pid is still its own.
-        unsafe { libc::kill(helper.id() as i32, signal) };
+        kill_process(Pid::from_child(&helper), signal)?;
         let status = helper.wait()?;
-        ensure!(
-            std::os::unix::process::ExitStatusExt::signal(&status) == Some(signal),
-            "the helper ended with {status}"
-        );
+        ensure!(status.signal() == Some(signal.as_raw()), "the helper ended with {status}");
         ensure!(!sleeper.alive(), "a process survived its lab");
-        ensure!(remains_of(&topology.name)?.is_empty(), "remains: {:?}", remains_of(&topology.name)?);
+        ensure_nothing_remains(&topology.name)?;
     }
     Ok(())
 }
 
-fn remains_of(name: &str) -> Result<Vec<String>> {
+fn ensure_nothing_remains(name: &str) -> Result<()> {
     let mut left = Vec::new();
     for directory in ["/run/netns", "/run/redirector-lab", "/sys/fs/bpf"] {
         for entry in Path::new(directory).read_dir().with_context(|| format!("cannot read {directory}"))? {
             left.extend(entry?.file_name().into_string().ok().filter(|entry| entry.contains(name)));
         }
     }
-    Ok(left)
+    ensure!(left.is_empty(), "remains: {left:?}");
+    Ok(())
 }

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Config, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
-use lab::traffic::{HTTP_PORT, fetch};
+use lab::traffic::HTTP_PORT;
 use xtask::step;
 
-use crate::product::{HEARTBEATS, WAIT_TIMEOUT, reasons, wait_until};
+use crate::product::{HEARTBEATS, ensure_counted, fetch_all, wait_until};
 
 const VLAN: &str = "eth0.12";
 
@@ -39,16 +39,9 @@ fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
     }
     lab.start_agents()?;
 
-    let fetch_all = |lab: &Lab| {
-        let fetch = |target| fetch(target, "/", None, WAIT_TIMEOUT).with_context(|| format!("request to {target}"));
-        lab.client().run(|| config.targets(HTTP_PORT).into_iter().try_for_each(|target| fetch(target).map(drop)))?
-    };
-    fetch_all(&lab)?;
-    let n1 = reasons(&lab, "n1")?;
-    let n2 = reasons(&lab, "n2")?;
-    for reason in ["arp-reply-sent", "nd-reply-sent", "served", "heartbeat-accepted"] {
-        ensure!(n1.contains_key(reason) || n2.contains_key(reason), "no packet was {reason}: n1 {n1:?}, n2 {n2:?}");
-    }
+    let targets = config.targets(HTTP_PORT);
+    fetch_all(&lab, &targets)?;
+    ensure_counted(&lab, &["arp-reply-sent", "nd-reply-sent", "served", "heartbeat-accepted"])?;
     let nic = step::read(lab.host("n1")?.command("ip").args(["link", "show", "dev", "eth0"]))?;
     ensure!(nic.contains(" xdp "), "the NIC has no native program: {nic}");
     wait_until("all next hops answer probes in the VLAN", || {
@@ -60,7 +53,7 @@ fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
 
     // The client knows the dead node's MAC address for some VIPs, until the other one announces them.
     lab.kill("n2")?;
-    fetch_all(&lab)?;
+    fetch_all(&lab, &targets)?;
     lab.down()
 }
 

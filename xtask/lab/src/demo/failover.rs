@@ -10,7 +10,7 @@ use anyhow::Result;
 use serde::Serialize;
 
 use super::flow_routes::Check;
-use super::maps::{counters, slots};
+use super::maps::slots;
 use crate::testbed::{Config, Flow, Lab, client_addresses, vip4};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, LongReport, Stream, StreamReport};
 use crate::workload::Workload;
@@ -122,7 +122,7 @@ impl FailoverReport {
         let seconds = started.elapsed().as_secs_f64();
         let in_the_end = Duties::read(lab, observer, flow)?;
         let (returned, long) = workload.measure_recovery()?;
-        let served = counters(lab, &victim)?.get("served").copied().unwrap_or(0);
+        let served = lab.packet_counters(&victim)?.get("served").copied().unwrap_or(0);
         println!("   ► {victim} holds the VIP and serves again after {seconds:.1} s, {served} packets so far;");
         println!("     {} datagrams lost on its return, no reply for {:.1} ms", returned.lost, gap_ms(&returned));
 

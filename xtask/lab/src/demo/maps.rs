@@ -62,7 +62,7 @@ impl Maps {
                 node.clone(),
                 flows.into_iter().map(|flow| ((flow.source, flow.destination), flow.backend)).collect(),
             );
-            by_reason.insert(node.clone(), counters(lab, &node)?);
+            by_reason.insert(node.clone(), lab.packet_counters(&node)?);
         }
         let mut explanations = Vec::new();
         for index in 0..routes.services.len() {
@@ -98,13 +98,6 @@ impl Maps {
             ),
         ]
     }
-}
-
-/// Returns a node's packet counters by reason, without zeros.
-pub(super) fn counters(lab: &Lab, node: &str) -> Result<BTreeMap<String, u64>> {
-    let mut reasons: BTreeMap<String, u64> = lab.ask::<Json>(node, &["get", "stats"])?["reasons"].parse()?;
-    reasons.retain(|_, count| *count > 0);
-    Ok(reasons)
 }
 
 /// Returns how many slots each node owns, as node `by` sees it, without zeros.

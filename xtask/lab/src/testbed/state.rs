@@ -1,5 +1,6 @@
 //! Reads the cluster's state with `redirector get` and `why`: alive nodes, VIP holders, owners of flows.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -69,6 +70,16 @@ impl Lab {
         }
         let backends: Vec<Backend<T>> = self.ask(node, &["get", "backends"])?;
         Ok(backends.into_iter().flat_map(|backend| backend.path).collect())
+    }
+
+    /// Returns a node's packet counters by reason, without zeros.
+    ///
+    /// # Errors
+    /// As [`Lab::ask`].
+    pub fn packet_counters(&self, node: &str) -> Result<BTreeMap<String, u64>> {
+        let mut reasons: BTreeMap<String, u64> = self.ask::<Json>(node, &["get", "stats"])?["reasons"].parse()?;
+        reasons.retain(|_, count| *count > 0);
+        Ok(reasons)
     }
 
     /// Returns the nodes as one of them sees them, without witnesses.
