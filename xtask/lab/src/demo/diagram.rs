@@ -12,7 +12,8 @@ use crate::testbed::{Lab, binary, vip4};
 pub(super) fn draw(routes: &FlowRoutes, maps: &Maps) {
     for (index, service) in routes.services.iter().enumerate() {
         let flows: Vec<&FlowRoute> = routes.of(index).collect();
-        let how = if service.mode == "l2" { "no tunnel".to_owned() } else { service.mode.to_uppercase() };
+        let mode = routes.mode(service);
+        let how = if mode == "l2" { "no tunnel".to_owned() } else { mode.to_uppercase() };
         let kind = if service.stateful { "stateful" } else { "stateless" };
         println!("{}  {}  {kind}, {how}: {} flows", service.name, service.vip, flows.len());
         let entered = column("enters", count(flows.iter().map(|route| route.entered())));

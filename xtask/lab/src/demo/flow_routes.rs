@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 use serde::Serialize;
 
-use crate::testbed::{Config, Flow, ObservedRoute};
+use crate::testbed::{Config, Flow, ObservedRoute, Pool, Service};
 use crate::traffic::Response;
 
 /// Maximum number of examples for a failed check.
@@ -24,18 +24,11 @@ pub(super) struct FlowRoute {
     pub(super) observed: ObservedRoute,
 }
 
-/// A TCP service, with the fields that affect routes.
-#[derive(Clone, Debug)]
-pub(super) struct Service {
-    pub(super) name: String,
-    pub(super) vip: String,
-    pub(super) stateful: bool,
-    pub(super) mode: String,
-}
-
 #[derive(Debug)]
 pub(super) struct FlowRoutes {
+    /// The TCP services.
     pub(super) services: Vec<Service>,
+    pools: Vec<Pool>,
     pub(super) all: Vec<FlowRoute>,
 }
 
@@ -83,18 +76,8 @@ impl FlowRoutes {
         replies: Vec<Response>,
         observed_routes: &BTreeMap<Flow, ObservedRoute>,
     ) -> Self {
-        let mode = |pool: &str| config.pool.iter().find(|known| known.name == pool).map(|pool| pool.mode.clone());
-        let services: Vec<Service> = config
-            .service
-            .iter()
-            .filter(|service| service.protocol == "tcp")
-            .map(|service| Service {
-                name: service.name.clone(),
-                vip: service.vip.clone(),
-                stateful: service.stateful,
-                mode: mode(&service.pool).unwrap_or_default(),
-            })
-            .collect();
+        let services: Vec<Service> =
+            config.service.iter().filter(|service| service.protocol == "tcp").cloned().collect();
         let of = |server: SocketAddr| services.iter().position(|service| service.vip == server.ip().to_string());
         let all = replies
             .into_iter()
@@ -104,7 +87,12 @@ impl FlowRoutes {
                 Some(FlowRoute { flow, service: of(reply.server)?, answered_by: reply.backend, observed })
             })
             .collect();
-        Self { services, all }
+        Self { services, pools: config.pool.clone(), all }
+    }
+
+    /// Returns the mode of a service's pool.
+    pub(super) fn mode(&self, service: &Service) -> &str {
+        self.pools.iter().find(|pool| pool.name == service.pool).map_or("", |pool| &pool.mode)
     }
 
     pub(super) fn of(&self, service: usize) -> impl Iterator<Item = &FlowRoute> {
@@ -137,7 +125,7 @@ impl FlowRoutes {
                 service.stateful || route.observed.hops.len() == 2
             }),
             self.each("tunnels were used only for pools that need them", |route, service| {
-                route.observed.tunnelled == (service.mode != "l2")
+                route.observed.tunnelled == (self.mode(service) != "l2")
             }),
         ]
     }
