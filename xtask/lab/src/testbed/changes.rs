@@ -25,7 +25,13 @@ impl Lab {
     /// The lab has no such node, or the interface cannot be set up, for example since it still exists.
     pub fn create_link(&self, node: &str) -> Result<()> {
         let role = self.node(node)?;
-        network::rebuild_link(&self.topology, role, &self.role(Role::Fabric), &self.role(role))
+        let topology = Topology { between: false, ..self.topology.clone() };
+        let fabric = self.role(Role::Fabric);
+        let stub = Stub::pass()?;
+        fabric.ip(&network::fabric_end(&topology, role))?;
+        fabric.run(|| stub.attach(node).and_then(|()| offload::disable(node)))??;
+        self.role(role).run(|| offload::disable("eth0"))??;
+        self.role(role).ip(&network::host_end(&topology, role))
     }
 
     /// Makes a node's `eth0` a port of the new bridge `br0`, and moves its addresses there.

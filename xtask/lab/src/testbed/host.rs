@@ -73,6 +73,11 @@ impl Host {
         Ok(())
     }
 
+    /// Applies rules of nftables on this host, in one transaction.
+    pub(crate) fn nft(&self, rules: &str) -> Result<()> {
+        self.feed("nft", "nftables", &["-f", "-"], rules)
+    }
+
     /// Writes settings below `/proc/sys/net`.
     ///
     /// # Errors

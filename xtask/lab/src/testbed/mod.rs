@@ -131,7 +131,7 @@ impl Lab {
         fs::create_dir(self.directory.join("processes"))?;
         fs::write(self.directory.join(TOPOLOGY_FILE), serde_json::to_vec(&self.topology)?)?;
         network::mount_bpffs()?;
-        network::build(&self.topology)
+        network::build(self)
     }
 
     /// Opens a lab that another process brought up. Dropping the value does not take the lab down.
@@ -286,7 +286,7 @@ impl Lab {
             fabric == Fabric::Switched,
             "ARP for VIPs needs a segment that client and nodes share, and a routed lab has none"
         );
-        self.client().ip(&network::on_link_routes())
+        self.client().ip(&[VIPS4, VIPS6].map(|vips| format!("route replace {vips} dev eth0")))
     }
 
     /// Starts to record the routes of the first packets of TCP flows.
@@ -383,7 +383,8 @@ pub fn down(name: &str) -> Result<()> {
     process::stop_together(&Process::all(&directory)?)?;
     let prefix = namespace(name, "");
     for namespace in names_in("/run/netns", &prefix)? {
-        process::stop_all(&namespace)?;
+        // Not all processes are recorded, such as a shell of `lab exec`.
+        process::stop_together(&process::processes_in(&namespace)?)?;
         // Another process may take down the same lab at this moment, so a missing namespace is no error.
         let file = Path::new("/run/netns").join(&namespace);
         let Ok(inode) = process::inode(file.clone()) else { continue };

@@ -11,7 +11,7 @@ use xtask::step;
 use super::host::{Host, ip_batch};
 use super::stub::Stub;
 use super::topology::{Between, Fabric, Role, Topology, VIPS4, VIPS6, client_addresses, mac_text};
-use super::{namespace, offload};
+use super::{Lab, namespace, offload};
 
 /// The client's MTU. Other hosts have a larger one, with room for encapsulation.
 const CLIENT_MTU: u16 = 1500;
@@ -48,14 +48,11 @@ const SWITCH: &[(&str, &str)] = &[("bridge/bridge-nf-call-iptables", "0"), ("bri
 pub(super) const ROUTER: &[(&str, &str)] = &[("ipv4/ip_forward", "1"), ("ipv6/conf/all/forwarding", "1")];
 
 /// Builds the network. After an error, the caller must take down the lab.
-pub(super) fn build(topology: &Topology) -> Result<()> {
+pub(super) fn build(lab: &Lab) -> Result<()> {
+    let topology = lab.topology();
     let roles = topology.hosts();
-    let host = |role: Role| {
-        let name = role.name(topology.fabric);
-        Host::new(name.clone(), namespace(&topology.name, &name))
-    };
-    let fabric = host(Role::Fabric);
-    let all: Vec<Host> = std::iter::once(fabric.clone()).chain(roles.iter().map(|&role| host(role))).collect();
+    let fabric = lab.role(Role::Fabric);
+    let all: Vec<Host> = std::iter::once(fabric.clone()).chain(roles.iter().map(|&role| lab.role(role))).collect();
     let namespaces: Vec<String> = all.iter().map(|host| format!("netns add {}", host.namespace())).collect();
     ip_batch(Command::new("ip"), &namespaces).context("making the network namespaces")?;
 
@@ -89,7 +86,7 @@ pub(super) fn build(topology: &Topology) -> Result<()> {
     }
     fabric.ip(&lines)?;
     for &role in &roles {
-        host(role).ip(&host_end(topology, role))?;
+        lab.role(role).ip(&host_end(topology, role))?;
     }
     if topology.fabric == Fabric::Routed && topology.nodes > 0 {
         fabric.ip(&vip_routes(topology))?;
@@ -104,7 +101,7 @@ pub(super) fn build(topology: &Topology) -> Result<()> {
         anyhow::Ok(())
     })??;
     for &role in &roles {
-        host(role).run(|| {
+        lab.role(role).run(|| {
             // On nodes and backends the redirector and its decapsulator attach their programs, which fails if there is
             // one.
             if role == Role::Client {
@@ -131,19 +128,8 @@ fn wait_for_links(host: &Host) -> Result<()> {
     }
 }
 
-/// Creates a host's link to the shared segment again, after it was deleted.
-pub(super) fn rebuild_link(topology: &Topology, role: Role, fabric: &Host, host: &Host) -> Result<()> {
-    let topology = &Topology { between: false, ..topology.clone() };
-    let end = role.name(topology.fabric);
-    let stub = Stub::pass()?;
-    fabric.ip(&fabric_end(topology, role))?;
-    fabric.run(|| stub.attach(&end).and_then(|()| offload::disable(&end)))??;
-    host.run(|| offload::disable("eth0"))??;
-    host.ip(&host_end(topology, role))
-}
-
 /// Returns the `ip` lines that create the links to a host and configure the fabric's side.
-fn fabric_end(topology: &Topology, role: Role) -> Vec<String> {
+pub(super) fn fabric_end(topology: &Topology, role: Role) -> Vec<String> {
     let name = role.name(topology.fabric);
     let mtu = mtu(topology, role);
     let namespace = namespace(&topology.name, &name);
@@ -238,11 +224,6 @@ pub(super) fn host_end(topology: &Topology, role: Role) -> Vec<String> {
 fn vip_routes(topology: &Topology) -> Vec<String> {
     let nodes: Vec<Role> = (1..=topology.nodes).map(Role::Node).collect();
     [steer(topology, VIPS4, &nodes), steer(topology, VIPS6, &nodes)].into()
-}
-
-/// Returns the client's routes for VIPs that nodes hold on its segment.
-pub(super) fn on_link_routes() -> [String; 2] {
-    [VIPS4, VIPS6].map(|vips| format!("route replace {vips} dev eth0"))
 }
 
 /// Returns the `ip` line that routes a VIP, or a prefix of VIPs, over these nodes.

@@ -54,7 +54,7 @@ impl Lab {
                 }
             }
         }
-        nft(self, &lines)
+        self.role(Role::Fabric).nft(&lines.join("\n"))
     }
 
     /// Adds a rule of nftables to the input of a backend, until [`Lab::heal`].
@@ -64,14 +64,14 @@ impl Lab {
     pub fn refuse(&self, backend: &str, rule: &str) -> Result<()> {
         let chain = format!("add chain inet {CUTS} in {{ type filter hook input priority 0; }}");
         let lines = format!("add table inet {CUTS}\n{chain}\nadd rule inet {CUTS} in {rule}");
-        self.host(backend)?.feed("nft", "nftables", &["-f", "-"], &lines)
+        self.host(backend)?.nft(&lines)
     }
 }
 
 pub(super) fn end_partitions(lab: &Lab) -> Result<()> {
     remove(lab, CUTS)?;
     let lines = format!("add table inet {CUTS}\ndelete table inet {CUTS}");
-    lab.backends().iter().try_for_each(|backend| lab.host(backend)?.feed("nft", "nftables", &["-f", "-"], &lines))
+    lab.backends().iter().try_for_each(|backend| lab.host(backend)?.nft(&lines))
 }
 
 /// Drops packets to these prefixes on their way to a host, until [`unblock_delivery`].
@@ -82,7 +82,7 @@ pub(super) fn block_delivery(lab: &Lab, host: &str, prefixes: &[&str]) -> Result
         let family = if prefix.contains(':') { "ip6" } else { "ip" };
         drop_rule(lab, &name, &format!("oifname {host} {family} daddr {prefix}"))
     }));
-    nft(lab, &lines)
+    lab.role(Role::Fabric).nft(&lines.join("\n"))
 }
 
 pub(super) fn unblock_delivery(lab: &Lab, host: &str) -> Result<()> {
@@ -111,10 +111,5 @@ fn drop_rule(lab: &Lab, table: &str, what: &str) -> String {
 fn remove(lab: &Lab, table: &str) -> Result<()> {
     // Deleting a missing table fails, so create it first.
     let family = family(lab);
-    nft(lab, &[format!("add table {family} {table}"), format!("delete table {family} {table}")])
-}
-
-/// Applies all lines in one transaction.
-fn nft(lab: &Lab, lines: &[String]) -> Result<()> {
-    lab.role(Role::Fabric).feed("nft", "nftables", &["-f", "-"], &lines.join("\n"))
+    lab.role(Role::Fabric).nft(&format!("add table {family} {table}\ndelete table {family} {table}"))
 }

@@ -144,11 +144,6 @@ impl Process {
     }
 }
 
-/// Stops all processes in a namespace, such as a shell of `lab exec`, except this process.
-pub(super) fn stop_all(namespace: &str) -> Result<()> {
-    stop_together(&processes_in(namespace)?)
-}
-
 /// As [`Process::stop`] for several processes at the same time, also for paused ones.
 pub(super) fn stop_together(processes: &[Process]) -> Result<()> {
     for process in processes {

@@ -72,7 +72,7 @@ impl Lab {
             for profile in profiles {
                 match profile {
                     HostProfile::StrictRpFilter => host.sysctl(&[("ipv4/conf/all/rp_filter", "1")])?,
-                    HostProfile::Firewall => host.feed("nft", "nftables", &["-f", "-"], &firewall_rules(ports))?,
+                    HostProfile::Firewall => host.nft(&firewall_rules(ports))?,
                     HostProfile::Docker => install_docker(&host)?,
                     HostProfile::ExtraAddresses => host.ip(&extra_addresses(self.topology.fabric, number))?,
                     HostProfile::NetworkManager => fs::write(self.directory.join(MANAGED), "")?,
@@ -147,7 +147,7 @@ pub(crate) fn firewall_rules(ports: &[u16]) -> String {
 fn install_docker(host: &Host) -> Result<()> {
     host.sysctl(&[("ipv4/ip_forward", "1")])?;
     host.ip(&["link add docker0 up type bridge", "address add 172.17.0.1/16 dev docker0"])?;
-    host.feed("nft", "nftables", &["-f", "-"], DOCKER_RULES)
+    host.nft(DOCKER_RULES)
 }
 
 fn extra_addresses(fabric: Fabric, node: u8) -> [String; 4] {

@@ -158,9 +158,8 @@ impl Topology {
 
     /// Returns the fabric's interfaces of a host's links.
     pub fn ends(&self, role: Role) -> Vec<String> {
-        let name = role.name(self.fabric);
         let further = self.fabrics_of(role).iter().map(|between| role.end(self.fabric, *between));
-        further.chain([name.clone()]).collect()
+        further.chain([role.name(self.fabric)]).collect()
     }
 
     /// Finds a host or the fabric by name.

@@ -14,7 +14,6 @@ use crate::testbed::client_addresses;
 /// A verified response.
 #[derive(Clone, Debug)]
 pub struct Response {
-    pub status: u16,
     /// Name of the backend, from the response.
     pub backend: String,
     /// Client's address, as the backend saw it.
@@ -35,11 +34,9 @@ pub fn fetch(server: SocketAddr, path: &str, source: Option<IpAddr>, timeout: Du
     let client = stream.local_addr()?;
     request(&stream, server, path, "Connection: close")?;
     let (head, body) = receive(&stream).with_context(|| format!("reading the response of {server}"))?;
-    let status = status(&head)?;
-    ensure!(status == 200, "{server} responded {}: {}", head.first, body.trim());
+    ensure!(status(&head)? == 200, "{server} responded {}: {}", head.first, body.trim());
     ensure!(field(&body, "path")? == path, "{server} got a request for {path} and responded {body:?}");
     let response = Response {
-        status,
         backend: field(&body, "backend")?.to_owned(),
         client: canonical(field(&body, "client")?.parse().context("the client's address")?),
         server: canonical(field(&body, "server")?.parse().context("the server's address")?),

@@ -143,7 +143,7 @@ impl Balancer {
             Self::Snat | Self::SnatCluster => self.start_redirector(lab, "snat", BACKEND.v4()),
             Self::Haproxy => start_haproxy(lab, &name),
             Self::Nginx => servers::start_nginx(lab, &name, &nginx_stream(vip)),
-            Self::Nftables => lab.host(&name)?.feed("nft", "nftables", &["-f", "-"], &dnat(vip)),
+            Self::Nftables => lab.host(&name)?.nft(&dnat(vip)),
             Self::Ipvs => lab.host(&name)?.feed("ipvsadm", "ipvsadm", &["--restore"], &direct_routing(vip)),
         }
     }

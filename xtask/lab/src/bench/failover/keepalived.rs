@@ -68,9 +68,10 @@ impl Keepalived {
 
     /// Replaces the rules of all nodes.
     fn balance(&self, buckets: &[u8]) -> Result<()> {
-        self.lab.nodes().iter().zip(1..).try_for_each(|(node, number)| {
-            self.lab.host(node)?.feed("nft", "nftables", &["-f", "-"], &rules(number, buckets, self.tcp))
-        })
+        for (node, number) in self.lab.nodes().iter().zip(1..) {
+            self.lab.host(node)?.nft(&rules(number, buckets, self.tcp))?;
+        }
+        Ok(())
     }
 
     fn start(&self, node: &str) -> Result<()> {
