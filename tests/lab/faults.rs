@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use lab::testbed::{Cut, Fabric, Impairment, Lab, Process, Role, Topology};
+use lab::testbed::{Cut, Fabric, Fault, FaultKind, Lab, Process, Role, Topology};
 use lab::traffic::{ECHO_PORT, Server, Stream, StreamReport, Streaming, ask};
 
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -244,8 +244,8 @@ fn frames_are_delayed_until_healed() -> Result<()> {
                 })
             })?
         };
-        match lab.impair(&"n1".parse().map_err(anyhow::Error::msg)?, Impairment::Delay(delay.as_millis() as u32)) {
-            Ok(()) => {
+        match Fault::new(FaultKind::Delay, "n1").with(delay.as_millis()).inject(&lab) {
+            Ok(_) => {
                 ensure!(round_trip(1)? >= delay, "frames to n1 are not late");
                 ensure!(round_trip(1)? > round_trip(2)? + delay / 2, "frames to n2 are late too");
                 lab.heal()?;

@@ -20,17 +20,6 @@ pub struct Place {
     fabric: Option<Between>,
 }
 
-/// How frames are impaired.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Impairment {
-    /// Drops this share, in per cent.
-    Loss(f64),
-    /// Corrupts a byte in this share, in per cent.
-    Corrupt(f64),
-    /// Delays all frames by this many milliseconds.
-    Delay(u32),
-}
-
 impl FromStr for Place {
     type Err = String;
 
@@ -82,8 +71,7 @@ impl Lab {
         self.attach(&ends, &Stub::drop()?)
     }
 
-    /// Ends [`Lab::cut`], and loss and corruption of [`Lab::impair`]. Do not use it for a killed node. Returns the time
-    /// of the repair.
+    /// Ends a cut, loss and corruption. Do not use it for a killed node. Returns the time of the repair.
     ///
     /// # Errors
     /// The lab has no such place, or the XDP program for its links cannot be loaded or attached.
@@ -92,25 +80,20 @@ impl Lab {
         self.attach(&ends, &Stub::pass()?)
     }
 
-    /// Drops, corrupts or delays frames until [`Lab::heal`].
-    ///
-    /// # Errors
-    /// The lab has no such place, the amount is out of range, or the kernel rejects the XDP program or the delay.
-    pub fn impair(&self, place: &Place, impairment: Impairment) -> Result<()> {
-        let ends = self.ends(place)?;
-        match impairment {
-            Impairment::Loss(percent) => self.attach(&ends, &Stub::load(&bpf::lossy(threshold(percent)?))?).map(drop),
-            Impairment::Corrupt(percent) => {
-                self.attach(&ends, &Stub::load(&bpf::corrupting(threshold(percent)?))?).map(drop)
-            }
-            Impairment::Delay(milliseconds) => self.delay(&ends, milliseconds),
-        }
+    /// Drops this share of the frames until [`Lab::heal`].
+    pub(super) fn lose_frames(&self, place: &Place, percent: f64) -> Result<()> {
+        self.attach(&self.ends(place)?, &Stub::load(&bpf::lossy(threshold(percent)?))?).map(drop)
     }
 
-    /// Delays frames by a queueing discipline, since XDP cannot. It works on egress from the fabric: the frames that a
-    /// host receives.
-    fn delay(&self, ends: &[String], milliseconds: u32) -> Result<()> {
-        for end in ends {
+    /// Corrupts a byte in this share of the frames until [`Lab::heal`].
+    pub(super) fn corrupt_frames(&self, place: &Place, percent: f64) -> Result<()> {
+        self.attach(&self.ends(place)?, &Stub::load(&bpf::corrupting(threshold(percent)?))?).map(drop)
+    }
+
+    /// Delays frames until [`Lab::heal`], by a queueing discipline, since XDP cannot. It works on egress from the fabric:
+    /// the frames that a host receives.
+    pub(super) fn delay_frames(&self, place: &Place, milliseconds: u32) -> Result<()> {
+        for end in &self.ends(place)? {
             let time = format!("{milliseconds}ms");
             let args = ["qdisc", "replace", "dev", end, "root", "netem", "delay", &time];
             step::read(self.role(Role::Fabric).command("tc").args(args))

@@ -12,7 +12,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use xtask::step;
 
-use super::{Cut, Impairment, Lab, Place, Role};
+use super::{Cut, Lab, Place, Role};
 
 /// Number of routes of [`FaultKind::ManyRoutes`]. A million would take longer than an episode of chaos.
 const ROUTES: u32 = 50_000;
@@ -177,9 +177,9 @@ impl Fault {
             FaultKind::Plug => lab.plug(target)?,
             FaultKind::ShortCut => cut_for(lab, &self.place()?, Duration::from_millis(450))?,
             FaultKind::ShortCutBackend => cut_for(lab, &self.place()?, Duration::from_secs(1))?,
-            FaultKind::Loss => lab.impair(&self.place()?, Impairment::Loss(self.number()?))?,
-            FaultKind::Corrupt => lab.impair(&self.place()?, Impairment::Corrupt(self.number()?))?,
-            FaultKind::Delay => lab.impair(&self.place()?, Impairment::Delay(self.number()?))?,
+            FaultKind::Loss => lab.lose_frames(&self.place()?, self.number()?)?,
+            FaultKind::Corrupt => lab.corrupt_frames(&self.place()?, self.number()?)?,
+            FaultKind::Delay => lab.delay_frames(&self.place()?, self.number()?)?,
             FaultKind::Cpu => lab.load_cpu(target, self.number()?)?,
             FaultKind::FrozenDisk => lab.freeze(target)?,
             FaultKind::FullDisk => lab.fill(target)?,

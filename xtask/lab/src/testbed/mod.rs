@@ -61,7 +61,7 @@ use anyhow::{Context, Result, bail, ensure};
 pub use command::{Args, command};
 pub use config::{Backend, BackendPath, Config, Health, Pool, Ports, Service, Vip};
 pub use container::Container;
-pub use fabric::{Impairment, Place};
+pub use fabric::Place;
 pub use fault::{Fault, FaultKind};
 pub use group::{Disks, GROUP, GroupOptions, GroupSite, Instance, SIP_PORT};
 pub use guide::{GUIDE_HOSTS, GuideHost};
