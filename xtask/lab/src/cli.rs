@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use anyhow::Result;
 use clap::Parser;
 
-use crate::{bench, chaos, demo, testbed, traffic};
+use crate::{bench, chaos, demo, kernel, nics, testbed, traffic};
 
 /// The commands that `cargo xtask` passes on.
 #[derive(Parser)]
@@ -25,19 +26,7 @@ pub enum Command {
     Serve(traffic::ServeArgs),
     /// Run a test executable on the oldest and the newest kernel.
     #[command(hide = true)]
-    Kernels {
-        /// The executable.
-        test: PathBuf,
-        /// Add the other kernels, and the long tests.
-        #[arg(long)]
-        all: bool,
-        /// Write the costs of the BPF programs as the new budget, and do not test the product.
-        #[arg(long)]
-        record: bool,
-        /// List the skipped kernels in this file.
-        #[arg(long)]
-        skipped: PathBuf,
-    },
+    Kernels(kernel::Args),
     /// Test the product with emulated NICs.
     #[command(hide = true)]
     Nics {
@@ -45,4 +34,23 @@ pub enum Command {
         #[arg(long)]
         skipped: PathBuf,
     },
+}
+
+impl Command {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// A step or a check of the command fails.
+    pub fn run(self) -> Result<()> {
+        match self {
+            Self::Bench(args) => bench::command(args),
+            Self::Chaos(args) => chaos::command(&args),
+            Self::Sweep(args) => chaos::sweep::command(&args),
+            Self::Lab(args) => testbed::command(args),
+            Self::Demo(args) => demo::command(args),
+            Self::Serve(args) => traffic::serve(args),
+            Self::Kernels(args) => kernel::command(&args),
+            Self::Nics { skipped } => nics::command(&skipped),
+        }
+    }
 }

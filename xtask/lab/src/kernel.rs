@@ -1,16 +1,17 @@
 //! The kernel matrix: runs one test executable under qemu on Debian's kernels, from the oldest supported to the newest.
 //! The kernels have the architecture of that executable.
 
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use xtask::arch::Arch;
 use xtask::step;
 
 use crate::budget::{self, Cost, Costs};
+use crate::testbed;
 use crate::vm::{Archive, Initramfs, Kernel, Machine, Userspace};
 
 /// A kernel image to use instead of Debian's.
@@ -40,11 +41,20 @@ fi
 exec test-kernel $tests $skipped --nocapture --test-threads=1
 "#;
 
-/// Which kernels to test.
-#[derive(Clone, Copy, Debug)]
-pub enum Matrix {
-    All,
-    OldestAndNewest,
+/// Options of `lab kernels`.
+#[derive(clap::Args)]
+pub struct Args {
+    /// The test executable.
+    test: PathBuf,
+    /// Add the other kernels, and the long tests.
+    #[arg(long)]
+    all: bool,
+    /// Write the costs of the BPF programs as the new budget, and do not test the product.
+    #[arg(long)]
+    record: bool,
+    /// List the skipped kernels in this file.
+    #[arg(long)]
+    skipped: PathBuf,
 }
 
 struct Outcome {
@@ -54,20 +64,15 @@ struct Outcome {
     result: Result<()>,
 }
 
-/// Runs the test executable on the kernels, and prints the cost of each program on each kernel. Also tests the product if
-/// `redirector` is given. `record` writes the greatest costs as the new budget. Returns why kernels were skipped.
-///
-/// # Errors
-/// The virtual machines cannot be prepared, a test fails on any kernel, or the budget cannot
-/// be written.
-pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, record: bool) -> Result<Vec<String>> {
-    let arch = Arch::of(executable)?;
-    let (kernels, skipped) = kernels(matrix, arch)?;
+/// Runs the test executable on the kernels, and prints the cost of each program on each kernel.
+pub(crate) fn command(args: &Args) -> Result<()> {
+    let arch = Arch::of(&args.test)?;
+    let (kernels, skipped) = kernels(args, arch)?;
     let folder = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let initramfs = initramfs(folder.path(), executable, redirector, &kernels, &settings(matrix, record))?;
+    let initramfs = initramfs(args, arch, &kernels, folder.path())?;
     let mut outcomes = Vec::new();
     if arch == Arch::HOST {
-        outcomes.push(run_on_host(executable, record)?);
+        outcomes.push(run_on_host(&args.test, args.record)?);
     }
     for some in kernels.chunks(step::cpus()) {
         outcomes.append(&mut step::in_parallel(some, |kernel| run_on(arch, kernel, &initramfs)));
@@ -78,14 +83,14 @@ pub fn check(matrix: Matrix, executable: &Path, redirector: Option<&Path>, recor
         .filter_map(|outcome| Some(format!("{}: {:#}", outcome.kernel, outcome.result.as_ref().err()?)))
         .collect();
     ensure!(failures.is_empty(), "{}", failures.join("; "));
-    if record {
+    if args.record {
         budget::record(&greatest(&outcomes))?;
     }
-    Ok(skipped)
+    Ok(fs::write(&args.skipped, skipped.join("\n"))?)
 }
 
 /// Returns the kernels to boot, and why others are unavailable. Fails without the oldest.
-fn kernels(matrix: Matrix, arch: Arch) -> Result<(Vec<Kernel>, Vec<String>)> {
+fn kernels(args: &Args, arch: Arch) -> Result<(Vec<Kernel>, Vec<String>)> {
     if let Some(image) = env::var_os(KERNEL_ENV).filter(|_| arch == Arch::HOST) {
         return Ok((vec![Kernel::at(PathBuf::from(image))], Vec::new()));
     }
@@ -94,10 +99,7 @@ fn kernels(matrix: Matrix, arch: Arch) -> Result<(Vec<Kernel>, Vec<String>)> {
     let oldest = archive.newest(OLDEST, &flavour);
     let mut kernels = vec![oldest.with_context(|| format!("set {KERNEL_ENV}=IMAGE to use your own kernel"))?];
     let mut skipped = Vec::new();
-    let newer = match matrix {
-        Matrix::All => &NEWER[..],
-        Matrix::OldestAndNewest => &NEWER[NEWER.len() - 1..],
-    };
+    let newer = if args.all { &NEWER[..] } else { &NEWER[NEWER.len() - 1..] };
     for series in newer {
         match archive.newest(series, &flavour) {
             Ok(kernel) => kernels.push(kernel),
@@ -107,38 +109,26 @@ fn kernels(matrix: Matrix, arch: Arch) -> Result<(Vec<Kernel>, Vec<String>)> {
     Ok((kernels, skipped))
 }
 
-/// Returns the lines before [`WORK`].
-fn settings(matrix: Matrix, record: bool) -> String {
-    let record_line = if record { format!("export {}=1\n", budget::RECORD_ENV) } else { String::new() };
-    match matrix {
-        Matrix::All => record_line,
-        Matrix::OldestAndNewest => record_line + "skipped='--skip long::'\n",
-    }
-}
-
 /// Builds one userspace for all kernels.
-fn initramfs(
-    folder: &Path,
-    executable: &Path,
-    redirector: Option<&Path>,
-    kernels: &[Kernel],
-    settings: &str,
-) -> Result<PathBuf> {
-    let userspace = match Arch::of(executable)? {
+fn initramfs(args: &Args, arch: Arch, kernels: &[Kernel], folder: &Path) -> Result<PathBuf> {
+    let userspace = match arch {
         Arch::HOST => Userspace::of_host(),
         foreign => Archive::open(foreign)?.userspace()?,
     };
     let initramfs = Initramfs::new(folder.join("root"), userspace)?;
-    initramfs.program(executable, "test-kernel")?;
-    if let Some(redirector) = redirector {
-        initramfs.program(redirector, "redirector")?;
+    initramfs.program(&args.test, "test-kernel")?;
+    if !args.record {
+        initramfs.program(&testbed::binary()?, "redirector")?;
         ["ip", "nsenter"].into_iter().try_for_each(|program| initramfs.installed(program))?;
         for kernel in kernels {
             initramfs.modules(kernel, &["8021q", "bonding", "bridge", "fou", "ip6_tunnel", "ipip", "tun", "veth"])?;
         }
     }
+
+    let record = if args.record { format!("export {}=1\n", budget::RECORD_ENV) } else { String::new() };
+    let skipped = if args.all { "" } else { "skipped='--skip long::'\n" };
     let archive = folder.join("initramfs");
-    initramfs.pack(&[settings, WORK].concat(), &archive)?;
+    initramfs.pack(&[record.as_str(), skipped, WORK].concat(), &archive)?;
     Ok(archive)
 }
 

@@ -185,12 +185,9 @@ fn name_of(value: impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-/// Installs missing tools, runs the measurements, and shows their results.
-///
-/// # Errors
-/// The installation, the build or a measurement fails, a file cannot be read or written, or a result is worse than in
+/// Installs missing tools, runs the measurements, and shows their results. Fails if a result is worse than in
 /// the file of `--compare`.
-pub fn command(args: Args) -> Result<()> {
+pub(crate) fn command(args: Args) -> Result<()> {
     // A wrong file must not cost a whole run.
     let earlier = args.compare.as_deref().map(Results::read).transpose()?;
     if args.publish {

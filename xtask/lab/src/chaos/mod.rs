@@ -74,10 +74,7 @@ pub struct Args {
 }
 
 /// Runs rounds, and prints each failure with the command that replays it.
-///
-/// # Errors
-/// An episode fails, or the lab does not start.
-pub fn command(args: &Args) -> Result<()> {
+pub(crate) fn command(args: &Args) -> Result<()> {
     let started = Instant::now();
     let layout = Layout::from_str(&args.site, false).ok();
     let mut failures = Vec::new();

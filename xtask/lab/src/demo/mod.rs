@@ -65,10 +65,7 @@ enum Other {
 }
 
 /// Runs the demo.
-///
-/// # Errors
-/// The lab cannot be built or taken down, a step or a check fails, or the JSON file cannot be written.
-pub fn command(args: Args) -> Result<()> {
+pub(crate) fn command(args: Args) -> Result<()> {
     let started = Instant::now();
     match args.other {
         Some(Other::Standby) => return run_step("two call servers and a witness in network namespaces", standby::run),

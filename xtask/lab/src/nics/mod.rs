@@ -4,10 +4,10 @@
 mod checks;
 mod testbed;
 
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
+use std::{env, fs};
 
 use anyhow::{Context as _, Result, ensure};
 use checks::{Outcome, check_mode};
@@ -16,6 +16,7 @@ use xtask::arch::Arch;
 use xtask::step;
 
 use crate::kernel::KERNEL_ENV;
+use crate::testbed::binary;
 use crate::vm::{Archive, Kernel, QEMU};
 
 /// Kernel of the machines. Debian's kernels for virtual machines lack most drivers.
@@ -81,11 +82,9 @@ impl Mode {
     }
 }
 
-/// Runs the product with all NICs in both modes, and prints a table. Returns why NICs were skipped.
-///
-/// # Errors
-/// This host is not x86-64, no kernel can be fetched, or a test fails.
-pub fn check(product: &Path) -> Result<Vec<String>> {
+/// Runs the product with all NICs in both modes, and prints a table. Lists the skipped NICs in a file.
+pub(crate) fn command(skipped_file: &Path) -> Result<()> {
+    let product = binary()?;
     ensure!(env::consts::ARCH == "x86_64", "the emulated NICs are for x86_64");
     let archive = Archive::open(Arch::Amd64)?;
     let kernel = match env::var_os(KERNEL_ENV) {
@@ -103,14 +102,14 @@ pub fn check(product: &Path) -> Result<Vec<String>> {
     }
     let mut outcomes = Vec::new();
     for some in machines.chunks(step::cpus()) {
-        let by_machine: Vec<_> = step::in_parallel(some, |(qemu, nics)| check_machine(qemu, &kernel, product, nics));
+        let by_machine: Vec<_> = step::in_parallel(some, |(qemu, nics)| check_machine(qemu, &kernel, &product, nics));
         outcomes.extend(by_machine.into_iter().flatten());
     }
     println!("\nNICs on Linux {}", kernel.release);
     outcomes.iter().for_each(|outcome| println!("{outcome}"));
     let failed: Vec<String> = outcomes.iter().filter_map(Outcome::failure).collect();
     ensure!(failed.is_empty(), "{}", failed.join("; "));
-    Ok(skipped)
+    Ok(fs::write(skipped_file, skipped.join("\n"))?)
 }
 
 /// Tests the modes one after the other in one machine. Stops after a failure, which may leave anything behind.

@@ -85,10 +85,7 @@ struct Up {
 }
 
 /// Runs `cargo xtask lab`.
-///
-/// # Errors
-/// This process cannot become root, or the action fails, for example since the lab is not up.
-pub fn command(args: Args) -> Result<()> {
+pub(crate) fn command(args: Args) -> Result<()> {
     user::become_root("use network namespaces and BPF programs")?;
     let name = &args.name;
     match args.action {

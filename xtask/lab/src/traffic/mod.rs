@@ -44,10 +44,7 @@ pub struct ServeArgs {
 }
 
 /// Runs a backend's server until it is killed.
-///
-/// # Errors
-/// A socket cannot be opened, for example since its port is in use.
-pub fn serve(args: ServeArgs) -> Result<()> {
+pub(crate) fn serve(args: ServeArgs) -> Result<()> {
     let _server = Server::start(&args.name)?;
     loop {
         thread::park();

@@ -49,7 +49,7 @@ const CACHE: &str = "/var/cache/redirector/kernels";
 const EMULATOR: &str = "qemu-system-x86/bookworm-backports";
 
 /// Debian's package archive, and a cache of kernels.
-pub struct Archive {
+pub(crate) struct Archive {
     arch: Arch,
     folder: PathBuf,
     /// Names of all kernel packages in the archive.
@@ -60,10 +60,7 @@ pub struct Archive {
 
 impl Archive {
     /// Updates the package lists. If that fails, uses the cached lists and kernels.
-    ///
-    /// # Errors
-    /// The cache directory cannot be created, locked or written.
-    pub fn open(arch: Arch) -> Result<Self> {
+    pub(crate) fn open(arch: Arch) -> Result<Self> {
         let folder = Path::new(CACHE).join(arch.debian_name());
         let lists = folder.join("lists/partial");
         fs::create_dir_all(&lists).with_context(|| format!("create {}", lists.display()))?;
@@ -91,10 +88,7 @@ impl Archive {
 
     /// Returns the newest kernel of these series, such as `6.12`, that has modules. The flavour is the end of its release,
     /// such as `cloud-amd64`.
-    ///
-    /// # Errors
-    /// Neither the archive nor the cache has such a kernel, or it cannot be downloaded and unpacked.
-    pub fn newest(&self, series: &[&str], flavour: &str) -> Result<Kernel> {
+    pub(crate) fn newest(&self, series: &[&str], flavour: &str) -> Result<Kernel> {
         let offered = self.packages.iter().filter_map(|package| package.splitn(3, '-').nth(2));
         let offered = offered.filter(|release| self.packages_of(release).is_some()).map(str::to_owned);
         let fetched =
@@ -119,10 +113,7 @@ impl Archive {
     }
 
     /// Returns an emulator that runs on Debian 12, whose own lacks some devices. It uses the installed one's firmware.
-    ///
-    /// # Errors
-    /// Its package cannot be downloaded or unpacked.
-    pub fn emulator(&self) -> Result<PathBuf> {
+    pub(crate) fn emulator(&self) -> Result<PathBuf> {
         let root = self.folder.join("qemu");
         if !root.exists() {
             self.unpack(&[EMULATOR.to_owned()], &root, |_| Ok(()))?;
@@ -131,10 +122,7 @@ impl Archive {
     }
 
     /// Returns programs for an architecture that is not this machine's.
-    ///
-    /// # Errors
-    /// Their packages cannot be downloaded or unpacked.
-    pub fn userspace(&self) -> Result<Userspace> {
+    pub(crate) fn userspace(&self) -> Result<Userspace> {
         let root = self.folder.join("userspace");
         if !root.exists() {
             let mut install = self.apt("apt-get");

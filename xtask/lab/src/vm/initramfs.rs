@@ -32,14 +32,14 @@ busybox poweroff -f
 "#;
 
 /// A tree of installed programs and their libraries.
-pub struct Userspace {
-    pub arch: Arch,
-    pub root: PathBuf,
+pub(crate) struct Userspace {
+    pub(crate) arch: Arch,
+    pub(crate) root: PathBuf,
 }
 
 impl Userspace {
     /// Returns that of this machine.
-    pub fn of_host() -> Self {
+    pub(crate) fn of_host() -> Self {
         Self { arch: Arch::HOST, root: "/".into() }
     }
 
@@ -51,17 +51,14 @@ impl Userspace {
 }
 
 /// An initramfs under construction.
-pub struct Initramfs {
+pub(crate) struct Initramfs {
     root: PathBuf,
     userspace: Userspace,
 }
 
 impl Initramfs {
     /// Creates one with only busybox in the directory `root`, whose contents are deleted.
-    ///
-    /// # Errors
-    /// The directory cannot be replaced or filled, or busybox is not installed.
-    pub fn new(root: PathBuf, userspace: Userspace) -> Result<Self> {
+    pub(crate) fn new(root: PathBuf, userspace: Userspace) -> Result<Self> {
         if root.exists() {
             fs::remove_dir_all(&root).with_context(|| format!("remove {}", root.display()))?;
         }
@@ -76,28 +73,19 @@ impl Initramfs {
     }
 
     /// Adds a program as `/bin/NAME`, with its shared libraries.
-    ///
-    /// # Errors
-    /// `strip` fails, or the libraries cannot be listed or copied.
-    pub fn program(&self, path: &Path, name: &str) -> Result<()> {
+    pub(crate) fn program(&self, path: &Path, name: &str) -> Result<()> {
         let Userspace { arch, root } = &self.userspace;
         arch.strip(path, &self.root.join("bin").join(name))?;
         arch.libraries(path, root)?.iter().try_for_each(|library| self.copy(&root.join(library), library))
     }
 
     /// Adds a program of its userspace.
-    ///
-    /// # Errors
-    /// The program is not installed, or [`Self::program`] fails.
-    pub fn installed(&self, name: &str) -> Result<()> {
+    pub(crate) fn installed(&self, name: &str) -> Result<()> {
         self.program(&self.userspace.find(name)?, name)
     }
 
     /// Adds kernel modules and their dependencies, to load at boot.
-    ///
-    /// # Errors
-    /// The files of the modules cannot be found or copied.
-    pub fn modules(&self, kernel: &Kernel, modules: &[&str]) -> Result<()> {
+    pub(crate) fn modules(&self, kernel: &Kernel, modules: &[&str]) -> Result<()> {
         let Some(from) = &kernel.modules else { return Ok(()) };
         let files = kernel.files_of(modules)?;
         let folder = Path::new("/lib/modules").join(&kernel.release);
@@ -114,10 +102,7 @@ impl Initramfs {
     }
 
     /// Writes the initramfs to `archive`. `work` is the shell script to run.
-    ///
-    /// # Errors
-    /// The script or the archive cannot be written, or `cpio` fails.
-    pub fn pack(&self, work: &str, archive: &Path) -> Result<()> {
+    pub(crate) fn pack(&self, work: &str, archive: &Path) -> Result<()> {
         self.script("work", work)?;
         let file = File::create(archive).with_context(|| format!("create {}", archive.display()))?;
         step::run(

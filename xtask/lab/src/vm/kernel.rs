@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 #[derive(Debug)]
-pub struct Kernel {
+pub(crate) struct Kernel {
     /// Its release, as `uname -r` prints it. Derived from the image's path.
-    pub release: String,
-    pub image: PathBuf,
+    pub(crate) release: String,
+    pub(crate) image: PathBuf,
     /// Directory of its modules. `None` if not found: then only built-in drivers work.
-    pub modules: Option<PathBuf>,
+    pub(crate) modules: Option<PathBuf>,
 }
 
 impl Kernel {
     /// Returns the kernel of an image, with its modules if the paths are those of a distribution:
     /// `boot/vmlinuz-RELEASE` with `lib/modules/RELEASE` beside `boot`, or `lib/modules/RELEASE/vmlinuz`.
-    pub fn at(image: PathBuf) -> Self {
+    pub(crate) fn at(image: PathBuf) -> Self {
         let name = image.file_name().and_then(OsStr::to_str).unwrap_or_default();
         let folder = image.parent().unwrap_or(Path::new("."));
         let (release, candidates) = match name.strip_prefix("vmlinuz-") {

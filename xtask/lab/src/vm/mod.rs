@@ -12,31 +12,31 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-pub use debian::Archive;
-pub use initramfs::{Initramfs, Userspace};
-pub use kernel::Kernel;
-pub use shell::{SERVE, Shell};
+pub(crate) use debian::Archive;
+pub(crate) use initramfs::{Initramfs, Userspace};
+pub(crate) use kernel::Kernel;
+pub(crate) use shell::{SERVE, Shell};
 use xtask::arch::Arch;
 use xtask::step;
 
 /// A virtual machine with one emulated CPU, since hardware virtualisation is not available everywhere.
-pub struct Machine<'a> {
-    pub arch: Arch,
-    pub kernel: &'a Kernel,
+pub(crate) struct Machine<'a> {
+    pub(crate) arch: Arch,
+    pub(crate) kernel: &'a Kernel,
     /// Archive from [`Initramfs::pack`].
-    pub initramfs: &'a Path,
+    pub(crate) initramfs: &'a Path,
     /// More arguments for the emulator, such as devices.
-    pub devices: &'a [String],
+    pub(crate) devices: &'a [String],
 }
 
 /// Name of the emulator of amd64 in distributions.
-pub const QEMU: &str = "qemu-system-x86_64";
+pub(crate) const QEMU: &str = "qemu-system-x86_64";
 
 const BASE: &str = "-accel tcg -smp 1 -m 1G -no-reboot -nodefaults -display none -serial stdio";
 
 impl Machine<'_> {
     /// Returns the emulator's arguments. The machine's console is its standard output.
-    pub fn args(&self) -> impl Iterator<Item = &OsStr> {
+    pub(crate) fn args(&self) -> impl Iterator<Item = &OsStr> {
         let board = match self.arch {
             Arch::Amd64 => ["-machine", "pc", "-cpu", "max", "-append", "console=ttyS0 quiet panic=-1"],
             // The CPU of common servers. `max` would spend most of its time on pointer authentication.
@@ -48,11 +48,9 @@ impl Machine<'_> {
         BASE.split(' ').chain(board).map(OsStr::new).chain(image).chain(initramfs).chain(devices)
     }
 
-    /// Boots the machine, calls `show` with every line of its console, and waits for the halt.
-    ///
-    /// # Errors
-    /// qemu cannot be started, the script fails or does not finish, or the machine does not halt in time.
-    pub fn run(&self, timeout: Duration, mut show: impl FnMut(&str)) -> Result<()> {
+    /// Boots the machine, calls `show` with every line of its console, and waits for the halt. Fails unless its script
+    /// has succeeded in time.
+    pub(crate) fn run(&self, timeout: Duration, mut show: impl FnMut(&str)) -> Result<()> {
         let program = format!("qemu-system-{}", self.arch.linux_name());
         let mut qemu = step::with_timeout(timeout, &program);
         qemu.args(self.args()).stdin(Stdio::null()).stdout(Stdio::piped());

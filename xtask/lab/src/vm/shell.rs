@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 
 /// End of a machine's script that executes the commands of a [`Shell`]. Functions of the script can be called.
-pub const SERVE: &str = r#"
+pub(crate) const SERVE: &str = r#"
 {
     busybox stty raw -echo
     status=0
@@ -28,21 +28,18 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
 /// A connection to a machine that runs [`SERVE`].
-pub struct Shell {
+pub(crate) struct Shell {
     port: BufReader<UnixStream>,
 }
 
 impl Shell {
     /// Returns the emulator's arguments for the serial port. The machine boots when [`Shell::connect`] has connected.
-    pub fn device(socket: &Path) -> [String; 2] {
+    pub(crate) fn device(socket: &Path) -> [String; 2] {
         ["-serial".to_owned(), format!("unix:{},server=on,wait=on", socket.display())]
     }
 
     /// Connects, and waits until the machine has booted. `timeout` is the time limit for that, and for each command.
-    ///
-    /// # Errors
-    /// The emulator does not listen on the socket, or the machine does not boot in time.
-    pub fn connect(socket: &Path, timeout: Duration) -> Result<Self> {
+    pub(crate) fn connect(socket: &Path, timeout: Duration) -> Result<Self> {
         let deadline = Instant::now() + START_TIMEOUT;
         let port = loop {
             match UnixStream::connect(socket) {
@@ -57,12 +54,9 @@ impl Shell {
         Ok(shell)
     }
 
-    /// Runs a command and returns its output, with that to standard error.
-    ///
-    /// # Errors
-    /// The command has several lines, does not finish in time, or exits with a status other than 0. In the last case,
-    /// the error contains the output.
-    pub fn run(&mut self, command: &str) -> Result<String> {
+    /// Runs a command and returns its output, with that to standard error. If its exit status is not 0, the error
+    /// contains the output.
+    pub(crate) fn run(&mut self, command: &str) -> Result<String> {
         ensure!(!command.contains('\n'), "a command is a single line");
         let sent = self.port.get_mut().write_all(format!("{command}\n").as_bytes());
         let reply = sent.map_err(Into::into).and_then(|()| self.read_reply());
