@@ -45,11 +45,8 @@ fn parse(text: &str) -> Result<Costs> {
 }
 
 /// Writes these costs as the new budget, plus an eighth for verified instructions, since untested kernels count
-/// differently.
-///
-/// # Errors
-/// A cost is above the cap on verified instructions, or `xtask/budget.toml` cannot be written.
-pub fn record(costs: &Costs) -> Result<()> {
+/// differently. Fails for a cost above the cap.
+pub(crate) fn record(costs: &Costs) -> Result<()> {
     let text = toml::to_string(&budget_for(costs)?).context("write the budget as TOML")?;
     let path = step::workspace().join("xtask/budget.toml");
     let text =
@@ -94,7 +91,7 @@ impl Cost {
     }
 
     /// Parses a line of [`Cost::line`]. Returns `None` for any other line.
-    pub fn from_line(line: &str) -> Option<(String, Self)> {
+    pub(crate) fn from_line(line: &str) -> Option<(String, Self)> {
         let (head, tail) = line.split_once(" bytes of stack, ")?;
         let (program, stack) = head.rsplit_once(": ")?;
         // The test's own name may come before it on the same line.

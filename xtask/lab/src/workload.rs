@@ -62,10 +62,7 @@ impl Workload {
     }
 
     /// Starts the workload that measures a failover: long connections to `web`, and a stream. Waits until it is stable.
-    ///
-    /// # Errors
-    /// The connections or the stream cannot be started, or the stream does not get steady replies in time.
-    pub fn for_failover(lab: &Lab, stream: &Stream, web: &[SocketAddr], connections: usize) -> Result<Self> {
+    pub(crate) fn for_failover(lab: &Lab, stream: &Stream, web: &[SocketAddr], connections: usize) -> Result<Self> {
         let mut workload = Self::new(lab);
         workload.open_long(web, connections, LINE_INTERVAL, REPLY_TIMEOUT)?;
         workload.start_stream(stream)?;
@@ -133,7 +130,7 @@ impl Workload {
     }
 
     /// Returns the time since the start of the stream. Zero without a stream.
-    pub fn streaming_for(&self) -> Duration {
+    pub(crate) fn streaming_for(&self) -> Duration {
         self.stream.as_ref().map_or(Duration::ZERO, Streaming::elapsed)
     }
 
@@ -158,7 +155,7 @@ impl Workload {
     }
 
     /// Sends a request on every third idle connection.
-    pub fn wake_some_idle(&mut self) {
+    pub(crate) fn wake_some_idle(&mut self) {
         self.idle.iter_mut().step_by(3).for_each(IdleClient::wake);
     }
 
@@ -181,10 +178,7 @@ impl Workload {
     }
 
     /// Continues the stream after a fault until replies come again, within limits. Then ends it, and returns its results.
-    ///
-    /// # Errors
-    /// No stream runs, or its results cannot be collected.
-    pub fn measure_outage(&mut self) -> Result<StreamReport> {
+    pub(crate) fn measure_outage(&mut self) -> Result<StreamReport> {
         let started = Instant::now();
         while started.elapsed() < OBSERVATION_MIN
             || (self.reply_age() > STABLE_REPLY_AGE && started.elapsed() < OBSERVATION_MAX)
@@ -195,10 +189,7 @@ impl Workload {
     }
 
     /// As [`Workload::finish`], after a second in which late effects of a recovery can show.
-    ///
-    /// # Errors
-    /// No stream runs, or its results cannot be collected.
-    pub fn measure_recovery(self) -> Result<(StreamReport, LongReport)> {
+    pub(crate) fn measure_recovery(self) -> Result<(StreamReport, LongReport)> {
         thread::sleep(OBSERVATION_MIN);
         self.finish()
     }
@@ -212,7 +203,7 @@ impl Workload {
     }
 
     /// Ends all traffic, and returns the results of the long connections. Each waits for its last reply first.
-    pub fn finish_long(self) -> LongReport {
+    pub(crate) fn finish_long(self) -> LongReport {
         self.long.finish()
     }
 

@@ -52,10 +52,7 @@ impl Lab {
     }
 
     /// Undoes [`Lab::join_bridge`].
-    ///
-    /// # Errors
-    /// The lab has no such node, or `ip` fails.
-    pub fn leave_bridge(&self, node: &str) -> Result<()> {
+    pub(crate) fn leave_bridge(&self, node: &str) -> Result<()> {
         let role = self.node(node)?;
         let topology = Topology { between: false, ..self.topology.clone() };
         self.role(role).ip(&[vec!["link delete br0".to_owned()], network::host_end(&topology, role)].concat())
@@ -111,10 +108,7 @@ impl Lab {
     }
 
     /// Lets a host announce an address at a MAC address that no host has. So packets for it are lost, and get no reset.
-    ///
-    /// # Errors
-    /// The host cannot send the frames on its `eth0`.
-    pub fn announce_from(&self, host: Role, address: IpAddr) -> Result<()> {
+    pub(crate) fn announce_from(&self, host: Role, address: IpAddr) -> Result<()> {
         let mut frames = announcement(address, [0x02, 0, 0, 0x77, 0x99, 0x98], false);
         self.role(host).run(|| {
             let sent = PacketSocket::open(interface::index("eth0")?)?.send(&mut frames);

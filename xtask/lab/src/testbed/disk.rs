@@ -36,10 +36,7 @@ impl Lab {
     }
 
     /// As [`Lab::give_disk`], with a size. Only the blocks that were written take memory.
-    ///
-    /// # Errors
-    /// The node is unknown or already has its own disk, or the image cannot be created, formatted or mounted.
-    pub fn give_disk_of(&self, node: &str, bytes: u64) -> Result<()> {
+    pub(crate) fn give_disk_of(&self, node: &str, bytes: u64) -> Result<()> {
         let directory = self.data(node)?;
         ensure!(!is_mounted(&directory)?, "{node} already has its own disk");
         fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;

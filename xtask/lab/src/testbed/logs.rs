@@ -18,10 +18,7 @@ const HOST_FILES: [&str; 3] = ["config.toml", "data/events.log", "data/events.ol
 
 impl Lab {
     /// Copies the output of all processes, also of those that have ended, and each agent's configuration and event log.
-    ///
-    /// # Errors
-    /// The target directory cannot be created, or the lab's files cannot be listed or copied.
-    pub fn save_logs(&self, target: &Path) -> Result<()> {
+    pub(crate) fn save_logs(&self, target: &Path) -> Result<()> {
         save(&self.directory, target)
     }
 }

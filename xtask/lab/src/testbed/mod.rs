@@ -70,7 +70,7 @@ pub use host::Host;
 pub use json::Json;
 pub use listener::{HttpReply, LISTENER};
 pub use logs::TEST_LOGS_ENV;
-pub use network::mount_bpffs;
+pub(crate) use network::mount_bpffs;
 pub use operator::retry;
 pub use partition::Cut;
 pub use process::Process;
@@ -231,10 +231,7 @@ impl Lab {
 
     /// As [`Lab::serve`], but the UDP echo runs at real-time priority, so that measurements do not include delays of
     /// the servers.
-    ///
-    /// # Errors
-    /// A backend's network namespace cannot be entered, or its server cannot bind a port.
-    pub fn serve_realtime(&mut self) -> Result<()> {
+    pub(crate) fn serve_realtime(&mut self) -> Result<()> {
         for name in self.backends() {
             let server = self.host(&name)?.run(|| Server::start_with(&name, true))??;
             self.servers.insert(name, server);

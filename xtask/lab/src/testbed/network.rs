@@ -248,10 +248,7 @@ fn mtu(topology: &Topology, role: Role) -> u16 {
 }
 
 /// Mounts the BPF file system for pins, unless it is mounted.
-///
-/// # Errors
-/// The list of mounts cannot be read, or `mount` fails.
-pub fn mount_bpffs() -> Result<()> {
+pub(crate) fn mount_bpffs() -> Result<()> {
     if bpf_mounts().context("cannot read /proc/mounts")?.iter().any(|point| point == "/sys/fs/bpf") {
         return Ok(());
     }

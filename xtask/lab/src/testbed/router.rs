@@ -26,10 +26,7 @@ impl Lab {
     }
 
     /// Moves the client to a subnet of its own. The host `bridge` becomes the default router of all hosts.
-    ///
-    /// # Errors
-    /// The lab is routed, or `ip` fails.
-    pub fn move_client_behind_router(&self) -> Result<()> {
+    pub(crate) fn move_client_behind_router(&self) -> Result<()> {
         ensure!(self.topology.fabric == Fabric::Switched, "the client of a routed lab is behind a router already");
         self.add_default_router()?;
         let far = Role::Fabric.addresses_behind_router();

@@ -142,19 +142,13 @@ impl Lab {
     }
 
     /// Returns the owner of a UDP flow, according to node `by`. `None` if the service is stateless.
-    ///
-    /// # Errors
-    /// `redirector why` fails on the node, or its output cannot be parsed.
-    pub fn owner(&self, by: &str, source: SocketAddr, target: SocketAddr) -> Result<Option<String>> {
+    pub(crate) fn owner(&self, by: &str, source: SocketAddr, target: SocketAddr) -> Result<Option<String>> {
         let Why { owner } = self.ask(by, &["why", "udp", &source.to_string(), &target.to_string()])?;
         Ok(owner)
     }
 
     /// Returns the first of these sources whose UDP flow to `target` belongs to `owner`.
-    ///
-    /// # Errors
-    /// The node cannot be queried, or owns none of the flows.
-    pub fn source_of(
+    pub(crate) fn source_of(
         &self,
         owner: &str,
         sources: impl IntoIterator<Item = SocketAddr>,

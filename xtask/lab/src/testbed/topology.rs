@@ -123,10 +123,7 @@ impl Topology {
     }
 
     /// Checks that the lab can be built and taken down.
-    ///
-    /// # Errors
-    /// The name is invalid, there are too many hosts, the MTU is out of range, or a routed lab has fabrics A and B.
-    pub fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         check_name(&self.name)?;
         ensure!(self.nodes <= HOSTS_MAX, "{} nodes: a lab has at most {HOSTS_MAX}", self.nodes);
         ensure!(self.backends <= HOSTS_MAX, "{} backends: a lab has at most {HOSTS_MAX}", self.backends);

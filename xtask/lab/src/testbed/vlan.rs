@@ -16,10 +16,7 @@ const RETURN_PASS: [u64; 2] = always(XDP_PASS);
 impl Lab {
     /// Puts a host's link to the shared segment into a VLAN, as the access port of a switch does: the host's frames are
     /// tagged on the segment only. The host must have no XDP program.
-    ///
-    /// # Errors
-    /// The lab has no such host, or the XDP programs that add and remove the tag cannot be loaded or attached.
-    pub fn join_vlan(&self, host: &str, vlan: u16) -> Result<()> {
+    pub(crate) fn join_vlan(&self, host: &str, vlan: u16) -> Result<()> {
         let tagging = Stub::load(&tagging(vlan))?;
         let untagging = Stub::load(&untagging())?;
         self.role(Role::Fabric).run(|| tagging.attach(host))??;
