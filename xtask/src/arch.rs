@@ -63,10 +63,7 @@ impl Arch {
     }
 
     /// Returns `cargo build` for this architecture.
-    ///
-    /// # Errors
-    /// It is a cross build, and the BPF toolchain is missing.
-    pub fn cargo_build(self) -> Result<Command> {
+    pub(crate) fn cargo_build(self) -> Result<Command> {
         if self == Self::HOST {
             let mut cargo = step::cargo();
             cargo.arg("build");

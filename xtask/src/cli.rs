@@ -1,5 +1,6 @@
 //! The command line. It is in the library, so that a test can check the guides against it.
 
+use anyhow::Result;
 use clap::Parser;
 
 use crate::{launch, package, refresh, setup, sim, test};
@@ -34,4 +35,24 @@ pub enum Command {
     Sweep(launch::Args),
     /// Measure the cost of a packet, the rate beside other balancers, and the gap of a failover.
     Bench(launch::Args),
+}
+
+impl Command {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// This process cannot become root, or an installation, the build or a step of the command fails.
+    pub fn run(self) -> Result<()> {
+        match self {
+            Self::Setup { purpose } => setup::command(purpose),
+            Self::BuildEbpf(args) => refresh::command(&args),
+            Self::Package(args) => package::command(&args),
+            Self::Test(args) => test::command(&args),
+            Self::Sim(args) => sim::command(&args),
+            Self::Demo(args) => launch::demo(&args),
+            Self::Lab(args) => launch::lab(&args),
+            Self::Chaos(args) | Self::Sweep(args) => launch::chaos(&args),
+            Self::Bench(args) => launch::bench(&args),
+        }
+    }
 }

@@ -31,10 +31,7 @@ impl Args {
 }
 
 /// Runs `cargo xtask demo`.
-///
-/// # Errors
-/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
-pub fn demo(args: &Args) -> Result<()> {
+pub(crate) fn demo(args: &Args) -> Result<()> {
     if args.asks_for_help() {
         return without_product();
     }
@@ -58,10 +55,7 @@ pub fn demo(args: &Args) -> Result<()> {
 }
 
 /// Runs `cargo xtask lab`. Only `up` builds the product, so that its binary does not change under a running lab.
-///
-/// # Errors
-/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
-pub fn lab(args: &Args) -> Result<()> {
+pub(crate) fn lab(args: &Args) -> Result<()> {
     let is_up = args.has("up") && !args.has("exec");
     if !is_up || args.asks_for_help() {
         return without_product();
@@ -70,10 +64,7 @@ pub fn lab(args: &Args) -> Result<()> {
 }
 
 /// Runs `cargo xtask chaos`.
-///
-/// # Errors
-/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
-pub fn chaos(args: &Args) -> Result<()> {
+pub(crate) fn chaos(args: &Args) -> Result<()> {
     if args.asks_for_help() {
         return without_product();
     }
@@ -82,10 +73,7 @@ pub fn chaos(args: &Args) -> Result<()> {
 }
 
 /// Runs `cargo xtask bench`. Measurements that need other programs install them.
-///
-/// # Errors
-/// This process cannot become root, an installation or the build fails, or the lab's program cannot be run.
-pub fn bench(args: &Args) -> Result<()> {
+pub(crate) fn bench(args: &Args) -> Result<()> {
     if args.asks_for_help() || args.has("--from") {
         return without_product();
     }

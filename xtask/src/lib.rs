@@ -1,7 +1,7 @@
 //! Development commands: set-up, builds, tests and packages.
 //!
 //! Every command waits for this crate to compile, so it has few dependencies, and none on the product. All that runs a
-//! cluster is in the crate `lab`, which [`launch`] builds together with the product.
+//! cluster is in the crate `lab`, which `launch` builds together with the product.
 #![forbid(unsafe_code)]
 
 pub mod arch;
@@ -9,12 +9,12 @@ pub mod build;
 pub mod cli;
 pub mod controller;
 pub mod ebpf;
-pub mod launch;
+mod launch;
 pub mod package;
 pub mod prebuilt;
-pub mod refresh;
+mod refresh;
 pub mod setup;
-pub mod sim;
+mod sim;
 pub mod step;
-pub mod test;
+mod test;
 pub mod user;

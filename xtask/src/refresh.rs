@@ -22,10 +22,7 @@ pub struct Args {
 }
 
 /// Compiles the objects, and then replaces or checks the checked-in ones.
-///
-/// # Errors
-/// The toolchain cannot be installed, the build fails, a file cannot be written, or the check fails.
-pub fn command(args: &Args) -> Result<()> {
+pub(crate) fn command(args: &Args) -> Result<()> {
     setup::install_during(Purpose::Ebpf, || Ok(()))?;
     println!("compiling the BPF objects; the first time, this takes a few minutes");
     let objects = Objects::compile()?;

@@ -30,11 +30,8 @@ pub struct Args {
     kind: Option<String>,
 }
 
-/// Runs a site under virtual time and faults, once for each seed.
-///
-/// # Errors
-/// If a seed fails. The simulation prints the violated property and the command that replays the seed.
-pub fn command(args: &Args) -> Result<()> {
+/// Runs a site under virtual time and faults, once for each seed. A failed seed prints how to replay it.
+pub(crate) fn command(args: &Args) -> Result<()> {
     let built = setup::install_during(Purpose::Build, || Profile::Release.build(&[SIM]))?;
     let mut sim = seeds(built.program(SIM)?, args.first, args.seeds);
     if let Some(kind) = &args.kind {

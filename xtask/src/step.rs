@@ -99,14 +99,14 @@ pub fn exit_code(result: Result<()>) -> ExitCode {
 
 /// Results of the steps of a longer job.
 #[derive(Default)]
-pub struct Report {
+pub(crate) struct Report {
     lines: Vec<(String, Duration, Option<String>)>,
     notes: Vec<String>,
 }
 
 impl Report {
     /// Runs one step and prints its result. The job continues after a failure, which returns `None`.
-    pub fn step<T>(&mut self, name: &str, what: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
+    pub(crate) fn step<T>(&mut self, name: &str, what: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
         println!("\n[{name}] {what}");
         let start = Instant::now();
         let result = work();
@@ -120,15 +120,12 @@ impl Report {
         result.ok()
     }
 
-    pub fn note(&mut self, note: String) {
+    pub(crate) fn note(&mut self, note: String) {
         self.notes.push(note);
     }
 
-    /// Prints the summary.
-    ///
-    /// # Errors
-    /// Any step has failed.
-    pub fn finish(self) -> Result<()> {
+    /// Prints the summary. Fails if any step has failed.
+    pub(crate) fn finish(self) -> Result<()> {
         println!("\nsummary");
         for (name, elapsed, failure) in &self.lines {
             let verdict = failure.as_deref().map_or("ok", |failure| failure.lines().next().unwrap_or_default());

@@ -36,11 +36,7 @@ pub struct Args {
 }
 
 /// Builds all packages for which this machine has the tools, and prints their paths and sizes.
-///
-/// # Errors
-/// A tool for a cross build cannot be installed, the product or a package cannot be built, or the output cannot be
-/// written.
-pub fn command(args: &Args) -> Result<()> {
+pub(crate) fn command(args: &Args) -> Result<()> {
     // The tarball needs none of the tools for the other packages.
     if let Err(why) = setup::install_programs(Purpose::Package) {
         println!("setup: {why:#}");

@@ -41,7 +41,7 @@ pub fn command(purpose: Purpose) -> Result<()> {
 ///
 /// # Errors
 /// The installation or `build` fails. If both do, the error is that of the installation.
-pub fn install_during<T>(purpose: Purpose, build: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn install_during<T>(purpose: Purpose, build: impl FnOnce() -> Result<T>) -> Result<T> {
     let lacks_toolchain = needs_toolchain(purpose)? && Toolchain::find().is_err();
     // This process starts again under sudo, which must not happen during the build.
     if lacks_toolchain && is_installed("apt-get") {

@@ -117,10 +117,7 @@ impl Args {
 }
 
 /// Runs the steps that the arguments select. Continues after a failed step, and prints a summary.
-///
-/// # Errors
-/// This process cannot become root, the test runner cannot be set up, or any step fails.
-pub fn command(args: &Args) -> Result<()> {
+pub(crate) fn command(args: &Args) -> Result<()> {
     user::become_root(setup::WHY_ROOT)?;
     if let Some(package) = &args.package {
         return test_crate(args, package);
