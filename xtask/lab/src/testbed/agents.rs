@@ -346,7 +346,7 @@ pub(super) fn wait_for(
     process: &Process,
     all: &[Process],
     timeout: Duration,
-    missing: impl Fn() -> Result<Option<String>>,
+    mut missing: impl FnMut() -> Result<Option<String>>,
 ) -> Result<()> {
     let deadline = Instant::now() + timeout;
     loop {

@@ -115,7 +115,6 @@ pub struct Pool {
     #[serde(skip_serializing_if = "toml::Table::is_empty")]
     pub probe: toml::Table,
     /// Pool that serves while no backend is healthy.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<String>,
     /// Whether only one backend gets flows.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -1,6 +1,5 @@
 //! A lab for hot standby: two nodes and a witness, with one group behind one VIP.
 
-use std::cell::RefCell;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -202,16 +201,16 @@ impl GroupSite {
     }
 
     fn wait_for_all(&self, by: &str, after: u64, holds: impl Fn(&[Instance]) -> bool) -> Result<(u64, Vec<Instance>)> {
-        let found = RefCell::new(None);
+        let mut found = None;
         wait_for(&self.lab.process(&format!("{by}-agent"))?, &[], TIMEOUT, || {
             Ok(match self.group(by) {
                 Ok((token, instances)) if token > after && holds(&instances) => {
-                    found.replace(Some((token, instances)));
+                    found = Some((token, instances));
                     None
                 }
                 other => Some(format!("the group is not as expected after token {after}: {other:?}")),
             })
         })?;
-        found.into_inner().context("the group was not seen")
+        found.context("the group was not seen")
     }
 }

@@ -81,7 +81,6 @@ pub struct Topology {
     pub backends: u8,
     pub fabric: Fabric,
     /// Whether the fabrics A and B exist too. Only for a switched lab.
-    #[serde(default)]
     pub between: bool,
     /// MTU of the nodes' and backends' links. The default fits the client's 1,500 bytes and an encapsulation.
     pub mtu: u16,
