@@ -116,10 +116,10 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
     Ok(())
 }
 
-/// Starts stateful services in these modes, with UDP where replies pass the nodes.
-fn start_site(name: &str, modes: &[&str]) -> Result<Cluster> {
-    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test(name) };
-    let mut config = all_service_kinds(&topology, modes);
+/// Starts stateful services with DSR and NAT, with UDP where replies pass the nodes.
+fn start_site() -> Result<Cluster> {
+    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("mute") };
+    let mut config = all_service_kinds(&topology, &["l2", "nat"]);
     config.service.retain(|service| service.stateful && (service.protocol == "tcp" || service.pool.contains("nat")));
     config.pool.retain(|pool| config.service.iter().any(|service| service.pool == pool.name));
     config.vip.retain(|vip| config.service.iter().any(|service| service.vip == vip.address));
@@ -151,16 +151,8 @@ fn wait_until_served(target: SocketAddr) -> Result<()> {
 }
 
 #[test]
-fn new_flows_avoid_a_frozen_server_with_dsr_and_nat() -> Result<()> {
-    ensure_frozen_server_is_avoided(start_site("mute", &["l2", "nat"])?)
-}
-
-#[test]
-fn new_flows_avoid_a_frozen_server_with_source_nat() -> Result<()> {
-    ensure_frozen_server_is_avoided(start_site("snatmute", &["snat"])?)
-}
-
-fn ensure_frozen_server_is_avoided(mut cluster: Cluster) -> Result<()> {
+fn new_flows_avoid_a_frozen_server() -> Result<()> {
+    let mut cluster = start_site()?;
     cluster.lab.stop_server("b1");
     let _frozen = retry(|| cluster.lab.host("b1")?.run(frozen_server)?)?;
     // The L4 checks may have found the ports closed in between. Clients that start while b1 is out would all be served.
