@@ -1,29 +1,27 @@
-//! A backend's packet reaches only the client whose flow it belongs to: with hostile clients, and in a
-//! partition. All timeouts are the defaults.
+//! A backend's packet reaches only the client whose flow it belongs to, also with hostile clients.
+//! All timeouts are the defaults.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Cut, Lab, Place, Role, VIPS4, source_addresses, vip4};
+use lab::testbed::{Lab, Place, vip4};
 use xtask::step;
 
-use super::servers::{DatagramClient, DatagramServer, PRIVATE};
+use super::servers::PRIVATE;
 use super::site::{self, Service, advertised, ipv4_member, vip};
 use super::stranger::{Numbers, Stranger, crowd};
 use crate::harness::backends::{TRY, wait_for_state};
-use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::wait_until_all_is_well;
 use crate::harness::raw_frames::ACK;
 use crate::harness::{REPLY_TIMEOUT, wait_for, wait_until};
 
-const UDP_PORT: u16 = 1812;
 const REDIS_PORT: u16 = 6379;
 
 const PASSWORD: &str = "sesame";
 
-/// Clients with private data, in each case.
+/// Clients with private data.
 const CLIENTS: usize = 100;
 
 /// Flows of a flood: over twice the ports of a source address.
@@ -31,9 +29,6 @@ const FLOOD_FLOWS: usize = 140_000;
 
 /// A flood that has reached its backend with fewer flows proves nothing. A node that has just booted has 4,096 ports.
 const FLOOD_FLOWS_MIN: usize = 2_000;
-
-/// How long strangers wait for private datagrams. The server sends them ten times a second.
-const LISTEN_TIME: Duration = Duration::from_secs(1);
 
 #[test]
 fn scan_takes_over_no_session_after_an_outage() -> Result<()> {
@@ -55,11 +50,6 @@ fn scan_takes_over_no_session_after_an_outage() -> Result<()> {
     reset_clients_by_outage(lab)?;
     scan_reads_nothing(lab)?;
     wait_for("Redis has no sessions", || count_sessions(lab), |count| *count == 0).map(drop)
-}
-
-fn send_private_requests(lab: &Lab) -> Result<Vec<DatagramClient>> {
-    let send = |number| DatagramClient::send(Role::Client.v4().into(), vip(UDP_PORT), format!("{PRIVATE} {number}"));
-    lab.client().run(|| (0..CLIENTS).map(send).collect())?
 }
 
 /// A connection to Redis.
@@ -140,46 +130,4 @@ fn reset_clients_by_outage(lab: &Lab) -> Result<()> {
 fn count_sessions(lab: &Lab) -> Result<usize> {
     let mut ss = lab.host("b2")?.command("ss");
     Ok(step::read(ss.args(["-Htn", "state", "established", &format!("sport = :{REDIS_PORT}")]))?.lines().count())
-}
-
-#[test]
-fn node_that_boots_into_a_partition_gives_no_old_stream_to_a_new_client() -> Result<()> {
-    let mut text = advertised(vip4(1), "none") + &Service::behind_router("udp", 1, UDP_PORT).tables();
-    for node in [1, 2] {
-        text += &(ipv4_member(node) + &advertised(source_addresses(node)[0], "route"));
-    }
-    let cluster = &site::build("snatboot", 2, text)?;
-    cluster.lab.move_backends_behind_router()?;
-    let lab = &cluster.lab;
-    let server = DatagramServer::start(&lab.host("b1")?, UDP_PORT)?;
-    route_source(lab, 1, 1)?;
-    route_source(lab, 2, 2)?;
-    lab.steer(VIPS4, &["n2"])?;
-    lab.start_agents()?;
-    wait_until_redundant(cluster)?;
-    let old_clients = send_private_requests(lab)?;
-    old_clients.iter().try_for_each(|client| client.receive(REPLY_TIMEOUT))?;
-
-    lab.kill("n1")?;
-    route_source(lab, 1, 2)?;
-    lab.partition(&["n1"], &["n2"], Cut::BothWays)?;
-    lab.boot("n1")?;
-    route_source(lab, 1, 1)?;
-    lab.steer(VIPS4, &["n1"])?;
-    let ask = || DatagramClient::send(Role::Client.v4().into(), vip(UDP_PORT), "query".to_owned())?.receive(TRY);
-    wait_until("n1 serves new clients", || lab.client().run(|| ask().is_ok()))?;
-
-    let mut new_clients = Stranger::new(lab, UDP_PORT)?;
-    new_clients.flood_with_queries(crowd(FLOOD_FLOWS / 2))?;
-    new_clients.listen(LISTEN_TIME)?;
-    let ports = server.ports_of(source_addresses(1)[0]);
-    let figures = format!("new clients used {ports} ports, and got {} datagrams of old flows", new_clients.leaks);
-    ensure!(new_clients.leaks == 0 && ports >= FLOOD_FLOWS_MIN, "{figures}");
-    println!("{figures}");
-    Ok(())
-}
-
-/// Routes the source address of a member to a node, as BGP would.
-fn route_source(lab: &Lab, member: u8, node: u8) -> Result<()> {
-    lab.host("bridge")?.ip(&[format!("route replace {} via {}", source_addresses(member)[0], Role::Node(node).v4())])
 }

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::slice;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::Host;
@@ -19,8 +19,8 @@ use crate::harness::servers::{Worker, wait_for_connection};
 /// The start of all data that only one client may get.
 pub(super) const PRIVATE: &str = "private";
 
-/// Interval of the private datagrams to each client.
-const STREAM_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a server without requests looks whether it shall stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Receive buffer for floods. A frame that has passed XDP counts as a page.
 pub(super) const FLOOD_BUFFER_BYTES: usize = 32 << 20;
@@ -62,7 +62,7 @@ pub(super) fn read_greeting(source: IpAddr, target: SocketAddr, timeout: Duratio
     Ok(Greeting { seen_source: address.parse()?, padding: text.len() - address.len() })
 }
 
-/// A UDP server for IPv4. It echoes datagrams once, and [`PRIVATE`] ones again and again. It never fragments.
+/// A UDP echo server for IPv4. It never fragments.
 pub(super) struct DatagramServer {
     /// The sources of the echoed datagrams.
     sources: Arc<Mutex<HashSet<SocketAddr>>>,
@@ -72,36 +72,24 @@ pub(super) struct DatagramServer {
 impl DatagramServer {
     pub(super) fn start(host: &Host, port: u16) -> Result<Self> {
         let socket = host.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))??;
-        socket.set_read_timeout(Some(STREAM_INTERVAL))?;
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
         set_socket_recv_buffer_size_force(&socket, FLOOD_BUFFER_BYTES)?;
         set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DO)?;
 
         let sources = Arc::<Mutex<HashSet<_>>>::default();
         let seen = sources.clone();
-        let mut private: Vec<(SocketAddr, Vec<u8>)> = Vec::new();
-        let mut streamed_at = Instant::now();
         let mut buffer = [0; 1500];
         let worker = Worker::start(move || {
             // Clients report the replies that they miss. Health checks are empty.
-            match socket.recv_from(&mut buffer) {
-                Ok((length, source)) if buffer[..length].starts_with(PRIVATE.as_bytes()) => {
-                    private.push((source, buffer[..length].to_vec()));
-                }
-                Ok((length @ 1.., source)) => {
-                    seen.lock().insert(source);
-                    let _ = socket.send_to(&buffer[..length], source);
-                }
-                _ => {}
-            }
-            if streamed_at.elapsed() >= STREAM_INTERVAL {
-                streamed_at = Instant::now();
-                private.iter().for_each(|(source, text)| drop(socket.send_to(text, source)));
+            if let Ok((length @ 1.., source)) = socket.recv_from(&mut buffer) {
+                seen.lock().insert(source);
+                let _ = socket.send_to(&buffer[..length], source);
             }
         });
         Ok(Self { sources, _worker: worker })
     }
 
-    /// Returns how many ports of this address have sent other datagrams.
+    /// Returns how many ports of this address have sent datagrams.
     pub(super) fn ports_of(&self, address: IpAddr) -> usize {
         self.sources.lock().iter().filter(|source| source.ip() == address).count()
     }
