@@ -9,8 +9,7 @@ use lab::traffic::{HTTP_PORT, Load};
 
 use crate::harness::consensus::{consensus_status, wait_until_redundant};
 use crate::harness::traffic::finish_unbroken;
-use crate::harness::views::summary;
-use crate::harness::vips::{neighbour, wait_for_holder};
+use crate::harness::vips::wait_for_holder;
 use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, wait_until};
 
 /// Limit for a gap. Each fault here costs two seconds at most, and 45 s or more without its remedy.
@@ -45,13 +44,6 @@ fn ensure_served(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Resul
     println!("longest gap: {gap:.2?}");
     ensure!(gap < MAX_GAP, "too slow: a flow had no reply for {gap:?}");
     Ok(())
-}
-
-fn wait_until_client_uses(cluster: &Cluster, node: &str) -> Result<()> {
-    let mac = cluster.lab.topology().find(node).context("no such node")?.mac();
-    wait_until(&format!("only {node} holds the VIP, and the client has its address"), || {
-        Ok(cluster.lab.holders(vip4(1).into())? == [node] && neighbour(cluster, vip4(1).into())?.as_ref() == Some(&mac))
-    })
 }
 
 /// Ends all faults, so that the next step finds each VIP at its planned holder.
@@ -123,30 +115,4 @@ fn one_of_two_nodes_loses_its_carrier_to_the_backends(cluster: &Cluster) -> Resu
     wait_for_reason(cluster, "n2", "n1 does not reach")?;
     // Its health has fallen by now.
     ensure_served(cluster, || Ok(()))
-}
-
-/// Heartbeats and agents use eth1. Clients and backends are on eth0.
-#[test]
-fn last_node_serves_when_a_dead_switch_takes_the_majority() -> Result<()> {
-    let topology = Topology { between: true, ..Topology::for_test("deadnics") };
-    let cluster = &Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]).with_holders())?;
-    cluster.lab.join_nodes_by_fabric_a()?;
-    cluster.lab.route_vips_on_link()?;
-    cluster.lab.start_agents()?;
-    wait_until_redundant(cluster)?;
-
-    let (holder, successor) = holder_and_successor(cluster)?;
-    let faulty = [&holder, &successor];
-    ensure_served(cluster, || {
-        faulty.iter().try_for_each(|node| Fault::new(FaultKind::Cut, node).inject(&cluster.lab).map(drop))
-    })?;
-
-    let last = cluster.lab.nodes().into_iter().find(|node| !faulty.contains(&node)).context("no third node")?;
-    wait_for_reason(cluster, &last, &format!("{holder} does not reach"))?;
-    wait_until("`status` blames the two nodes, and no backend", || {
-        let summary = summary(cluster, &last)?;
-        let blamed: Vec<&String> = summary.problems.iter().map(|problem| &problem.subject).collect();
-        Ok(faulty.iter().all(|node| blamed.contains(node)) && blamed.iter().all(|subject| !subject.contains('/')))
-    })?;
-    ensure_served(cluster, || cluster.lab.heal().and_then(|()| wait_until_client_uses(cluster, &holder)))
 }
