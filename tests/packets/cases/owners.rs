@@ -148,6 +148,8 @@ fn known_flows_of_down_backend_are_reset() {
         send(&tables, &packet.bytes());
     }
     change_state(&mut tables, BackendState::Unreachable);
+    // A dead host may have thousands of connections, so the reply limit must not hold back their resets.
+    tables.desired.node.replies = 1;
     for _ in 0..2 {
         assert_eq!(send(&tables, &https(1).bytes()).verdict.reason, Reason::TcpResetSent);
     }
