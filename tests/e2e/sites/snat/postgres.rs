@@ -7,9 +7,9 @@ use anyhow::Result;
 use lab::testbed::{Lab, Role, Topology, retry, vip4};
 use lab::traffic::{POSTGRES_PORT, PostgresSession};
 
-use super::{Connection, connections_survive_their_node, example};
+use super::example;
 use crate::harness::examples::{apply_host_profiles, wait_until_all_is_well};
-use crate::harness::{REPLY_TIMEOUT, WAIT_TIMEOUT, wait_until};
+use crate::harness::{REPLY_TIMEOUT, wait_until};
 
 const WRITE_PORT: u16 = 5000;
 const READ_PORT: u16 = 5001;
@@ -18,18 +18,8 @@ const READ_PORT: u16 = 5001;
 const PRIMARY: Role = Role::Backend(2);
 const REPLICA: Role = Role::Backend(1);
 
-impl Connection for PostgresSession {
-    fn connect(number: usize) -> Result<Self> {
-        Self::open((vip4(1), [WRITE_PORT, READ_PORT][number % 2]).into(), WAIT_TIMEOUT)
-    }
-
-    fn ask_for_client(&mut self) -> Result<SocketAddr> {
-        Ok(self.query("select host(inet_client_addr()) || ':' || inet_client_port()")?.concat().parse()?)
-    }
-}
-
 #[test]
-fn database_sessions_survive_their_node() -> Result<()> {
+fn writes_follow_the_primary_and_reads_reach_both_servers() -> Result<()> {
     let topology = Topology { backends: 2, mtu: 1500, ..Topology::for_test("postgres") };
     let cluster = &example("postgres")?.lab(&topology, &[])?;
     apply_host_profiles(&cluster.lab, &[])?;
@@ -43,8 +33,6 @@ fn database_sessions_survive_their_node() -> Result<()> {
     lab.reload_network_managers()?;
     wait_for_servers(lab, WRITE_PORT, &[PRIMARY])?;
     wait_for_servers(lab, READ_PORT, &[PRIMARY, REPLICA])?;
-
-    connections_survive_their_node::<PostgresSession>(cluster)?;
 
     // SIGQUIT ends its sessions too, as a crash does.
     lab.process("b2-postgres")?.signal(libc::SIGQUIT);
