@@ -10,7 +10,7 @@ use lab::testbed::{Role, Topology, source_addresses, vip4, vip6};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection, ask, upload};
 
 use super::site::member;
-use super::{Connection as _, example};
+use super::{ask_for_client, example};
 use crate::harness::backends::TRY;
 use crate::harness::examples::{apply_host_profiles, wait_until_all_is_well};
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_until};
@@ -81,7 +81,7 @@ fn all_sizes_arrive(vip: IpAddr) -> Result<()> {
 fn why_names_the_source(cluster: &Cluster, vip: IpAddr) -> Result<()> {
     let target = SocketAddr::new(vip, TCP_PORT);
     let mut connection = cluster.lab.client().run(|| KeptConnection::open(&[target], 0, REPLY_TIMEOUT))??;
-    let source = connection.ask_for_client()?;
+    let source = ask_for_client(&mut connection)?;
     let node = cluster.lab.holder(source.ip())?;
     let why = cluster.run_ok(&node, &["why", "tcp", &connection.source.to_string(), &target.to_string()])?;
     ensure!(why.contains(&source.to_string()), "the backend sees {source}, but {node} says:\n{why}");

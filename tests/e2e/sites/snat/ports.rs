@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Topology, source_addresses, vip4};
-use lab::traffic::{HTTP_PORT, KeptConnection};
+use lab::traffic::HTTP_PORT;
 
 use super::{ensure_unbroken, example, open_through};
 use crate::harness::examples::{start_nginx, wait_for_hosts, wait_until_all_is_well};
@@ -48,7 +48,7 @@ fn port_usage_is_shown_and_an_appended_address_keeps_connections() -> Result<()>
 fn append_address(cluster: &Cluster) -> Result<()> {
     let first = source_addresses(1)[0];
     let second = IpAddr::from(vip4(111));
-    let mut open = open_through::<KeptConnection>(cluster, first, 10)?;
+    let mut open = open_through(cluster, first, 10)?;
 
     cluster.run_ok("n1", &["set", "member", "n1", &format!("source=[\"{first}\", \"{second}\"]")])?;
     wait_until("n1 holds the new address", || Ok(cluster.lab.holder(second).is_ok_and(|node| node == "n1")))?;
