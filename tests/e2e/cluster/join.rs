@@ -72,12 +72,6 @@ pub(super) fn wait_until_redundant(cluster: &Cluster, hosts: &[&str]) -> Result<
     })
 }
 
-#[test]
-fn single_node_grows_without_a_broken_connection_and_is_outlived() -> Result<()> {
-    let cluster = blank_hosts(&Topology { backends: 2, ..Topology::for_test("grows") })?;
-    grow_and_outlive(&cluster)
-}
-
 /// Adds the small example to the file of the first node. Returns the address of its service.
 pub(super) fn add_web_service(lab: &Lab) -> Result<[SocketAddr; 1]> {
     let web = [SocketAddr::from((vip4(1), HTTP_PORT))];
@@ -89,7 +83,9 @@ pub(super) fn add_web_service(lab: &Lab) -> Result<[SocketAddr; 1]> {
     Ok(web)
 }
 
-fn grow_and_outlive(cluster: &Cluster) -> Result<()> {
+#[test]
+fn single_node_grows_without_a_broken_connection_and_is_outlived() -> Result<()> {
+    let cluster = &blank_hosts(&Topology { backends: 2, ..Topology::for_test("grows") })?;
     let lab = &cluster.lab;
     let web = add_web_service(lab)?;
     let agent = lab.start_agent("n1")?;
