@@ -43,9 +43,9 @@ fn packet_with_too_short_ip_length_is_never_sent() {
     for (label, packet) in kinds() {
         let whole = packet.bytes();
         let l3 = 14 + 4 * packet.tags.len();
-        let (field, least) = if packet.src.is_ipv4() { (l3 + 2, 0) } else { (l3 + 4, 0) };
+        let field = if packet.src.is_ipv4() { l3 + 2 } else { l3 + 4 };
         let headers = whole.len() - l3 - packet.payload.len() - if packet.src.is_ipv4() { 0 } else { 40 };
-        for len in least..headers {
+        for len in 0..headers {
             let mut bytes = whole.clone();
             bytes[field..field + 2].copy_from_slice(&(len as u16).to_be_bytes());
             let done = node::send(&tables, &bytes);

@@ -150,14 +150,14 @@ fn timeless(done: &Done, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// What was received from a peer. Times are reduced to 1 if set, since the clocks differ.
-fn without_times(without_times: &LinkRx) -> Vec<u64> {
+fn without_times(received: &LinkRx) -> Vec<u64> {
     let without_time = |(at, word): (usize, u64)| match at {
         3 | 16.. => u64::from(word != 0),
         // The round trip, with the number of its request.
         11 => word >> 32,
         _ => word,
     };
-    words(without_times).into_iter().enumerate().map(without_time).collect()
+    words(received).into_iter().enumerate().map(without_time).collect()
 }
 
 /// Runs a frame on the host and in the kernel, and compares the results. Returns the reason.

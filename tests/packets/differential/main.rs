@@ -20,6 +20,7 @@ mod snat_fast_path;
 mod two_cpus;
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -44,6 +45,15 @@ const SEED_ENV: &str = "SEED";
 const SEEDS_ENV: &str = "SEEDS";
 
 const NOT_ROOT: &str = "running BPF programs needs root: run `cargo xtask test`";
+
+/// Returns the seeds that the environment asks for, if it does.
+fn chosen_seeds() -> Option<Range<u64>> {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    match number(SEED_ENV) {
+        Some(seed) => Some(seed..seed + 1),
+        None => Some(0..number(SEEDS_ENV)?),
+    }
+}
 
 /// Changes the node's tables at random.
 fn randomize(tables: &mut MemoryTables, random: &mut Random) {
@@ -210,16 +220,11 @@ fn fields((v6, entry): (bool, FlowEntry)) -> (bool, u32, u16, bool) {
 #[ignore = "needs root"]
 fn program_gives_same_results_as_host_code() {
     let started = Instant::now();
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let seeds = match number(SEED_ENV) {
-        Some(seed) => seed..seed + 1,
-        None => 0..number(SEEDS_ENV).unwrap_or(SEEDS),
-    };
     let mut reached = HashSet::new();
-    let packets: usize = seeds.into_iter().map(|seed| compare(seed, &mut reached)).sum();
+    let packets: usize = chosen_seeds().unwrap_or(0..SEEDS).map(|seed| compare(seed, &mut reached)).sum();
     let never: Vec<_> = Reason::ALL.iter().map(|reason| reason.name()).filter(|name| !reached.contains(name)).collect();
     println!("reasons never reached: {}", never.join(", "));
-    let is_custom_run = number(SEED_ENV).is_some() || number(SEEDS_ENV).is_some();
+    let is_custom_run = chosen_seeds().is_some();
     assert!(
         is_custom_run || reached.contains(Reason::FlowRedispatched.name()),
         "no new flow was redispatched from a suspect backend"

@@ -1,6 +1,6 @@
 //! How the kernel timer sets the alive bits of paths.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::path_liveness::{PathLivenessTables, update_alive_bit};
@@ -20,7 +20,7 @@ struct World {
     bits: Vec<SharedU64>,
     tx: Vec<PathMonitorTx>,
     rx: Vec<PathMonitorRx>,
-    now: RefCell<u64>,
+    now: Cell<u64>,
 }
 
 impl PathLivenessTables for World {
@@ -54,7 +54,7 @@ impl World {
             bits: (0..8).map(|_| SharedU64::default()).collect(),
             tx: (0..4).map(|_| PathMonitorTx::default()).collect(),
             rx: (0..4).map(|_| PathMonitorRx::default()).collect(),
-            now: RefCell::new(1_000 * MS),
+            now: Cell::new(1_000 * MS),
         };
         world.tracked[1].store(TrackedPath { path: PATH, monitor, has_no_carrier: false, alive_epoch }.word());
         let tx = &world.tx[usize::from(MONITOR)];
@@ -71,8 +71,8 @@ impl World {
         let rx = &self.rx[usize::from(MONITOR)];
         let mut off = None;
         for _ in 0..ms {
-            let now = *self.now.borrow() + MS;
-            *self.now.borrow_mut() = now;
+            let now = self.now.get() + MS;
+            self.now.set(now);
             if now.is_multiple_of(10 * MS) {
                 let number = tx.sequence.load() + 1;
                 slot(&tx.times, number).store(now);
@@ -98,7 +98,7 @@ impl World {
 fn unreachable_path_is_suspected_until_new_alive_epoch() {
     let world = World::new(MONITOR, 1);
     assert_eq!(world.advance(100, true, |_| true), None, "suspected although all requests got a reply");
-    let last = *world.now.borrow();
+    let last = world.now.get();
     let off = world.advance(100, true, |_| false).expect("the path becomes suspect");
     // Three requests at 10, 20 and 30 ms, and 2 ms for the last reply.
     assert_eq!((off - last) / MS, 32);
@@ -159,7 +159,7 @@ fn path_without_alive_epoch_or_carrier_is_off() {
         let tracked_path = TrackedPath { path: PATH, monitor, has_no_carrier: true, alive_epoch: 1 };
         assert_eq!(TrackedPath::of(tracked_path.word()), tracked_path);
         world.tracked[1].store(tracked_path.word());
-        let now = *world.now.borrow();
+        let now = world.now.get();
         assert_eq!(world.advance(5, true, |_| true), Some(now + MS), "a lost carrier must count at once");
         let word = || world.bits[usize::from(PATH)].load();
         assert_eq!(word(), alive::UNPLUGGED);

@@ -37,7 +37,7 @@ use network::{Fault, Network};
 use redirector::Redirector;
 use transcript::Transcript;
 
-use super::{NOT_ROOT, SEED_ENV, SEEDS_ENV};
+use super::{NOT_ROOT, SEED_ENV, chosen_seeds};
 
 const SEEDS: u64 = 2;
 
@@ -98,12 +98,7 @@ fn run(seed: u64) -> Vec<String> {
 /// Fails if `run` returns a failure for any seed.
 fn check_seeds(run: impl Fn(u64) -> Vec<String>) {
     assert!(redirector_base::process::is_root(), "{NOT_ROOT}");
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let seeds = match number(SEED_ENV) {
-        Some(seed) => seed..seed + 1,
-        None => 0..number(SEEDS_ENV).unwrap_or(SEEDS),
-    };
-    let failures: Vec<_> = seeds.flat_map(run).collect();
+    let failures: Vec<_> = chosen_seeds().unwrap_or(0..SEEDS).flat_map(run).collect();
     assert!(failures.is_empty(), "{}\n{SEED_ENV}=N repeats one seed", failures.join("\n"));
 }
 
