@@ -58,7 +58,7 @@ fn killed_node_is_unreachable_and_keeps_its_carrier() -> Result<()> {
         ensure!(is_unreachable(&lab, "n1", 2)?, "n1 still receives replies");
         ensure!(reaches(&lab, "c1", 2)?, "n2 does not reply either");
         ensure!(!process.alive(), "a process of n1 still runs");
-        let link = lab.host("n2")?.command("ip").args(["-o", "link", "show", "eth0"]).output()?;
+        let link = lab.host("n1")?.command("ip").args(["-o", "link", "show", "eth0"]).output()?;
         ensure!(String::from_utf8(link.stdout)?.contains("LOWER_UP"), "n1 has no carrier");
         let error = lab.kill("n1").err().context("n1 was killed twice")?;
         ensure!(error.to_string().contains("lab heal"), "the error gives no advice: {error:#}");
