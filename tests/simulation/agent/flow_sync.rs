@@ -79,7 +79,7 @@ impl FlowReplication {
 
 impl FlowSync for FlowReplication {
     fn set_targets(&mut self, input: SyncInput<'_>) {
-        if let Some(view) = self.sync_targets.view(input) {
+        if let Some(view) = self.sync_targets.poll_view(input) {
             self.view_version = view.version();
             flow_sync::outdate(&mut self.peers);
             self.next_view = Some(view);

@@ -211,7 +211,7 @@ impl PeerMessaging {
 
 impl FlowSync for PeerMessaging {
     fn set_targets(&mut self, input: SyncInput<'_>) {
-        if let (Some(view), Some(replication)) = (self.sync_targets.view(input), &self.replication) {
+        if let (Some(view), Some(replication)) = (self.sync_targets.poll_view(input), &self.replication) {
             replication.set_view(view);
         }
     }

@@ -1,4 +1,4 @@
-//! Translates between flow sync and its [interface](redirector_node::flow_sync) to the rules.
+//! Chooses the peers that need copies of flows, and reports to the [node](redirector_node::flow_sync) which are in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,11 +26,22 @@ pub fn sync_status(peers: &BTreeMap<NodeId, PeerCounters>, complete_from: BTreeS
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    seen: Option<(NodeSet, u64, bool, BTreeSet<u16>, bool, SnatSources)>,
+    seen: Option<ViewKey>,
+}
+
+/// A [`View`] with a digest in place of its slots, so that it is cheap to compare.
+#[derive(Debug, PartialEq)]
+struct ViewKey {
+    slots_digest: u64,
+    alive: NodeSet,
+    to_all_ranks: bool,
+    extra_replica_services: BTreeSet<u16>,
+    is_returning: bool,
+    snat_sources: SnatSources,
 }
 
 impl SyncTargets {
-    /// Makes the next call of [`Self::view`] return a view in any case.
+    /// Makes the next call of [`Self::poll_view`] return a view in any case.
     pub fn forget(&mut self) {
         self.seen = None;
     }
@@ -40,18 +51,25 @@ impl SyncTargets {
     /// With committed state, all ranks of a slot that are members need its flows, since slots may move. Without a
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
-    pub fn view(&mut self, input: SyncInput<'_>) -> Option<View> {
+    pub fn poll_view(&mut self, input: SyncInput<'_>) -> Option<View> {
         let SyncInput { slots, digest, alive, committed, extra_replica_services, is_returning, snat_sources } = input;
         let (alive, to_all_ranks) = match committed {
             CommittedView::NoConsensus => (alive, false),
             CommittedView::Unknown => (alive, true),
             CommittedView::Applied(state) => (present(state), true),
         };
-        let view = Some((alive, digest, to_all_ranks, extra_replica_services.clone(), is_returning, snat_sources));
-        if self.seen == view {
+        let key = ViewKey {
+            slots_digest: digest,
+            alive,
+            to_all_ranks,
+            extra_replica_services: extra_replica_services.clone(),
+            is_returning,
+            snat_sources,
+        };
+        if self.seen.as_ref() == Some(&key) {
             return None;
         }
-        self.seen = view;
+        self.seen = Some(key);
         Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services, is_returning, snat_sources })
     }
 }

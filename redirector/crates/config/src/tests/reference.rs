@@ -245,7 +245,10 @@ fn golden_guide_has_every_key() {
     if env::var_os("REWRITE_GOLDEN").is_some() {
         fs::write(&path, expected).unwrap();
     } else {
-        assert!(guide == expected, "configuration.md is stale: REWRITE_GOLDEN=1 cargo test -p redirector-config reference");
+        assert!(
+            guide == expected,
+            "configuration.md is stale: REWRITE_GOLDEN=1 cargo test -p redirector-config reference"
+        );
     }
 }
 
