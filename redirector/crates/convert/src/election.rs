@@ -38,11 +38,17 @@ impl<'a> Election<'a> {
 
         let mut nodes: Vec<usize> = Vec::new();
         for group in &ranked {
-            nodes.extend(Some(group.id).filter(|id| !nodes.contains(id)));
+            if !nodes.contains(&group.id) {
+                nodes.push(group.id);
+            }
         }
         // The master is among the nodes without a file, unless a file says that it is the master.
-        let at = if preferred.is_master() || !preempt { nodes.len() } else { 0 };
-        nodes.splice(at..at, site.files + 1..=site.members.len());
+        let without_file = site.files + 1..=site.members.len();
+        if preferred.is_master() || !preempt {
+            nodes.extend(without_file);
+        } else {
+            nodes = without_file.chain(nodes).collect();
+        }
 
         let election = Self { nodes, preempt, ranked, has_all_files };
         election.mark_differences();
@@ -62,9 +68,10 @@ impl<'a> Election<'a> {
         if !self.ranked.iter().any(|group| group.preempts()) || self.gaps().all(|gap| total <= gap) {
             return WeightEffect::Never;
         }
-        // keepalived keeps a priority in this range, which can make two equal. 255 never changes.
+        // keepalived clamps priorities to 1..=254, which can make two equal. It never changes 255, that of the address owner.
         let is_in_range = |priority: i32| priority < 255 && (1..=254).contains(&(priority + weight));
         let is_exact = self.ranked.iter().all(|group| is_in_range(group.priority().into()));
+        // Only a sole weight that exceeds all gaps together moves the first node behind the last one.
         if is_exact && weight.abs() == total && total > self.gaps().sum::<i32>() {
             WeightEffect::Always
         } else {
