@@ -108,14 +108,15 @@ impl Pinger {
     /// Sends a ping. Returns false if a missing reply would say nothing about the network, as with a full buffer or a rule
     /// of the own firewall.
     pub fn send(&mut self, target: &Target, interface: Option<&HostInterface>, ping: Ping) -> bool {
-        if ping.size.is_none()
-            && self.damaged_at.is_none_or(|at| at.elapsed() > DAMAGE_TIME)
+        // ARP and ND have no payload, so they can neither test a frame size nor show damage.
+        let can_use_neighbour_ping = ping.size.is_none() && self.damaged_at.is_none_or(|at| at.elapsed() > DAMAGE_TIME);
+        if can_use_neighbour_ping
             && let Some(interface) = interface
             && self.neighbours.send(target.address, &target.interface, interface, ping.number).is_some()
         {
             return true;
         }
-        let mut data = self.data(target.address, interface, ping);
+        let mut data = self.build_payload(target.address, interface, ping);
         let result = match (target.role, &self.echo) {
             (Role::Peer(peer), Some(socket)) => {
                 let header = link_echo::header(self.me.0, peer.0);
@@ -150,8 +151,8 @@ impl Pinger {
         replies
     }
 
-    /// Returns what follows the UDP or ICMP header: room for that of a link echo, padding, and the pattern.
-    fn data(&mut self, to: IpAddr, interface: Option<&HostInterface>, ping: Ping) -> Vec<u8> {
+    /// Builds what follows the UDP or ICMP header: zeros, which a link echo overwrites with its header, and the pattern.
+    fn build_payload(&mut self, to: IpAddr, interface: Option<&HostInterface>, ping: Ping) -> Vec<u8> {
         let mut padding = link_echo::header(0, 0).len();
         if let Some(interface) = interface.filter(|_| ping.size == Some(FrameSize::Large)) {
             let mtu = self.mtus.entry(interface.index).or_default();
