@@ -82,7 +82,7 @@ parts! {
     Paths(Vec<PathStatus>),
     /// The state of each backend.
     Backends(BackendsStatus),
-    /// Packet rates. There is no last known one.
+    /// Packet rates. They are never cached.
     Rates(RatesStatus),
     /// The health score and the load.
     Health(HealthStatus),
@@ -101,7 +101,7 @@ parts! {
 }
 
 impl Status {
-    /// The parts of which a busy agent has a last known state.
+    /// The parts that are served from the cache while the agent is busy.
     pub(crate) const CACHED: [Self; 12] = [
         Self::Version,
         Self::Configuration,
@@ -213,7 +213,7 @@ pub struct ServicesStatus {
 pub struct RatesStatus {
     /// The last minutes, the oldest sample first.
     pub history: Vec<RateSample>,
-    /// The same of peers, by name, up to the last time that they did not respond.
+    /// The history of each peer up to its last outage, by name. The peer itself may have lost it.
     pub lost: BTreeMap<String, Vec<RateSample>>,
     /// The present rates.
     pub served: ServedRates,
