@@ -19,6 +19,8 @@ mod watch;
 
 use std::convert::Infallible;
 use std::path::Path;
+use std::pin::pin;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -29,7 +31,7 @@ use self::commit::Committer;
 use self::plan::Plan;
 use self::report::Reporter;
 pub(crate) use self::report::release_addresses;
-use self::survey::Survey;
+use self::survey::{Edits, Survey};
 use self::watch::Watches;
 pub(crate) use self::watch::watch;
 use crate::agent::{Agent, Change, Committed};
@@ -53,12 +55,14 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn run(client: &Client, sockets: &Path, settings: &SettingsWatch, election: &Election) -> Infallible {
     let mut reporter = Reporter::new(client);
     let mut failures = FailureLog::default();
+    let edits = Rc::new(Edits::default());
+    let mut noting_edits = pin!(edits.run(client, sockets));
     loop {
         let role = election.state().role;
         let work = async {
             match role {
                 Role::Standby => std::future::pending().await,
-                Role::Leader => lead(client, sockets, settings, &mut reporter).await,
+                Role::Leader => lead(client, sockets, settings, &edits, &mut reporter).await,
                 Role::Reporter => report_missing_quorum(client, settings, &mut reporter).await,
             }
         };
@@ -70,6 +74,7 @@ pub(crate) async fn run(client: &Client, sockets: &Path, settings: &SettingsWatc
             () = wait_until(|| election.state().role != role) => {
                 tracing::info!(role = ?election.state().role, "the controller has a new role");
             }
+            never = &mut noting_edits => match never {},
         }
     }
 }
@@ -84,13 +89,19 @@ async fn wait_until(condition: impl Fn() -> bool) {
 ///
 /// The watches begin after the revision was read. So this controller's copy of Kubernetes is at least as new as that of
 /// its predecessor, and it cannot delete the bundle of a Service that it has not seen yet.
-async fn lead(client: &Client, sockets: &Path, settings: &SettingsWatch, reporter: &mut Reporter) -> Result<()> {
+async fn lead(
+    client: &Client,
+    sockets: &Path,
+    settings: &SettingsWatch,
+    edits: &Rc<Edits>,
+    reporter: &mut Reporter,
+) -> Result<()> {
     let (agent, status) = Agent::find(sockets).await?;
     let committer = Committer::new(&agent, status.revision);
     let watches = Watches::start(client);
     wait_until(|| watches.are_complete() && settings.is_complete()).await;
 
-    let survey = Survey::new(&watches).await;
+    let survey = Survey::new(&watches, Rc::clone(edits)).await;
     let mut leader = Leader {
         agent: &agent,
         settings,

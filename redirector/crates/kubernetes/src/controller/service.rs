@@ -6,7 +6,6 @@ use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
 use crate::agent::{Port, shorten};
@@ -107,11 +106,6 @@ pub(super) fn last_addresses(service: &Service) -> Vec<IpAddr> {
 pub(super) fn is_assigned(service: &Service) -> bool {
     assignment(service).is_some_and(|condition| condition.status == "True")
         && last_addresses(service) == published_addresses(service)
-}
-
-/// Returns when Redirector last changed the addresses in the status of a Service.
-pub(super) fn assigned_at(service: &Service) -> Option<Timestamp> {
-    assignment(service).map(|condition| condition.last_transition_time.0)
 }
 
 fn assignment(service: &Service) -> Option<&Condition> {

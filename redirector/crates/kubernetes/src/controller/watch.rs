@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::plan::Resources;
 use crate::api::WATCH_TIMEOUT_S;
 
-/// Pause after a failed request. Only one controller watches, so it needs no backoff.
+/// Pause after a failed request. Only a few pods watch, so they need no backoff.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// Running watches. Dropping the value ends them.

@@ -31,7 +31,7 @@ use crate::events::Reason;
 use crate::settings::{Settings, SettingsFault};
 
 /// Services by their full name.
-pub(super) type Services = BTreeMap<String, Arc<Service>>;
+type Services = BTreeMap<String, Arc<Service>>;
 
 impl Settings {
     fn has_class_of(&self, service: &Service) -> bool {

@@ -243,8 +243,8 @@ impl<'a> Selection<'a> {
     }
 
     fn misses_change(&self, worker: &Worker<'_>) -> bool {
-        let mut periods = self.findings.edits.periods_of(self.service);
-        periods.any(|period| self.findings.health_ports.has_missed(&worker.name, &period))
+        let edited_at = self.findings.edits.last_of(self.service);
+        edited_at.is_some_and(|at| self.findings.health_ports.has_missed(&worker.name, at))
     }
 
     fn has_faulty_link(&self, worker: &Worker<'_>) -> bool {

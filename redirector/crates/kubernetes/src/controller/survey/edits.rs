@@ -1,39 +1,65 @@
 //! Notes when a Service gets an edit that kube-proxy must apply. Kubernetes records no time for that.
+//!
+//! Each pod that may lead does so. The Node that misses an edit may be that of the leader, which then misses it too.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
+use kube::Client;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use crate::controller::plan::Services;
-use crate::controller::service::{assigned_at, full_name, is_local, ports, spec};
+use crate::agent::Agent;
+use crate::controller::service::{full_name, is_local, ports, published_addresses, spec};
+use crate::controller::{RESYNC, wait_until, watch};
 
+/// By the full name of the Service.
 #[derive(Default)]
-pub(crate) struct Edits {
-    services: Services,
-    compared_at: Timestamp,
-    /// The period in which each Service was last edited, by its full name.
-    periods: BTreeMap<String, Range<Timestamp>>,
+pub(crate) struct Edits(RefCell<BTreeMap<String, Version>>);
+
+struct Version {
+    service: Arc<Service>,
+    edited_at: Option<Timestamp>,
 }
 
 impl Edits {
-    /// Compares the Services with those of the last call.
-    pub(crate) fn track(&mut self, services: &Services, now: Timestamp) {
-        self.periods.retain(|name, _| services.contains_key(name));
-        for (name, service) in services {
-            if self.services.get(name).is_some_and(|before| needs_other_rules(before, service)) {
-                self.periods.insert(name.clone(), self.compared_at..now);
-            }
+    /// Watches the Services, once this host has an agent. `sockets` is the directory of its socket.
+    pub(crate) async fn run(&self, client: &Client, sockets: &Path) -> Infallible {
+        while Agent::find(sockets).await.is_err() {
+            sleep(RESYNC).await;
         }
-        self.services.clone_from(services);
-        self.compared_at = now;
+        let mut tasks = JoinSet::new();
+        let has_changed = Arc::new(AtomicBool::new(false));
+        let services = watch(client, &mut tasks, has_changed.clone());
+        loop {
+            wait_until(|| has_changed.swap(false, Ordering::Relaxed)).await;
+            self.track(&services.state(), Timestamp::now());
+        }
     }
 
-    /// Returns when a Service got its addresses, and when its last edit.
-    pub(crate) fn periods_of(&self, service: &Service) -> impl Iterator<Item = Range<Timestamp>> {
-        let assignment = assigned_at(service).map(|at| at..at);
-        assignment.into_iter().chain(self.periods.get(&full_name(service)).cloned())
+    /// Compares the Services with those of the last call.
+    pub(crate) fn track(&self, services: &[Arc<Service>], now: Timestamp) {
+        let known = self.0.take();
+        for service in services.iter().filter(|service| spec(service).type_.as_deref() == Some("LoadBalancer")) {
+            let name = full_name(service);
+            let edited_at = match known.get(&name) {
+                Some(before) if needs_other_rules(&before.service, service) => Some(now),
+                Some(before) => before.edited_at,
+                None => None,
+            };
+            self.0.borrow_mut().insert(name, Version { service: Arc::clone(service), edited_at });
+        }
+    }
+
+    /// Returns when this pod has seen the last edit of a Service.
+    pub(crate) fn last_of(&self, service: &Service) -> Option<Timestamp> {
+        self.0.borrow().get(&full_name(service))?.edited_at
     }
 }
 
@@ -41,7 +67,8 @@ impl Edits {
 fn needs_other_rules(before: &Service, after: &Service) -> bool {
     let target_ports = [before, after]
         .map(|service| spec(service).ports.iter().flatten().map(|port| &port.target_port).collect::<Vec<_>>());
-    ports(before) != ports(after)
+    published_addresses(before) != published_addresses(after)
+        || ports(before) != ports(after)
         || target_ports[0] != target_ports[1]
         || is_local(before) != is_local(after)
         || spec(before).selector != spec(after).selector

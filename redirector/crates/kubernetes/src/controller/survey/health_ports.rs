@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,13 +72,15 @@ impl HealthPorts {
         ports
     }
 
-    /// Returns whether kube-proxy on a Node has missed a change from this period that others have applied. Without the API
-    /// server, it still reports health.
-    pub(crate) fn has_missed(&self, node: &str, period: &Range<Timestamp>) -> bool {
-        let age = Duration::try_from(self.checked_at.duration_since(period.end));
+    /// Returns whether kube-proxy on a Node has missed an edit that others have applied. Without the API server, it still
+    /// reports health.
+    pub(crate) fn has_missed(&self, node: &str, seen_at: Timestamp) -> bool {
+        let age = Duration::try_from(self.checked_at.duration_since(seen_at));
+        // kube-proxy may have applied the edit before this pod saw it.
+        let has_applied = |synced_at: &Timestamp| *synced_at >= seen_at - SYNC_TIME;
         age.is_ok_and(|age| (SYNC_TIME..CUT_OFF_TIME).contains(&age))
-            && self.synced_at.get(node).is_some_and(|at| *at < period.start)
-            && self.synced_at.values().any(|at| *at >= period.start)
+            && self.synced_at.get(node).is_some_and(|at| !has_applied(at))
+            && self.synced_at.values().any(has_applied)
     }
 }
 

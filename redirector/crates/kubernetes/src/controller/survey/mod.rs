@@ -10,13 +10,13 @@ mod ways;
 use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use k8s_openapi::jiff::Timestamp;
 use tokio::time::{sleep, timeout};
 
-use self::edits::Edits;
+pub(super) use self::edits::Edits;
 pub(super) use self::health_ports::{HealthPorts, KUBE_PROXY_PORT, SYNC_TIME};
 use self::new_addresses::NewAddresses;
 use self::ways::Ways;
@@ -60,7 +60,7 @@ pub(super) struct Findings {
     /// Since when each of [`Plan::first_pods`] has waited.
     pub(super) first_pods: BTreeMap<String, Instant>,
     pub(super) addresses: NewAddresses,
-    pub(super) edits: Edits,
+    pub(super) edits: Rc<Edits>,
 }
 
 impl Findings {
@@ -141,9 +141,10 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) async fn new(watches: &Watches) -> Self {
+    pub(super) async fn new(watches: &Watches, edits: Rc<Edits>) -> Self {
         let health_ports = HealthPorts::check(&watches.resources().nodes).await;
-        Self { findings: RefCell::new(Findings { health_ports, ..Findings::default() }), checks: RefCell::default() }
+        let findings = Findings { health_ports, edits, ..Findings::default() };
+        Self { findings: RefCell::new(findings), checks: RefCell::default() }
     }
 
     pub(super) fn findings(&self) -> Ref<'_, Findings> {
@@ -157,7 +158,6 @@ impl Survey {
         findings.ways.retain(|service, _| plan.checks.contains_key(service));
         findings.record_failed_clients(plan, committed, Instant::now());
         findings.record_first_pods(plan, Instant::now());
-        findings.edits.track(&plan.services, Timestamp::now());
         findings.addresses.track(&plan.new_addresses, committed, Instant::now());
     }
 

@@ -1,7 +1,8 @@
 //! Which workers a Service gets, and which Events.
 
+use k8s_openapi::jiff::Timestamp;
+
 use super::*;
-use crate::controller::service::assigned_at;
 use crate::controller::survey::{SYNC_TIME, Way};
 use crate::node::EXCLUDE_LABEL;
 
@@ -146,33 +147,26 @@ fn worker_behind_a_firewall_keeps_its_connections_and_is_reported() {
 }
 
 #[test]
-fn worker_that_has_missed_the_address_is_avoided() {
-    let mut site = Site::with_web("Cluster", &[1, 2]);
-    let at = assigned_at(&site.resources.services[0]).unwrap();
-    site.findings.health_ports.checked_at = at + Duration::from_secs(5);
-    site.findings.health_ports.synced_at = [("w1".into(), at - Duration::from_secs(1)), ("w2".into(), at)].into();
-    assert!(site.note("web", Reason::Degraded).contains("w1 has not applied"));
-    site.run_round();
-    assert_eq!(site.backends(), "w2");
-}
-
-#[test]
 fn worker_that_has_missed_an_edit_is_avoided() {
-    for (fields, expected) in [
-        (json!({ "ports": [{ "port": 80 }, { "port": 7, "protocol": "UDP" }] }), "w2"),
-        (json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] }), "w2"),
-        (json!({ "loadBalancerIP": "192.0.2.100" }), "w1, w2"),
+    let [old_sync, new_sync, seen_at, now] = [1, 5, 6, 9].map(|second| Timestamp::from_second(second).unwrap());
+    for (fields, address_before, expected) in [
+        (json!({ "ports": [{ "port": 80 }, { "port": 7, "protocol": "UDP" }] }), "192.0.2.100", "w2"),
+        (json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"] }), "192.0.2.100", "w2"),
+        (json!({}), "192.0.2.101", "w2"),
+        (json!({ "loadBalancerIP": "192.0.2.100" }), "192.0.2.100", "w1, w2"),
     ] {
         let mut site = Site::with_web("Cluster", &[1, 2]);
-        let start = assigned_at(&site.resources.services[0]).unwrap();
-        let [old_sync, before, new_sync, after, now] =
-            [600, 601, 602, 603, 606].map(|seconds| start + Duration::from_secs(seconds));
-        site.findings.edits.track(&site.plan().services, before);
+        // Another balancer has written this status. Adopting its address changes no rule.
+        let status = json!({ "loadBalancer": { "ingress": [{ "ip": address_before }] } });
+        site.apply("web", json!({})).status = from_value(status).unwrap();
+        site.findings.edits.track(&site.resources.services, old_sync);
         site.apply("web", fields);
-        site.findings.edits.track(&site.plan().services, after);
+        site.commit();
+        site.findings.edits.track(&site.resources.services, seen_at);
         site.findings.health_ports.checked_at = now;
         site.findings.health_ports.synced_at = [("w1".into(), old_sync), ("w2".into(), new_sync)].into();
         assert_eq!(site.settled_backends(), expected);
+        assert_eq!(site.note("web", Reason::Degraded).contains("w1 has not applied"), expected == "w2");
     }
 }
 
