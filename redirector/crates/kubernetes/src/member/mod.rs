@@ -29,6 +29,7 @@ use self::backoff::Backoff;
 pub(crate) use self::decide::JOIN_TIMEOUT;
 use self::decide::{AgentState, Situation, Step};
 pub(crate) use self::host::{AgentSettings, Host};
+pub(crate) use self::network::Uplink;
 pub(crate) use self::roster::{Roster, RosterStore};
 use crate::api::{self, FailureLog};
 use crate::installation::{INCOMPLETE, Installation, Pod};

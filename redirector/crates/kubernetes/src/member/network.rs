@@ -11,13 +11,13 @@ use ipnet::IpNet;
 use crate::pool::AddressPool;
 
 /// The interface that has the address of the Node.
-pub(super) struct Uplink {
-    pub(super) interface: String,
+pub(crate) struct Uplink {
+    pub(crate) interface: String,
     pub(super) subnet: IpNet,
 }
 
 impl Uplink {
-    pub(super) fn find(address: IpAddr) -> Result<Self> {
+    pub(crate) fn find(address: IpAddr) -> Result<Self> {
         let all = if_addrs::get_if_addrs().context("cannot read the addresses of this host")?;
         let own = all.into_iter().find(|interface| interface.ip() == address);
         let own =

@@ -1,14 +1,16 @@
 //! Checks of a worker's node port that its pods do not notice.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
+use std::{fs, io};
 
 use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+
+use crate::member::Uplink;
 
 /// Time limit for the SYN-ACK. It allows for one retransmission of the SYN.
 const TIMEOUT: Duration = Duration::from_millis(1500);
@@ -30,14 +32,22 @@ pub(super) async fn connect_half_open(target: SocketAddr) -> io::Result<()> {
     timeout(TIMEOUT, socket.connect(target)).await?.map(drop)
 }
 
+/// Returns whether an address belongs to this host, and the host forwards no packets of that family. Its own packets need
+/// no forwarding to reach a pod, so no other check would show that.
+pub(super) fn is_own_without_forwarding(address: IpAddr) -> bool {
+    let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
+    let setting = fs::read_to_string(format!("/proc/sys/net/{family}/conf/all/forwarding"));
+    setting.is_ok_and(|value| value.trim() == "0") && Uplink::find(address).is_ok()
+}
+
 /// Returns whether a worker lacks the rule that forwards a UDP port, and so takes a datagram for its own. With the rule, the
 /// TTL of 1 ends the datagram before it reaches a pod.
 pub(super) async fn lacks_udp_rule(target: SocketAddr) -> io::Result<bool> {
     let _permit = SOCKETS.acquire().await;
     let sender = bind_for_one_hop(target.ip()).await?;
-    if let Some(own) = if_addrs::get_if_addrs()?.into_iter().find(|interface| interface.ip() == target.ip()) {
+    if let Ok(own) = Uplink::find(target.ip()) {
         // The pods of this host are only one hop away, but not through its uplink. Such a socket misses local ICMP errors.
-        sender.bind_device(Some(own.name.as_bytes()))?;
+        sender.bind_device(Some(own.interface.as_bytes()))?;
         let receiver = UdpSocket::bind(target).await?;
         sender.send_to(&[], target).await?;
         return Ok(timeout(ICMP_TIMEOUT, receiver.recv(&mut [0])).await.is_ok());

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use futures_util::future::join_all;
 
-use super::node_ports::{connect_half_open, lacks_udp_rule};
+use super::node_ports::{connect_half_open, is_own_without_forwarding, lacks_udp_rule};
 use crate::controller::service::family_of;
 
 /// Connections to each worker after a failure. kube-proxy chooses a pod at random, so one would not tell a broken worker
@@ -74,10 +74,10 @@ impl WayCheck {
     }
 
     async fn run_udp(&self, port: u16, before: &Ways) -> Ways {
-        let results = join_all(self.targets.values().map(|addresses| lacks_any_udp_rule(addresses, port))).await;
+        let results = join_all(self.targets.values().map(|addresses| fails_udp(addresses, port))).await;
         let mut ways = Ways { is_in_doubt: results.contains(&true), ..Ways::default() };
         if before.is_in_doubt {
-            let broken = self.targets.keys().zip(results).filter(|(_, lacks_rule)| *lacks_rule);
+            let broken = self.targets.keys().zip(results).filter(|(_, has_failed)| *has_failed);
             ways.by_node = broken.map(|(node, _)| (node.clone(), Way::Broken)).collect();
         }
         ways
@@ -135,9 +135,9 @@ fn is_own_host(addresses: &[IpAddr]) -> bool {
     addresses.iter().any(|address| UdpSocket::bind((*address, 0)).is_ok())
 }
 
-async fn lacks_any_udp_rule(addresses: &[IpAddr], port: u16) -> bool {
+async fn fails_udp(addresses: &[IpAddr], port: u16) -> bool {
     let results = join_all(addresses.iter().map(|address| lacks_udp_rule((*address, port).into()))).await;
-    results.iter().any(|result| matches!(result, Ok(true)))
+    results.iter().any(|result| matches!(result, Ok(true))) || addresses.iter().copied().any(is_own_without_forwarding)
 }
 
 async fn most_failures(addresses: &[IpAddr], port: u16, attempts: usize) -> usize {
@@ -146,6 +146,9 @@ async fn most_failures(addresses: &[IpAddr], port: u16, attempts: usize) -> usiz
 }
 
 async fn count_failures(target: SocketAddr, attempts: usize) -> usize {
+    if is_own_without_forwarding(target.ip()) {
+        return attempts;
+    }
     join_all((0..attempts).map(|_| connect_half_open(target))).await.iter().filter(|result| result.is_err()).count()
 }
 
