@@ -1,8 +1,14 @@
-//! What all loops that poll the API server share.
+//! What all loops that poll or watch the API server share.
 
+use std::fmt::Debug;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use futures_util::StreamExt as _;
+use kube::runtime::watcher::{self, Event, watcher};
+use kube::{Api, Resource};
+use serde::de::DeserializeOwned;
 
 /// Time limit for a small request. The client's own limit is almost five minutes.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -10,12 +16,36 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// Length of one watch request. The death of the API server's host shows only when this time is over.
 pub(crate) const WATCH_TIMEOUT_S: u32 = 30;
 
+/// Pause after a failed watch request. Few pods list whole kinds, so it needs no backoff.
+pub(crate) const WATCH_RETRY: Duration = Duration::from_secs(2);
+
 /// Waits for the response to a request, for a limited time.
 pub(crate) async fn request<T>(response: impl Future<Output = kube::Result<T>>) -> Result<T> {
     match tokio::time::timeout(TIMEOUT, response).await.context("the API server does not respond")? {
         // The whole error repeats this message three times.
         Err(kube::Error::Api(status)) => bail!("{}", status.message),
         result => Ok(result?),
+    }
+}
+
+/// Watches one object, and passes on each of its states. It is `None` while the object does not exist.
+pub(crate) async fn follow<K>(api: Api<K>, name: String, publish: impl Fn(Option<K>))
+where
+    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+{
+    let config = watcher::Config::default().fields(&format!("metadata.name={name}")).timeout(WATCH_TIMEOUT_S);
+    let mut events = pin!(watcher(api, config));
+    let mut listed = None;
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(Event::Init) => listed = None,
+            Ok(Event::InitApply(object)) => listed = Some(object),
+            Ok(Event::InitDone) => publish(listed.take()),
+            Ok(Event::Apply(object)) => publish(Some(object)),
+            Ok(Event::Delete(_)) => publish(None),
+            // The election logs failures of the API server.
+            Err(_) => tokio::time::sleep(WATCH_RETRY).await,
+        }
     }
 }
 

@@ -1,15 +1,9 @@
 //! The DaemonSet of this pod. A restart and an uninstallation both send SIGTERM, and only the DaemonSet tells them apart.
 
-use std::pin::pin;
-use std::time::Duration;
-
-use futures_util::StreamExt as _;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, PodSpec};
-use kube::runtime::watcher::watch_object;
 use kube::{Api, Client, ResourceExt as _};
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use crate::{api, selector};
 
@@ -18,9 +12,6 @@ pub(crate) const INCOMPLETE: &str = "the Lease or the Secret of the chart is del
 
 /// The value `agents` of the chart. It is no argument of the pods, so that a change restarts none.
 const AGENTS_ANNOTATION: &str = "redirector.lb/agents";
-
-/// Pause after a failed watch request.
-const RETRY: Duration = Duration::from_secs(5);
 
 /// The identity of this pod.
 #[derive(clap::Args)]
@@ -81,17 +72,7 @@ impl Installation {
     pub(crate) fn watch(client: &Client, pod: &Pod) -> Self {
         let (sender, observed) = watch::channel(Observed::Unknown);
         let sets = Api::<DaemonSet>::namespaced(client.clone(), &pod.namespace);
-        let name = pod.release.clone();
-        tokio::spawn(async move {
-            let mut changes = pin!(watch_object(sets, &name));
-            while let Some(change) = changes.next().await {
-                match change {
-                    Ok(set) => drop(sender.send_replace(set.into())),
-                    // The election logs failures of the API server.
-                    Err(_) => sleep(RETRY).await,
-                }
-            }
-        });
+        tokio::spawn(api::follow(sets, pod.release.clone(), move |set| drop(sender.send_replace(set.into()))));
         Self { namespaces: Api::all(client.clone()), namespace: pod.namespace.clone(), observed }
     }
 

@@ -1,25 +1,16 @@
 //! The pools and the class. They are in a ConfigMap, so a change needs no rollout, which a dead Node would hold up.
 
-use std::pin::pin;
-use std::time::Duration;
-
 use anyhow::{Context as _, Result};
-use futures_util::StreamExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};
-use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client, Resource as _};
 use serde::Deserialize;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
-use crate::api::WATCH_TIMEOUT_S;
+use crate::api;
 use crate::installation::Pod;
 use crate::pool::{self, AddressPool};
 
 const KEY: &str = "settings.json";
-
-/// Pause after a failed watch request.
-const RETRY: Duration = Duration::from_secs(2);
 
 /// The last valid values of the chart. Without any, Services keep their addresses, and get no new ones.
 #[derive(Clone, Default, Deserialize)]
@@ -69,8 +60,11 @@ pub(crate) struct SettingsWatch(watch::Receiver<Option<Settings>>);
 
 impl SettingsWatch {
     pub(crate) fn start(client: &Client, pod: &Pod) -> Self {
-        let (sender, receiver) = watch::channel(None);
-        tokio::spawn(follow(Api::namespaced(client.clone(), &pod.namespace), pod.release.clone(), sender));
+        let (sender, receiver) = watch::channel(None::<Settings>);
+        let config_maps = Api::namespaced(client.clone(), &pod.namespace);
+        tokio::spawn(api::follow(config_maps, pod.release.clone(), move |config_map| {
+            sender.send_modify(|settings| settings.get_or_insert_default().update(config_map.as_ref()));
+        }));
         Self(receiver)
     }
 
@@ -82,27 +76,6 @@ impl SettingsWatch {
     pub(crate) fn current(&self) -> Settings {
         self.0.borrow().clone().unwrap_or_default()
     }
-}
-
-async fn follow(api: Api<ConfigMap>, name: String, sender: watch::Sender<Option<Settings>>) {
-    let config = watcher::Config::default().fields(&format!("metadata.name={name}")).timeout(WATCH_TIMEOUT_S);
-    let mut events = pin!(watcher(api, config));
-    let mut listed = None;
-    while let Some(event) = events.next().await {
-        match event {
-            Ok(Event::Init) => listed = None,
-            Ok(Event::InitApply(config_map)) => listed = Some(config_map),
-            Ok(Event::InitDone) => publish(&sender, listed.as_ref()),
-            Ok(Event::Apply(config_map)) => publish(&sender, Some(&config_map)),
-            Ok(Event::Delete(_)) => publish(&sender, None),
-            // The election logs failures of the API server.
-            Err(_) => sleep(RETRY).await,
-        }
-    }
-}
-
-fn publish(sender: &watch::Sender<Option<Settings>>, config_map: Option<&ConfigMap>) {
-    sender.send_modify(|settings| settings.get_or_insert_default().update(config_map));
 }
 
 #[cfg(test)]

@@ -32,8 +32,8 @@ use self::plan::Plan;
 use self::report::Reporter;
 pub(crate) use self::report::release_addresses;
 use self::survey::{Edits, Survey};
+pub(crate) use self::watch::Watch;
 use self::watch::Watches;
-pub(crate) use self::watch::watch;
 use crate::agent::{Agent, Change, Committed};
 use crate::api::FailureLog;
 use crate::lease::{Election, Role};
@@ -98,8 +98,8 @@ async fn lead(
 ) -> Result<()> {
     let (agent, status) = Agent::find(sockets).await?;
     let committer = Committer::new(&agent, status.revision);
-    let watches = Watches::start(client);
-    wait_until(|| watches.are_complete() && settings.is_complete()).await;
+    let watches = Watches::start(client).await;
+    wait_until(|| settings.is_complete()).await;
 
     let survey = Survey::new(&watches, Rc::clone(edits)).await;
     let mut leader = Leader {
@@ -207,8 +207,8 @@ impl Leader<'_> {
 
 /// Tells each Service that no controller can serve it.
 async fn report_missing_quorum(client: &Client, settings: &SettingsWatch, reporter: &mut Reporter) -> Result<()> {
-    let watches = Watches::start(client);
-    wait_until(|| watches.are_complete() && settings.is_complete()).await;
+    let watches = Watches::start(client).await;
+    wait_until(|| settings.is_complete()).await;
     loop {
         let cause = "no agent of Redirector has a quorum: see the Events of Redirector's pods";
         reporter

@@ -14,12 +14,11 @@ use k8s_openapi::api::core::v1::{Node, PodSpec};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::choose::{Demand, Eligible, Stage, choose};
 use crate::api::{self, FailureLog};
-use crate::controller::watch;
+use crate::controller::Watch;
 use crate::events::{Events, Reason, Warning};
 use crate::installation::{Installation, Pod};
 use crate::lease::{Observer, POLL};
@@ -55,13 +54,11 @@ pub(crate) async fn run(client: &Client, pod: &Pod) -> Infallible {
         chosen: BTreeSet::new(),
         chosen_at: Instant::now(),
     };
-    let mut tasks = JoinSet::new();
-    let nodes = watch::<Node>(client, &mut tasks, Arc::default());
+    let nodes = Watch::<Node>::start(client).await;
     let mut events = Events::new(client);
     let mut failures = FailureLog::default();
-    failures.record(&nodes.wait_until_ready().await.context("cannot list the Nodes"));
     loop {
-        let result = placer.place(&nodes.state()).await;
+        let result = placer.place(&nodes.store.state()).await;
         let note = result.as_ref().err().map(|error| format!("{error:#}"));
         let warning = note.map(|note| Warning { object: pod.reference(), reason: Reason::CannotServe, note });
         failures.record(&result.and(events.update(warning.as_slice()).await));

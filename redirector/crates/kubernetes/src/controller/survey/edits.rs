@@ -7,17 +7,15 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::Client;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::agent::Agent;
 use crate::controller::service::{full_name, is_local, ports, published_addresses, spec};
-use crate::controller::{RESYNC, wait_until, watch};
+use crate::controller::{RESYNC, Watch, wait_until};
 
 /// By the full name of the Service.
 #[derive(Default)]
@@ -34,12 +32,10 @@ impl Edits {
         while Agent::find(sockets).await.is_err() {
             sleep(RESYNC).await;
         }
-        let mut tasks = JoinSet::new();
-        let has_changed = Arc::new(AtomicBool::new(false));
-        let services = watch(client, &mut tasks, has_changed.clone());
+        let services = Watch::start(client).await;
         loop {
-            wait_until(|| has_changed.swap(false, Ordering::Relaxed)).await;
-            self.track(&services.state(), Timestamp::now());
+            wait_until(|| services.take_change()).await;
+            self.track(&services.store.state(), Timestamp::now());
         }
     }
 
