@@ -4,12 +4,14 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::testbed::kubernetes::{CONTROL_PLANE, Kubernetes, Pod};
+use lab::testbed::kubernetes::{API_PORT, CONTROL_PLANE, Kubernetes, Pod};
 use lab::testbed::retry;
 use lab::traffic::HTTP_PORT;
 use serde_json::json;
 
-use super::harness::{WORKERS, apply_all, local_service, serve, service, step, targets, up};
+use super::harness::{
+    WORKERS, apply_all, local_service, patch, serve, service, step, targets, up, wait_for_event, wait_until_closed,
+};
 use crate::harness::wait_until;
 
 const SSH_PORT: u16 = 22;
@@ -68,16 +70,25 @@ fn sockets_of_the_hosts_never_answer_at_the_address_of_a_service() -> Result<()>
 #[test]
 fn services_outlive_a_controller_and_the_api_server() -> Result<()> {
     let (site, pods) = up("lease", &[])?;
-    step("the controller loses the API server", || take_over(&site))?;
+    step("the controller's Node loses the API server", || take_over(&site, &pods))?;
+    step("the controller's Node stops forwarding", || stop_forwarding(&site, &pods))?;
     step("the API server stops, and a node dies", || stop_api_server(&site, pods))
 }
 
-fn take_over(site: &Kubernetes) -> Result<()> {
-    let single = serve(site, local_service("single"), &site.deploy("single", &["n1"])?)?;
+fn take_over(site: &Kubernetes, pods: &[Pod]) -> Result<()> {
     let leader = site.lease_holder()?;
-    cut_off(site, &leader)?;
-    step("another one takes over", || wait_until("the Lease moves", || Ok(site.lease_holder()? != leader)))?;
-    site.wait_until_served(&single, &site.deploy("single", &["n2"])?)?;
+    let others: Vec<&str> = WORKERS.into_iter().filter(|worker| *worker != leader).collect();
+    let single = serve(site, local_service("single"), &site.deploy("single", &others[..1])?)?;
+    let web = serve(site, local_service("web"), pods)?;
+    patch(site, "web", json!({ "loadBalancerSourceRanges": ["255.0.0.0/32"] }))?;
+    wait_until_closed(site, &web)?;
+
+    let chain = format!("chain input {{ type filter hook input priority 0; tcp sport {API_PORT} drop; }}");
+    site.shell(&leader, &format!("nft 'table ip cut {{ {chain}; }}'"))?;
+    patch(site, "web", json!({ "loadBalancerSourceRanges": null }))?;
+    wait_for_event(site, "service/web", &format!("{leader} has not applied"))?;
+    site.wait_until_served(&web, &[])?;
+    site.wait_until_served(&single, &site.deploy("single", &others[1..])?)?;
     retry(|| {
         let status = site.redirector("n1", "status").unwrap_or_else(|error| format!("{error:#}"));
         ensure!(status.contains("controller-missing"), "{status}");
@@ -85,6 +96,16 @@ fn take_over(site: &Kubernetes) -> Result<()> {
     })?;
     reconnect(site, &leader)?;
     site.wait_for_members(&WORKERS)
+}
+
+/// The checks of the controller reach the pods of its own Node even then.
+fn stop_forwarding(site: &Kubernetes, pods: &[Pod]) -> Result<()> {
+    let web = serve(site, local_service("web"), pods)?;
+    let leader = site.lease_holder()?;
+    site.shell(&leader, "echo 0 > /proc/sys/net/ipv4/ip_forward")?;
+    wait_for_event(site, "service/web", &format!("a node port of {leader} reaches"))?;
+    site.wait_until_served(&web, &[])?;
+    site.shell(&leader, "echo 1 > /proc/sys/net/ipv4/ip_forward").map(drop)
 }
 
 fn stop_api_server(site: &Kubernetes, mut pods: Vec<Pod>) -> Result<()> {
