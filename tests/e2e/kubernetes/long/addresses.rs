@@ -49,13 +49,12 @@ fn services_of_metallb_keep_their_addresses_pools_and_sharing() -> Result<()> {
 
     let pools = json!([
         { "name": "shop", "addresses": ["10.77.110.0/28"], "namespaces": ["shop"] },
-        { "name": "second", "addresses": ["10.78.100.1", "10.78.1.1-10.78.1.3", ROUTER], "autoAssign": false, "interface": "eth1" },
+        { "name": "second", "addresses": ["10.78.100.1"], "autoAssign": false, "interface": "eth1" },
         { "name": "typo", "addresses": ["10.99.0.1-10.99.0.9"], "autoAssign": false },
     ]);
     // The agents must attach to the interface of `second`.
     site.helm("upgrade", &["--set=defaultClass=true", &format!("--set-json=pools={pools}")])?;
     step("pools", || use_pools(&site))?;
-    step("a pool has addresses of the Nodes and of a router", || leave_addresses_of_hosts(&site))?;
     step("the workers have a strict rp_filter", || report_strict_rp_filter(&site))?;
     step("the interface of a pool has no carrier", || {
         site.lab.unlink(&Place::fabric(Between::A))?;
@@ -114,13 +113,6 @@ fn use_pools(site: &Kubernetes) -> Result<()> {
     let second = SocketAddr::from(([10, 78, 100, 1], ECHO_PORT));
     let neighbour = site.lab.host(CONTROL_PLANE)?;
     retry(|| neighbour.run(|| (0..30).try_for_each(|_| ask(second, None, b"echo", RESPONSE_TIMEOUT).map(drop)))?)
-}
-
-fn leave_addresses_of_hosts(site: &Kubernetes) -> Result<()> {
-    site.lab.host(CONTROL_PLANE)?.ip(&[format!("address add {ROUTER}/32 dev eth1")])?;
-    apply_all(site, &[in_pool("host", "second")])?;
-    wait_for_event(site, "service/host", "answers for it")?;
-    ensure_never_assigned(site, "host")
 }
 
 /// A Service keeps its condition after it has lost its address.

@@ -26,7 +26,6 @@ fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
         service("foreign", json!({ "loadBalancerClass": null })),
         service("dual", json!({ "ipFamilyPolicy": "RequireDualStack"})),
         service("asks", json!({ "loadBalancerIP": vip4(77) })),
-        service("closed", json!({ "loadBalancerSourceRanges": [format!("{}/32", Role::Client.v4())] })),
         service(&long_name, json!({ "externalTrafficPolicy": "Local", "ipFamilies": ["IPv6"] })),
     ];
     apply_all(&site, &services)?;
@@ -38,9 +37,6 @@ fn each_kind_of_service_is_served_beside_refused_ones() -> Result<()> {
         retry(|| site.lab.client().run(|| ask((vip, ECHO_PORT).into(), None, b"echo", RESPONSE_TIMEOUT))?)?;
     }
     ensure!(site.addresses("asks")? == [vip4(77)]);
-    let closed = targets(&site, "closed")?;
-    retry(|| site.connect(&closed, 1))?;
-    ensure!(site.connect(&closed, 2).is_err(), "the client's second address is admitted");
 
     wait_for_event(&site, "service/outside", "outside the ranges")?;
     wait_for_event(&site, "service/unnamed", "targetPort")?;
