@@ -76,6 +76,7 @@ struct PoolTable {
 #[derive(Deserialize)]
 struct BackendTable {
     name: String,
+    state: String,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,13 +94,13 @@ impl From<BundleView> for CommittedBundle {
 }
 
 impl Committed {
-    /// Returns `POOL/BACKEND`, if a pool has exactly one backend.
+    /// Returns `POOL/BACKEND`, if a pool has exactly one backend that gets new connections.
     pub(crate) fn only_backend_of(&self, pool: &str) -> Option<String> {
         let mut pools = self.bundles.values().flat_map(|bundle| &bundle.tables.pool);
-        match pools.find(|table| table.name == pool)?.backend.as_slice() {
-            [only] => Some(format!("{pool}/{}", only.name)),
-            _ => None,
-        }
+        let backends = &pools.find(|table| table.name == pool)?.backend;
+        let mut active = backends.iter().filter(|backend| backend.state == "active");
+        let first = active.next()?;
+        active.next().is_none().then(|| format!("{pool}/{}", first.name))
     }
 }
 

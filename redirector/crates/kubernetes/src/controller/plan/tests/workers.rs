@@ -186,14 +186,16 @@ fn worker_whose_clients_fail_is_avoided_for_a_while() {
     site.committed.ejected.push("shop.web/w1".to_owned());
     assert_eq!(site.settled_backends(), "w2");
 
-    let mut site = Site::with_web("Cluster", &[1]);
-    site.set_ways(&[Way::Open; 3]);
+    // The leader's own Node drops what it should forward.
+    let mut site = Site::with_web("Cluster", &[1, 2, 3]);
+    site.set_ways(&[Way::Open, Way::Partial, Way::Partial]);
+    assert_eq!(site.settled_backends(), "w1, (w2), (w3)");
     site.report("connections-fail", "shop.web");
     assert_eq!(site.settled_backends(), "w2, w3");
 
     site.findings.problems.clear();
     site.now += Duration::from_secs(600);
-    assert_eq!(site.settled_backends(), "w1");
+    assert_eq!(site.settled_backends(), "w1, (w2), (w3)");
 }
 
 #[test]
