@@ -145,17 +145,20 @@ fn pending_service_takes_no_port_from_one_that_is_adopted() {
 }
 
 #[test]
-fn new_address_is_published_once_all_nodes_have_it() {
-    let mut site = Site::new(&["192.0.2.10-192.0.2.11"]);
-    site.committed.late_nodes = vec!["w2".to_owned()];
-    site.apply("web", json!({}));
-    site.commit();
-    assert!(site.published("web").is_empty() && !site.text("web").contains("tcp"));
-    assert!(site.note("web", Reason::Unavailable).contains("waits for the agent on w2"));
+fn new_address_is_published_once_all_nodes_have_it_or_one_stays_late() {
+    for (late_nodes, seconds) in [(Vec::new(), 0), (vec!["w2".to_owned()], 60)] {
+        let mut site = Site::new(&["192.0.2.10-192.0.2.11"]);
+        site.committed.late_nodes = vec!["w2".to_owned()];
+        site.apply("web", json!({}));
+        site.commit();
+        assert!(site.published("web").is_empty() && !site.text("web").contains("tcp"));
+        assert!(site.note("web", Reason::Unavailable).contains("waits for the agent on w2"));
 
-    site.committed.late_nodes.clear();
-    site.commit();
-    assert!(site.published("web") == "192.0.2.10" && site.text("web").contains("tcp"));
+        site.committed.late_nodes = late_nodes;
+        site.now += Duration::from_secs(seconds);
+        site.commit();
+        assert!(site.published("web") == "192.0.2.10" && site.text("web").contains("tcp"));
+    }
 }
 
 #[test]
@@ -169,17 +172,6 @@ fn new_port_opens_once_all_nodes_can_install_it() {
         site.commit();
         assert!(site.text("web").contains(ports));
     }
-}
-
-#[test]
-fn node_that_stays_late_does_not_block_new_addresses() {
-    let mut site = Site::new(&["192.0.2.10"]);
-    site.committed.late_nodes = vec!["w2".to_owned()];
-    site.apply("web", json!({}));
-    site.commit();
-    site.now += Duration::from_secs(60);
-    site.commit();
-    assert_eq!(site.published("web"), "192.0.2.10");
 }
 
 #[test]
