@@ -14,7 +14,7 @@ use kube::Client;
 use tokio::time::sleep;
 
 use crate::agent::Agent;
-use crate::controller::service::{full_name, is_local, ports, published_addresses, spec};
+use crate::controller::service::{full_name, is_local, published_addresses, spec};
 use crate::controller::{RESYNC, Watch, wait_until};
 
 /// By the full name of the Service.
@@ -61,11 +61,8 @@ impl Edits {
 
 /// Other edits may cause no sync, so that a healthy kube-proxy would seem to have missed them.
 fn needs_other_rules(before: &Service, after: &Service) -> bool {
-    let target_ports = [before, after]
-        .map(|service| spec(service).ports.iter().flatten().map(|port| &port.target_port).collect::<Vec<_>>());
     published_addresses(before) != published_addresses(after)
-        || ports(before) != ports(after)
-        || target_ports[0] != target_ports[1]
+        || spec(before).ports != spec(after).ports
         || is_local(before) != is_local(after)
         || spec(before).selector != spec(after).selector
         || spec(before).load_balancer_source_ranges != spec(after).load_balancer_source_ranges
