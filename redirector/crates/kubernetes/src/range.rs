@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::str::FromStr;
 
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -46,29 +45,21 @@ pub(crate) fn successor(address: IpAddr) -> Option<IpAddr> {
     })
 }
 
-impl FromStr for AddressRange {
-    type Err = String;
+impl TryFrom<String> for AddressRange {
+    type Error = String;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, String> {
         // A prefix with host bits would reach below the address that the operator has written.
         if let Ok(prefix) = text.parse::<IpNet>()
             && prefix == prefix.trunc()
         {
             return Ok(prefix.into());
         }
-        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let (first, last) = text.split_once('-').unwrap_or((&text, &text));
         match (first.trim().parse::<IpAddr>(), last.trim().parse::<IpAddr>()) {
             (Ok(first), Ok(last)) if first.is_ipv4() == last.is_ipv4() && first <= last => Ok(Self { first, last }),
             _ => Err(format!("{text:?} is not a range: write 192.0.2.100-192.0.2.150, 192.0.2.64/28, or one address")),
         }
-    }
-}
-
-impl TryFrom<String> for AddressRange {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
     }
 }
 
@@ -84,9 +75,10 @@ mod tests {
 
     #[test]
     fn range_has_one_family_and_ascends() {
-        assert_eq!("192.0.2.64/30".parse::<AddressRange>(), "192.0.2.64 - 192.0.2.67".parse());
+        let parse = |text: &str| AddressRange::try_from(text.to_owned());
+        assert_eq!(parse("192.0.2.64/30"), parse("192.0.2.64 - 192.0.2.67"));
         for wrong in ["", "192.0.2.9-192.0.2.1", "192.0.2.1-2001:db8::1", "192.0.2.100/24"] {
-            assert!(wrong.parse::<AddressRange>().is_err(), "{wrong}");
+            assert!(parse(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn new_service_gets_an_address_that_nothing_else_has_or_wants() {
     let mut site = Site::new(&["192.0.2.0/24", "2001:db8::/48"]);
-    site.committed.reserved = ["192.0.2.4", "2001:db8::/64"].map(|text| text.parse().unwrap()).into();
+    site.committed.reserved = from_value(json!(["192.0.2.4", "2001:db8::/64"])).unwrap();
     let status = |address: &str| from_value(json!({ "loadBalancer": { "ingress": [{ "ip": address }] } })).ok();
     site.apply("any", json!({ "ipFamilies": ["IPv6", "IPv4"] }));
     site.apply("external", json!({ "type": "ClusterIP", "externalIPs": ["192.0.2.8"] }));
@@ -33,7 +33,7 @@ fn committed_address_outlives_other_ranges_and_a_wrong_edit() {
     let mut site = Site::new(&["192.0.2.10"]);
     site.apply("web", json!({}));
     site.commit();
-    site.settings.pools[0].addresses = vec!["192.0.2.20".parse().unwrap()];
+    site.settings.pools[0].addresses = from_value(json!(["192.0.2.20"])).unwrap();
     site.resources.nodes.reverse();
     assert_eq!(site.plan().changes, []);
 
