@@ -173,11 +173,8 @@ impl Leader<'_> {
                 })
             }
             Err(error) if self.in_sync_at.elapsed() >= FAILURE_TIMEOUT => {
-                let plan = Plan::blocked(
-                    &self.settings.current(),
-                    &self.watches.resources(),
-                    &format!("the controller fails: {error:#}"),
-                );
+                let cause = format!("the controller fails: {error:#}");
+                let plan = Plan::blocked(&self.settings.current(), &self.watches.resources(), &cause);
                 self.reporter.report(&plan, &Committed::default()).await?;
                 Err(error)
             }
@@ -211,9 +208,8 @@ async fn report_missing_quorum(client: &Client, settings: &SettingsWatch, report
     wait_until(|| settings.is_complete()).await;
     loop {
         let cause = "no agent of Redirector has a quorum: see the Events of Redirector's pods";
-        reporter
-            .report(&Plan::blocked(&settings.current(), &watches.resources(), cause), &Committed::default())
-            .await?;
+        let plan = Plan::blocked(&settings.current(), &watches.resources(), cause);
+        reporter.report(&plan, &Committed::default()).await?;
         sleep(RESYNC).await;
     }
 }
