@@ -43,6 +43,9 @@ const EJECTION_MAX: Duration = Duration::from_secs(80);
 /// A backend on trial is still reported for this long. Its first clients need that time to fail.
 const TRIAL_TIME: Duration = Duration::from_secs(5);
 
+/// The same while some of them do fail. With few clients, the evidence for the next ejection takes longer.
+const FAILING_TRIAL_TIME: Duration = Duration::from_secs(20);
+
 /// A record without flows is kept for this long, so that the next ejection is still a longer one.
 const RECORD_LIFETIME: Duration = Duration::from_secs(300);
 
@@ -199,9 +202,10 @@ impl ServiceRecord {
 
     /// Drops the flows from before the path's last return, which was at `admitted_at` or at the end of an ejection.
     pub(super) fn drop_old_flows(&mut self, admitted_at: Time, now: Time) {
+        let trial_time = if self.retransmitted + self.unanswered == 0 { TRIAL_TIME } else { FAILING_TRIAL_TIME };
         if self.damping.holds(now) {
             self.counts_from = now;
-        } else if !self.damping.holds(now - TRIAL_TIME) {
+        } else if !self.damping.holds(now - trial_time) {
             self.ejection = None;
         }
         let counts_from = self.counts_from.max(admitted_at);
