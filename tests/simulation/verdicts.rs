@@ -39,18 +39,25 @@ fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
 }
 
 #[test]
-fn flapping_backend_stays_a_problem_between_its_failures() -> Result {
-    let mut site = start(Kind::Tier, 3, 3, |_| {})?;
-    for is_repeated in [false, true] {
-        site.set_health(1, Health::Dead);
-        site.await_problem(ProblemKind::BackendDown)?;
-        site.run_for(1)?;
-        site.set_health(1, Health::Up);
-        site.run_for(2)?;
-        assert_eq!(site.is_well(), !is_repeated, "{:?}", site.problems());
+fn flapping_backend_stays_a_problem_between_its_outages_unless_it_was_drained() -> Result {
+    for (fault, is_drained) in [(Health::Dead, false), (Health::Refusing, false), (Health::Refusing, true)] {
+        let mut site = start(Kind::Tier, 3, 3, |_| {})?;
+        for _ in 0..3 {
+            if is_drained {
+                site.begin_change(|layout| layout.pools[0].draining = [1].into())?;
+            }
+            site.set_health(1, fault);
+            site.run_for(2)?;
+            site.set_health(1, Health::Up);
+            if is_drained {
+                site.begin_change(|layout| layout.pools[0].draining.clear())?;
+            }
+            site.run_for(6)?;
+        }
+        assert_eq!(site.is_well(), is_drained, "{fault:?}: {:?}", site.problems());
+        site.run_for(10)?;
+        assert!(site.is_well(), "{:?}", site.problems());
     }
-    site.settle()?;
-    assert!(site.is_well(), "{:?}", site.problems());
     Ok(())
 }
 

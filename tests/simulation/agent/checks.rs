@@ -56,9 +56,10 @@ impl SharedProbe for Probe {
 
     fn update(&self, change: impl FnOnce(&mut ProbeStateMachine)) {
         let mut machine = self.machine.borrow_mut();
-        let before = (machine.check_result, machine.verdict());
+        let before = (machine.check_result, machine.verdict(), machine.is_flapping);
         change(&mut machine);
-        self.changes.set(self.changes.get() + u64::from(before != (machine.check_result, machine.verdict())));
+        let after = (machine.check_result, machine.verdict(), machine.is_flapping);
+        self.changes.set(self.changes.get() + u64::from(before != after));
     }
 
     fn check_result(&self) -> CheckResult {

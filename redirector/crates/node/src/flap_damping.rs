@@ -7,14 +7,10 @@ use redirector_types::time::Time;
 /// One failure is forgotten after this time without another.
 pub(crate) const FORGIVEN: Duration = Duration::from_secs(60);
 
-/// A repeated failure is reported for at least this long. Its hold-down alone would be too short for an operator to see.
-const FLAPPING_TIME: Duration = Duration::from_secs(5);
-
 /// The failures of one peer or path that still count.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FlapDamping {
     flaps: u32,
-    failed_at: Time,
     not_before: Time,
     quiet_since: Time,
 }
@@ -22,7 +18,7 @@ pub(crate) struct FlapDamping {
 impl FlapDamping {
     /// Creates a state without failures.
     pub(crate) fn new(now: Time) -> Self {
-        Self { flaps: 0, failed_at: Time::ZERO, not_before: Time::ZERO, quiet_since: now }
+        Self { flaps: 0, not_before: Time::ZERO, quiet_since: now }
     }
 
     /// Forgets one failure for each minute since the last change. Calls may be hours apart.
@@ -39,18 +35,12 @@ impl FlapDamping {
         let doubled = least.saturating_mul(2u32.saturating_pow(self.flaps));
         self.not_before = now + doubled.min(most);
         self.flaps += 1;
-        self.failed_at = now;
         self.quiet_since = now;
     }
 
     /// Whether the last failure is at least `least` ago. Earlier failures do not matter here.
     pub(crate) fn is_hold_down_over(&self, now: Time, least: Duration) -> bool {
         now - self.quiet_since >= least
-    }
-
-    /// Whether the last failure is recent, and an earlier one still counts.
-    pub(crate) fn is_flapping(&self, now: Time) -> bool {
-        self.flaps > 1 && now < self.failed_at + FLAPPING_TIME
     }
 
     /// Whether the hold-down is still running.

@@ -18,7 +18,7 @@ use super::probe::files::ProbeFileError;
 /// How often a result has changed, of any check in this process.
 static CHANGES: AtomicU64 = AtomicU64::new(0);
 
-/// Returns a number that changes whenever the result of any check changes, or its verdict. The
+/// Returns a number that changes whenever the result of any check changes, its verdict, or whether it flaps. The
 /// agent compares it many times per second, instead of the results of all paths.
 pub(crate) fn changes() -> u64 {
     CHANGES.load(Ordering::Acquire)
@@ -40,6 +40,7 @@ pub(super) struct LockedMachine<'a> {
     machine: MutexGuard<'a, ProbeStateMachine>,
     published: &'a AtomicCell<CheckResult>,
     verdict_before: Option<BackendVerdict>,
+    was_flapping: bool,
 }
 
 impl Deref for LockedMachine<'_> {
@@ -59,7 +60,10 @@ impl DerefMut for LockedMachine<'_> {
 impl Drop for LockedMachine<'_> {
     fn drop(&mut self) {
         let result_before = self.published.swap(self.machine.check_result);
-        if result_before != self.machine.check_result || self.verdict_before != self.machine.verdict() {
+        if result_before != self.machine.check_result
+            || self.verdict_before != self.machine.verdict()
+            || self.was_flapping != self.machine.is_flapping
+        {
             CHANGES.fetch_add(1, Ordering::Release);
         }
     }
@@ -116,7 +120,12 @@ impl ProbeResults {
 
     pub(super) fn machine(&self) -> LockedMachine<'_> {
         let machine = self.machine.lock();
-        LockedMachine { verdict_before: machine.verdict(), machine, published: &self.published }
+        LockedMachine {
+            verdict_before: machine.verdict(),
+            was_flapping: machine.is_flapping,
+            machine,
+            published: &self.published,
+        }
     }
 }
 

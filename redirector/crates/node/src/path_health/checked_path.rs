@@ -14,6 +14,7 @@ use redirector_types::time::Time;
 
 use super::passive_check::{PassiveCheck, PassiveCheckStatus};
 use super::path_state::{PathState, PathStateMachine};
+use super::rise_fall::ProbeStateMachine;
 use super::service_results::ServiceResults;
 use super::shared_probe::SharedProbe;
 use super::tracking::Tracking;
@@ -41,6 +42,8 @@ pub struct CheckedPath<P> {
     probe_uses_path: bool,
     /// Whether the probe uses UDP, where only the application responds, and not its host.
     has_udp_probe: bool,
+    /// Whether the operator has taken its backend out of service.
+    is_in_maintenance: bool,
     /// The results of L4 checks and probe at the last observation.
     pub(super) seen_results: [CheckResult; 2],
 }
@@ -60,6 +63,7 @@ impl<P: SharedProbe> CheckedPath<P> {
             passive: PassiveCheck::default(),
             probe_uses_path: false,
             has_udp_probe: false,
+            is_in_maintenance: false,
             seen_results: [CheckResult::Unknown; 2],
         }
     }
@@ -74,6 +78,12 @@ impl<P: SharedProbe> CheckedPath<P> {
         self.has_udp_probe = watched.probe.as_ref().is_some_and(|target| {
             matches!(target.probe.request, ProbeKind::Udp { .. } | ProbeKind::Dns { .. } | ProbeKind::Sip { .. })
         });
+
+        // A restart of a drained backend is no fault.
+        if self.is_in_maintenance {
+            self.checks().for_each(|check| check.update(ProbeStateMachine::forget_outages));
+        }
+        self.is_in_maintenance = desired.catalog.backends.get(&backend).is_some_and(|spec| !spec.admin.is_active());
     }
 
     /// Returns whether all L4 checks of its host time out.
@@ -142,6 +152,16 @@ impl<P: SharedProbe> CheckedPath<P> {
         self.probed.as_ref()?.machine().busy_since
     }
 
+    /// Returns the last failure of a check that flaps.
+    pub(super) fn flapping_failure(&self) -> Option<CheckFailure> {
+        self.checks().find(|check| check.machine().is_flapping)?.failure()
+    }
+
+    /// Returns its L4 checks and its probe.
+    pub(super) fn checks(&self) -> impl Iterator<Item = &Arc<P>> {
+        self.services.0.iter().map(|(_, port)| port).chain(&self.probed)
+    }
+
     /// Returns the results of the L4 checks and of the probe.
     pub(super) fn results(&self) -> [CheckResult; 2] {
         [self.services.result(), self.probe_result()]
@@ -158,9 +178,10 @@ impl<P: SharedProbe> CheckedPath<P> {
         let is_healthy = !self.seen_results.contains(&CheckResult::Unhealthy)
             && !self.services.has_failure()
             && self.closed.is_empty()
-            && self.busy_since().is_none();
-        // Nothing announces a missed heartbeat or the end of flapping, so such a path must be polled.
-        self.health.admitted && is_healthy && !self.health.is_flapping && self.tracking.monitor.is_none()
+            && self.busy_since().is_none()
+            && self.flapping_failure().is_none();
+        // Nothing announces a missed heartbeat, so such a path must be polled.
+        self.health.admitted && is_healthy && self.tracking.monitor.is_none()
     }
 
     /// Returns whether it is out, and stays so until a check has another result.

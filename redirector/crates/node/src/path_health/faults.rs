@@ -38,12 +38,14 @@ impl FaultyPath {
     pub fn of<P: SharedProbe, M: PathTables>(states: &PathSet<P, M>, path: u16) -> Option<Self> {
         let checked = states.paths().get(&path)?;
         let health = &checked.health;
-        // A backend with further paths stays reachable while one of them flaps.
-        let is_flapping = health.admitted && health.is_flapping && states.with_ids(&checked.siblings).count() == 1;
+        // A backend stays reachable while only some of its paths flap.
+        let is_flapping = health.admitted
+            && checked.closed.is_empty()
+            && states.with_ids(&checked.siblings).all(|path| path.flapping_failure().is_some());
         let failure = if !health.admitted {
             Some(checked.why().unwrap_or_else(|| "it has not passed its first check".to_owned()))
         } else if is_flapping {
-            health.why.map(|why| format!("it is back, but keeps failing: {why}"))
+            checked.flapping_failure().map(|failure| format!("it is in use, but its checks keep failing: {failure}"))
         } else {
             states.why_closed(&[path])
         };

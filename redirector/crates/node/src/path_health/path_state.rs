@@ -87,8 +87,6 @@ pub struct PathStateMachine {
     pub admitted: bool,
     /// Number of failures.
     pub falls: u64,
-    /// Whether it had just failed again at the last observation. It may be in use all the same.
-    pub is_flapping: bool,
     damping: FlapDamping,
 }
 
@@ -101,7 +99,6 @@ impl PathStateMachine {
             why: None,
             admitted: true,
             falls: 0,
-            is_flapping: false,
             damping: FlapDamping::new(now),
         }
     }
@@ -122,7 +119,6 @@ impl PathStateMachine {
     /// Processes one observation and returns what to do.
     pub fn observe(&mut self, now: Time, seen: &Observation) -> Option<PathAction> {
         self.damping.decay(now);
-        self.is_flapping = self.damping.is_flapping(now);
         let failure = self.first_failure(seen);
         if self.admitted {
             // The timer has cleared the alive bit. If the path has never replied, only its carrier can be the cause.

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! A response of "busy" leaves the result as it is: a full database does not say whether it is the primary.
+//!
+//! A server can fail many clients and still be healthy for most of the time, if its outages are short. Such a check
+//! *flaps*, which only `status` reports.
 
 use std::time::Duration;
 
@@ -16,6 +19,12 @@ use redirector_policy::backend::check_result::CheckResult;
 use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
 use redirector_tables::desired::checks::Target;
 use redirector_types::time::Time;
+
+/// A check flaps if three outages begin within this time. It ends when as much time has passed as they took.
+const SLOW_FLAP_SPAN: Duration = Duration::from_secs(60);
+
+/// A check also flaps if two outages begin within this time, and then for this long.
+const FAST_FLAP_SPAN: Duration = Duration::from_secs(5);
 
 /// When to probe, and how many results in a row change the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +72,10 @@ pub struct ProbeStateMachine {
     pub succeeded: u64,
     /// Number of failed probes.
     pub failed: u64,
+    /// Whether its outages keep returning, as of the last probe.
+    pub is_flapping: bool,
+    /// When the last three outages began, the newest first.
+    outages: [Option<Time>; 3],
     /// Number of equal results in a row.
     streak: u32,
     /// Number of probes in which the server has stalled, since its last response.
@@ -88,6 +101,8 @@ impl ProbeStateMachine {
             took: None,
             succeeded: 0,
             failed: 0,
+            is_flapping: false,
+            outages: [None; 3],
             streak: 0,
             stalls: 0,
             last: None,
@@ -125,6 +140,26 @@ impl ProbeStateMachine {
             self.check_result = check_result;
             self.since = now;
         }
+
+        // A single timeout may be a lost packet, but a refusal or a wrong response is the server's own.
+        let is_sure = self.check_result == CheckResult::Unhealthy
+            || self.failure.as_ref().is_some_and(|failure| !failure.verdict.is_timeout());
+        if !is_good && is_sure && self.succeeded > 0 && self.outages[0] < Some(self.succeeded_at) {
+            self.outages = [Some(now), self.outages[0], self.outages[1]];
+        }
+        self.is_flapping = self.flaps_at(now);
+    }
+
+    fn flaps_at(&self, now: Time) -> bool {
+        let [Some(last), Some(second), third] = self.outages else { return false };
+        let is_fast = last - second < FAST_FLAP_SPAN && now - last < FAST_FLAP_SPAN;
+        is_fast || third.is_some_and(|third| last - third < SLOW_FLAP_SPAN && now - last < last - third)
+    }
+
+    /// Forgets the outages so far, so that they do not count as flapping.
+    pub(super) fn forget_outages(&mut self) {
+        self.outages = [None; 3];
+        self.is_flapping = false;
     }
 
     fn record_failure(&mut self, now: Time, failure: CheckFailure) {
@@ -142,6 +177,7 @@ impl ProbeStateMachine {
     fn record_busy(&mut self, now: Time, failure: CheckFailure) {
         self.failure = Some(failure);
         self.busy_since.get_or_insert(now);
+        self.is_flapping = self.flaps_at(now);
         // The occasional timeouts of a full server must not add up to `fall`.
         self.last.take_if(|was_good| !*was_good);
     }
@@ -176,18 +212,22 @@ mod tests {
 
     const RULES: Rules = Rules { interval: Duration::from_secs(2), jitter: 10, rise: 2, fall: 3 };
 
-    /// Adds a success for each `+`, a failure for `-`, a stall for `s` and "busy" for `b`. Returns the result after each.
-    fn feed(machine: &mut ProbeStateMachine, tries: &str) -> Vec<CheckResult> {
-        let ends = |c: char| match c {
+    /// Returns a success for `+`, a stall for `s`, "busy" for `b`, and otherwise a failure.
+    fn result_of(symbol: char) -> Result<Option<Duration>, CheckFailure> {
+        match symbol {
             '+' => Ok(Some(Duration::from_millis(3))),
             's' => Err(CheckFailure::new(BackendVerdict::NotReady(ServerState::Stalled), "late")),
             'b' => Err(CheckFailure::busy("too many connections")),
             _ => Err(CheckFailure::unhealthy("no")),
-        };
+        }
+    }
+
+    /// Adds the result for each symbol. Returns the check's result after each.
+    fn feed(machine: &mut ProbeStateMachine, tries: &str) -> Vec<CheckResult> {
         tries
             .chars()
-            .map(|c| {
-                machine.record_result(Time::from_secs(1), ends(c));
+            .map(|symbol| {
+                machine.record_result(Time::from_secs(1), result_of(symbol));
                 machine.check_result
             })
             .collect()
@@ -233,6 +273,27 @@ mod tests {
             let mut machine = ProbeStateMachine::new(RULES, Time::ZERO, 0);
             feed(&mut machine, tries);
             assert_eq!(machine.verdict().map(BackendVerdict::does_server_respond), Some(responds), "{tries}");
+        }
+    }
+
+    #[test]
+    fn check_flaps_while_its_outages_keep_returning() {
+        // One probe in each second.
+        for (tries, is_flapping) in [
+            ("+----------++", false),
+            ("+-++++++++-+", false),
+            ("+s+s+s+s+", false),
+            ("+-+-+", true),
+            ("+sss+sss+", true),
+            ("+-+-+++++", false),
+            ("+-++++++-++++++-+++++++++++++", true),
+            ("+-++++++-++++++-++++++++++++++", false),
+        ] {
+            let mut machine = ProbeStateMachine::new(Rules { rise: 1, ..RULES }, Time::ZERO, 0);
+            for (second, result) in (1..).zip(tries.chars()) {
+                machine.record_result(Time::from_secs(second), result_of(result));
+            }
+            assert_eq!(machine.is_flapping, is_flapping, "{tries}");
         }
     }
 

@@ -168,9 +168,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         path.seen_results = results;
         let state_before = path.health.state;
         let why_before = path.health.why;
-        let was_flapping = path.health.is_flapping;
         let action = path.health.observe(now, &seen);
-        let has_stopped_flapping = was_flapping && !path.health.is_flapping;
         closed.retain(|_| path.health.admitted);
         let has_other_services = closed != path.closed;
         path.closed = closed;
@@ -180,7 +178,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         if has_other_state {
             self.write_change(id, action, state_before);
         }
-        has_other_state || has_other_services || has_stopped_flapping
+        has_other_state || has_other_services
     }
 
     /// Combines the results of a path's checks with what the maps say.

@@ -26,8 +26,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
     pub(super) fn worked_at(&self, path: &CheckedPath<P>, service: Option<u16>) -> Option<Time> {
         // The peers may commit a failure before this node's checks notice it. Taking such a path for working until now
         // would hide the time of detection from the downtime.
-        let checks = path.services.0.iter().map(|(_, port)| port).chain(&path.probed);
-        self.failed_after(path, service).or_else(|| checks.filter_map(|check| check.passed_at()).min())
+        self.failed_after(path, service).or_else(|| path.checks().filter_map(|check| check.passed_at()).min())
     }
 
     /// Returns the last success of the check that has failed first. `None` if the path works.
