@@ -39,6 +39,8 @@ struct SiteFrom<'a> {
     has_carrier: bool,
     is_blocked: bool,
     is_cut_from_backends: bool,
+    /// The port at which servers have both TCP and UDP services.
+    shared_port: Option<u16>,
     random: &'a mut Random,
 }
 
@@ -109,10 +111,11 @@ impl Responders for SiteFrom<'_> {
             };
         }
 
-        // A UDP service gets a SYN, which its host resets, and a datagram.
+        // A UDP service gets a datagram and a SYN. Its host resets that SYN, unless a TCP service has the same port.
         match (has_response, !is_open && self.has_round_trip(host)) {
             (false, false) => &[],
             (false, true) => &[DatagramRefused],
+            (true, false) if is_open && self.shared_port == Some(service.port) => &[Accepted],
             (true, false) => &[Refused],
             (true, true) => &[Refused, DatagramRefused],
         }
@@ -180,6 +183,7 @@ impl Site {
                 // The nodes of a cluster have another NIC for all hosts but the clients.
                 is_blocked: world.segment.dead_nic == Some(node) && layout.kind != Kind::Cluster,
                 is_cut_from_backends: host.is_cut_from_backends,
+                shared_port: layout.pools.iter().find_map(|pool| pool.port),
                 servers,
                 fabrics,
                 network: &world.network,
