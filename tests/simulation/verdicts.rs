@@ -55,7 +55,9 @@ fn flapping_backend_stays_a_problem_between_its_outages_unless_it_was_drained() 
             site.run_for(6)?;
         }
         assert_eq!(site.is_well(), is_drained, "{fault:?}: {:?}", site.problems());
-        site.run_for(10)?;
+
+        // The report outlasts the last outage by the 16 s that the three have taken, and by the jitter of their detection.
+        site.run_for(13)?;
         assert!(site.is_well(), "{:?}", site.problems());
     }
     Ok(())
