@@ -215,6 +215,20 @@ fn backend_that_fails_its_trial_stays_out_longer() -> Result {
 }
 
 #[test]
+fn frozen_backend_stays_reported_during_its_trial() -> Result {
+    let mut clients = Clients::start(Kind::Snat, Protocol::Tcp)?;
+    clients.run(18, on_third_server(Course::Waits))?;
+    let mut had_trial = false;
+    for second in 0..25 {
+        had_trial |= clients.run(1, on_third_server(Course::Waits))?.contains(&3);
+        let problems = clients.site.problems();
+        assert!(problems.iter().any(|problem| problem.kind == ProblemKind::ConnectionsFail), "second {second}");
+    }
+    assert!(had_trial);
+    finish(clients.site)
+}
+
+#[test]
 fn last_backend_is_not_ejected() -> Result {
     let mut clients = Clients::start(Kind::Tier, Protocol::Tcp)?;
     assert_eq!(clients.run(8, |server, _| if server == 1 { Course::Served } else { Course::SynLost })?, [1]);

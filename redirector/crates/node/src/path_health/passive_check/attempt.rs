@@ -60,9 +60,14 @@ impl SampledFlow {
         }
     }
 
+    /// Returns when its client last acted.
+    pub(super) fn changed_at(&self) -> Time {
+        self.began_at + self.delay
+    }
+
     /// Applies what is known about the path's replies. An unanswered datagram uses up one of the `answers`.
     pub(super) fn match_replies(&mut self, replies: &Replies, answers: &mut usize, now: Time) {
-        self.watched_for = replies.watched_for(self.began_at + self.delay, now);
+        self.watched_for = replies.watched_for(self.changed_at(), now);
         if self.state == state::DATAGRAM && *answers > 0 {
             self.state = state::ANSWERED;
             *answers -= 1;
@@ -83,16 +88,11 @@ impl SampledFlow {
             (Milestone::Response, _) if self.is_unanswered(served, now) => true,
             (Milestone::Response, _) => return None,
         };
-        Some(Attempt {
-            began_at: self.began_at,
-            changed_at: self.began_at + self.delay,
-            client: self.client,
-            has_failed,
-        })
+        Some(Attempt { began_at: self.began_at, changed_at: self.changed_at(), client: self.client, has_failed })
     }
 
     fn is_unanswered(&self, served: &BTreeSet<u32>, now: Time) -> bool {
-        let silence = now - (self.began_at + self.delay);
+        let silence = now - self.changed_at();
         match self.state {
             state::DISMISSED => true,
             state::ABANDONED => self.delay >= PATIENCE_MIN,

@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 pub use self::attempt::Milestone;
 use self::attempt::SampledFlow;
 use self::replies::Replies;
-use self::rule::History;
 pub use self::rule::PassiveFault;
+use self::rule::{FINDING_LIFETIME, History};
 use crate::flap_damping::FlapDamping;
 
 /// Flows count for this long after their first packet.
@@ -40,11 +40,8 @@ const EJECTION_MIN: Duration = Duration::from_secs(10);
 /// How long it stays out at most.
 const EJECTION_MAX: Duration = Duration::from_secs(80);
 
-/// A backend on trial is still reported for this long. Its first clients need that time to fail.
-const TRIAL_TIME: Duration = Duration::from_secs(5);
-
-/// The same while some of them do fail. With few clients, the evidence for the next ejection takes longer.
-const FAILING_TRIAL_TIME: Duration = Duration::from_secs(20);
+/// A backend on trial is still reported for at least this long, so that it has had some clients.
+const TRIAL_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// A record without flows is kept for this long, so that the next ejection is still a longer one.
 const RECORD_LIFETIME: Duration = Duration::from_secs(300);
@@ -202,14 +199,23 @@ impl ServiceRecord {
 
     /// Drops the flows from before the path's last return, which was at `admitted_at` or at the end of an ejection.
     pub(super) fn drop_old_flows(&mut self, admitted_at: Time, now: Time) {
-        let trial_time = if self.retransmitted + self.unanswered == 0 { TRIAL_TIME } else { FAILING_TRIAL_TIME };
         if self.damping.holds(now) {
             self.counts_from = now;
-        } else if !self.damping.holds(now - trial_time) {
-            self.ejection = None;
         }
         let counts_from = self.counts_from.max(admitted_at);
         self.flows.retain(|_, flow| flow.began_at > counts_from);
+
+        if self.ejection.is_some_and(|(_, fault)| self.has_passed_trial(fault.milestone, now)) {
+            self.ejection = None;
+        }
+    }
+
+    /// Returns whether a client has been served since the ejection, or none has tried lately. The mere absence of
+    /// failures proves nothing, since the clients of a frozen server may wait for a long time.
+    fn has_passed_trial(&self, milestone: Milestone, now: Time) -> bool {
+        let is_idle = self.flows.values().all(|flow| now - flow.changed_at() >= FINDING_LIFETIME);
+        let has_served = self.history(milestone, &BTreeSet::new(), now).has_success();
+        !self.damping.holds(now - TRIAL_TIME_MIN) && (has_served || is_idle)
     }
 
     fn history(&self, milestone: Milestone, served: &BTreeSet<u32>, now: Time) -> History {

@@ -35,7 +35,7 @@ const PEERS_MAX: usize = 32;
 const REPORTED_PERCENT: usize = 30;
 
 /// A finding needs failures within this time. Otherwise it would outlast its repair on a node without new flows.
-const FINDING_LIFETIME: Duration = Duration::from_secs(16);
+pub(super) const FINDING_LIFETIME: Duration = Duration::from_secs(16);
 
 /// Lost handshakes are no longer reported when one succeeds this long after them.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
@@ -78,6 +78,10 @@ impl History {
 
     pub(super) fn failures(&self) -> usize {
         Tally::of(&self.attempts).failed
+    }
+
+    pub(super) fn has_success(&self) -> bool {
+        self.streak < self.attempts.len()
     }
 
     /// Evaluates the path. `others` are the service's other paths.
