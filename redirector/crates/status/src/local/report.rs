@@ -38,7 +38,13 @@ impl NodeFacts<'_> {
             failures.push("has a faulty link".to_owned());
         }
         if let Some(backends) = abbreviate(&self.unreached_backends()) {
-            failures.push(format!("does not reach {backends}"));
+            // A server that responds is only waiting for its hold-down, or has failed a probe from this node.
+            let mut suspects = self.node.backends().policy.suspects();
+            failures.push(if suspects.all(|(_, failure)| failure.verdict.does_server_respond()) {
+                format!("does not use {backends}, whose checks have failed there")
+            } else {
+                format!("does not reach {backends}")
+            });
         }
         if let Some(vips) = abbreviate(&self.temporarily_held_vips()) {
             failures.push(format!("holds {vips} until the planned holder answers"));
