@@ -21,6 +21,9 @@ pub(crate) struct ClusterProblem {
     pub(crate) cause: String,
     /// The command that fixes it, or shows more.
     pub(crate) next: String,
+    /// The nodes that report it.
+    #[serde(default)]
+    pub(crate) seen_by: Vec<String>,
 }
 
 /// A row of `redirector get nodes`.

@@ -33,7 +33,13 @@ pub(super) fn concerns_pool(problem: &ClusterProblem, bundle: &CommittedBundle) 
 }
 
 /// Returns the reason and the note of the Event.
-pub(super) fn describe(ClusterProblem { kind, subject, cause, next, .. }: &ClusterProblem) -> (Reason, String) {
+pub(super) fn describe(problem: &ClusterProblem) -> (Reason, String) {
+    let ClusterProblem { kind, subject, cause, next, seen_by, .. } = problem;
     let reason = if OUTAGES.contains(&kind.as_str()) { Reason::Unavailable } else { Reason::Degraded };
-    (reason, format!("{kind} of {subject}: {cause} (next: {next})"))
+    // If one node alone sees a fault of another, the cause may as well be on that node.
+    let reporter = match seen_by.as_slice() {
+        [node] if node != subject => format!("seen only by {node}; "),
+        _ => String::new(),
+    };
+    (reason, format!("{kind} of {subject}: {cause} ({reporter}next: {next})"))
 }
