@@ -3,6 +3,8 @@
 //! Only a pod whose agent has a quorum leads. So a Lease without a leader also shows that no quorum reaches the API
 //! server. Two leaders for a moment are harmless, since each change names the revision that it is based on.
 //!
+//! A leader that cannot work releases the Lease, so that its successor need not wait for the expiry.
+//!
 //! All times are measured by the observer, so the clocks of the hosts may differ.
 
 use std::cell::Cell;
@@ -16,7 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::PostParams;
 use kube::{Api, Client};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::agent::Agent;
 use crate::api::{self, FailureLog};
@@ -30,6 +32,18 @@ const IDLE_POLL: Duration = Duration::from_secs(4);
 
 /// Time without a renewal after which another pod takes the Lease.
 const DURATION: Duration = Duration::from_secs(5);
+
+/// Time without a renewal after which a leader releases the Lease. It keeps it during a brief election of the agents.
+const RELEASE_DELAY: Duration = Duration::from_millis(1500);
+
+/// An agent that takes longer to respond counts as frozen.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a leader that has resigned leaves the Lease to the other pods.
+const RESIGNATION_TIME: Duration = Duration::from_secs(5);
+
+/// A pod does not resign again until its fault has been absent for this long. All Nodes may have the same one.
+const FAULT_LIFETIME: Duration = Duration::from_secs(120);
 
 /// Time without a leader after which the cluster counts as having none. An election of the agents takes less.
 const VACANCY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -62,6 +76,9 @@ pub(crate) struct Election {
     node: String,
     is_eligible: Cell<bool>,
     is_deleted: Cell<bool>,
+    resigned_at: Cell<Option<Instant>>,
+    /// When this pod last wanted to resign.
+    faulty_at: Cell<Option<Instant>>,
     state: Cell<LeaseState>,
 }
 
@@ -81,8 +98,14 @@ impl Election {
             node: pod.node.clone(),
             is_eligible: Cell::new(false),
             is_deleted: Cell::new(false),
+            resigned_at: Cell::default(),
+            faulty_at: Cell::default(),
             state: Cell::default(),
         }
+    }
+
+    pub(crate) fn node(&self) -> &str {
+        &self.node
     }
 
     pub(crate) fn state(&self) -> LeaseState {
@@ -98,15 +121,24 @@ impl Election {
         self.is_eligible.set(is_eligible);
     }
 
+    /// Hands the Lease over because this Node may be faulty. Returns false if it has come back since the last attempt.
+    pub(crate) fn resign(&self) -> bool {
+        let now = Instant::now();
+        let is_new_fault = self.faulty_at.replace(Some(now)).is_none_or(|at| now - at >= FAULT_LIFETIME);
+        if is_new_fault {
+            self.resigned_at.set(Some(now));
+        }
+        is_new_fault
+    }
+
     /// Takes part in the election. `sockets` is the directory of the agent's socket.
     pub(crate) async fn run(&self, sockets: &Path) -> Infallible {
         let mut history = History::new(Instant::now());
         let mut failures = FailureLog::default();
         loop {
-            let agent = Agent::find(sockets).await.ok();
+            let agent = timeout(AGENT_TIMEOUT, Agent::find(sockets)).await.ok().and_then(Result::ok);
             let has_quorum = agent.as_ref().is_some_and(|(_, status)| status.has_quorum);
-            let wanted = if has_quorum && self.is_eligible.get() { Role::Leader } else { Role::Reporter };
-            let result = self.campaign(wanted, &mut history).await;
+            let result = self.campaign(self.wanted_role(has_quorum), &mut history).await;
             failures.record(&result);
 
             let role = match result {
@@ -130,7 +162,17 @@ impl Election {
         }
     }
 
-    /// Takes or renews the Lease if it is available. Returns the role that this pod has then.
+    fn wanted_role(&self, has_quorum: bool) -> Role {
+        // A request to the API server may outlast the resignation, so the role must have changed too.
+        let is_resigning = |at: Instant| at.elapsed() < RESIGNATION_TIME || self.state().role == Role::Leader;
+        if self.resigned_at.get().is_some_and(is_resigning) {
+            return Role::Standby;
+        }
+        self.resigned_at.set(None);
+        if has_quorum && self.is_eligible.get() { Role::Leader } else { Role::Reporter }
+    }
+
+    /// Takes, renews or releases the Lease. Returns the role that this pod has then.
     async fn campaign(&self, wanted: Role, history: &mut History) -> Result<Role> {
         let lease = api::request(self.leases.get_opt(&self.name)).await;
         let lease = lease.context("cannot read the Lease")?;
@@ -138,19 +180,23 @@ impl Election {
         let mut lease = lease.context(INCOMPLETE)?;
         history.observe(lease.spec.take().unwrap_or_default(), Instant::now());
         let identity = format!("{}{}", self.node, if wanted == Role::Reporter { REPORTER_SUFFIX } else { "" });
-        if !history.is_available(&identity, wanted, Instant::now()) {
+        let (holder_identity, role) = if history.is_available(&identity, wanted, Instant::now()) {
+            (Some(identity), wanted)
+        } else if history.is_abandoned_by(&self.node, Instant::now()) {
+            (None, Role::Standby)
+        } else {
             return Ok(Role::Standby);
-        }
+        };
 
         lease.spec = Some(LeaseSpec {
-            holder_identity: Some(identity),
+            holder_identity,
             lease_duration_seconds: Some(DURATION.as_secs() as i32),
             renew_time: Some(MicroTime(Timestamp::now())),
             ..LeaseSpec::default()
         });
         let written = api::request(self.leases.replace(&self.name, &PostParams::default(), &lease)).await;
         history.observe(written.context("cannot write the Lease")?.spec.unwrap_or_default(), Instant::now());
-        Ok(wanted)
+        Ok(role)
     }
 }
 
@@ -199,6 +245,10 @@ impl History {
 
     fn holder(&self) -> Option<&str> {
         self.last.as_ref()?.holder_identity.as_deref()
+    }
+
+    fn is_abandoned_by(&self, node: &str, now: Instant) -> bool {
+        self.holder() == Some(node) && now - self.changed_at >= RELEASE_DELAY
     }
 
     fn is_available(&self, identity: &str, wanted: Role, now: Instant) -> bool {

@@ -53,9 +53,14 @@ impl AddressPool {
         if self.advertise == Advertise::Auto && self.interface.is_some() { Advertise::Arp } else { self.advertise }
     }
 
+    /// Returns whether its addresses must be in a subnet of the nodes.
+    pub(crate) fn needs_subnet(&self) -> bool {
+        self.advertise() == Advertise::Auto
+    }
+
     /// Returns the addresses that clients can reach, if the nodes are in these subnets.
     pub(crate) fn reachable_ranges(&self, subnets: &[IpNet]) -> Vec<AddressRange> {
-        if self.advertise() != Advertise::Auto {
+        if !self.needs_subnet() {
             return self.addresses.clone();
         }
         let parts = |range: AddressRange| subnets.iter().filter_map(move |subnet| range.intersection((*subnet).into()));

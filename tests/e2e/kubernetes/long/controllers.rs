@@ -72,6 +72,7 @@ fn services_outlive_a_controller_and_the_api_server() -> Result<()> {
     let (site, pods) = up("lease", &[])?;
     step("the controller's Node loses the API server", || take_over(&site, &pods))?;
     step("the controller's Node stops forwarding", || stop_forwarding(&site, &pods))?;
+    step("the controller's Node cannot check the others", || block_checks(&site))?;
     step("the API server stops, and a node dies", || stop_api_server(&site, pods))
 }
 
@@ -106,6 +107,14 @@ fn stop_forwarding(site: &Kubernetes, pods: &[Pod]) -> Result<()> {
     wait_for_event(site, "service/web", &format!("a node port of {leader} reaches"))?;
     site.wait_until_served(&web, &[])?;
     site.shell(&leader, "echo 1 > /proc/sys/net/ipv4/ip_forward").map(drop)
+}
+
+fn block_checks(site: &Kubernetes) -> Result<()> {
+    let leader = site.lease_holder()?;
+    let chain = "chain output { type filter hook output priority -300; oif != lo tcp dport 30000-32767 drop; }";
+    site.shell(&leader, &format!("nft 'table inet checks {{ {chain}; }}'"))?;
+    wait_until("another pod leads", || Ok(site.lease_holder()? != leader))?;
+    site.shell(&leader, "nft delete table inet checks").map(drop)
 }
 
 fn stop_api_server(site: &Kubernetes, mut pods: Vec<Pod>) -> Result<()> {

@@ -62,7 +62,7 @@ pub(crate) async fn run(client: &Client, sockets: &Path, settings: &SettingsWatc
         let work = async {
             match role {
                 Role::Standby => std::future::pending().await,
-                Role::Leader => lead(client, sockets, settings, &edits, &mut reporter).await,
+                Role::Leader => lead(client, sockets, settings, election, &edits, &mut reporter).await,
                 Role::Reporter => report_missing_quorum(client, settings, &mut reporter).await,
             }
         };
@@ -93,6 +93,7 @@ async fn lead(
     client: &Client,
     sockets: &Path,
     settings: &SettingsWatch,
+    election: &Election,
     edits: &Rc<Edits>,
     reporter: &mut Reporter,
 ) -> Result<()> {
@@ -105,6 +106,7 @@ async fn lead(
     let mut leader = Leader {
         agent: &agent,
         settings,
+        election,
         watches: &watches,
         survey: &survey,
         committer,
@@ -128,6 +130,7 @@ enum Pace {
 struct Leader<'a> {
     agent: &'a Agent,
     settings: &'a SettingsWatch,
+    election: &'a Election,
     watches: &'a Watches,
     survey: &'a Survey,
     committer: Committer<'a>,
@@ -140,7 +143,7 @@ impl Leader<'_> {
     async fn run(&mut self) -> Result<()> {
         // The first plan would otherwise return to the broken workers that the last controller has left.
         self.plan(&self.committer.committed().await?);
-        self.survey.catch_up(self.watches).await;
+        self.survey.catch_up(self.agent, self.watches).await;
 
         let mut failures = FailureLog::default();
         while self.agent.status().await?.revision <= self.committer.revision() {
@@ -184,6 +187,7 @@ impl Leader<'_> {
 
     async fn update_agent(&mut self) -> Result<(Plan, Committed)> {
         let committed = self.committer.committed().await?;
+        self.resign_if_faulty(&committed).await;
         // Without a subnet, the plan would remove all workers as unreachable.
         ensure!(!committed.subnets.is_empty(), "the interfaces of this node are in no subnet");
         let mut plan = self.plan(&committed);
@@ -192,6 +196,18 @@ impl Leader<'_> {
         let committed = self.committer.committed().await?;
         self.committer.add_refusals(&mut plan);
         Ok((plan, committed))
+    }
+
+    /// Does not return if this pod resigns: the change of its role cancels its work.
+    async fn resign_if_faulty(&self, committed: &Committed) {
+        let (settings, resources) = (self.settings.current(), self.watches.resources());
+        let fault = plan::own_fault(self.election.node(), &settings, &resources, committed, &self.survey.findings());
+        if let Some(cause) = fault
+            && self.election.resign()
+        {
+            tracing::warn!(cause, "this Node may be faulty: handing the controller over to another one");
+            std::future::pending().await
+        }
     }
 
     /// Makes a plan, and gives the survey its next tasks.

@@ -92,9 +92,14 @@ impl Kubernetes {
     /// Returns the worker whose pod runs the controller.
     ///
     /// # Errors
-    /// The API server does not respond.
+    /// The API server does not respond, or no pod takes the Lease.
     pub fn lease_holder(&self) -> Result<String> {
-        self.kubectl("get lease redirector --namespace=kube-system -o jsonpath={.spec.holderIdentity}")
+        retry(|| {
+            let holder =
+                self.kubectl("get lease redirector --namespace=kube-system -o jsonpath={.spec.holderIdentity}")?;
+            ensure!(!holder.is_empty(), "the Lease has no holder");
+            Ok(holder)
+        })
     }
 
     /// Returns the worker to which the client sends the packets of a VIP.

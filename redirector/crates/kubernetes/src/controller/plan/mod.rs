@@ -6,6 +6,7 @@ mod claims;
 mod endpoints;
 mod port_group;
 mod selection;
+mod self_check;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use kube::ResourceExt as _;
 use self::addresses::Allocator;
 use self::port_group::PortGroup;
 use self::selection::Selection;
+pub(super) use self::self_check::own_fault;
 use self::workers::Workers;
 pub(super) use self::workers::{WorkerProbe, worker_nodes};
 use super::service::{address_request, full_name, is_assigned, last_addresses, ports, published_addresses, spec};

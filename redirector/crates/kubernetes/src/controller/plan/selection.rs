@@ -233,7 +233,7 @@ impl<'a> Selection<'a> {
             _ if !worker.is_ready => Health::NotReady,
             Some(Way::Broken) => Health::ReachesNoPod,
             _ if self.misses_change(worker) => Health::MissesChange,
-            _ if self.has_faulty_link(worker) => Health::FaultyLink,
+            _ if self.findings.has_faulty_link(&worker.name) => Health::FaultyLink,
             _ if fails_others && !self.has_tcp_check(worker) => Health::FailsOtherServices,
             _ if fails_probe => Health::FailsProbe,
             Some(Way::Partial) => Health::ReachesSomePods,
@@ -245,11 +245,6 @@ impl<'a> Selection<'a> {
     fn misses_change(&self, worker: &Worker<'_>) -> bool {
         let edited_at = self.findings.edits.last_of(self.service);
         edited_at.is_some_and(|at| self.findings.health_ports.has_missed(&worker.name, at))
-    }
-
-    fn has_faulty_link(&self, worker: &Worker<'_>) -> bool {
-        let mut problems = self.findings.problems.iter();
-        problems.any(|problem| problem.kind == "link-faulty" && problem.subject == shorten(&worker.name))
     }
 
     fn way_of(&self, worker: &Worker<'_>) -> Option<Way> {

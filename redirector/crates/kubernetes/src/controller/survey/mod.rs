@@ -92,6 +92,17 @@ impl Findings {
         2 * broken.max(own_failures.count()) >= ways.len().max(1)
     }
 
+    /// Returns whether at least half of the ways through a Node are broken.
+    pub(super) fn are_most_ways_broken(&self, node: &str) -> bool {
+        let ways: Vec<&Way> = self.ways.values().filter_map(|ways| ways.by_node.get(node)).collect();
+        2 * ways.iter().filter(|way| ***way == Way::Broken).count() >= ways.len().max(1)
+    }
+
+    /// Returns whether the agent of a Node reports a fault of its link.
+    pub(super) fn has_faulty_link(&self, node: &str) -> bool {
+        self.problems.iter().any(|problem| problem.kind == "link-faulty" && problem.subject == shorten(node))
+    }
+
     pub(super) fn way(&self, pool: &str, node: &str) -> Option<Way> {
         self.ways.get(pool)?.by_node.get(node).copied()
     }
@@ -182,11 +193,14 @@ impl Survey {
         }
     }
 
-    /// Makes the two checks that find a broken way, as far as that is possible in a short time.
-    pub(super) async fn catch_up(&self, watches: &Watches) {
-        for _ in 0..2 {
-            let _ = timeout(CHECK_PAUSE, self.check_all_ways(watches)).await;
-        }
+    /// Reads the status, and makes the two checks that find a broken way, as far as that is possible in a short time.
+    pub(super) async fn catch_up(&self, agent: &Agent, watches: &Watches) {
+        let checks = async {
+            for _ in 0..2 {
+                let _ = timeout(CHECK_PAUSE, self.check_all_ways(watches)).await;
+            }
+        };
+        let _ = tokio::join!(checks, timeout(CHECK_PAUSE, self.read_status(agent)));
     }
 
     async fn poll_ways(&self, watches: &Watches) -> Infallible {
@@ -220,12 +234,15 @@ impl Survey {
             let due = Instant::now() + STATUS_PAUSE;
             sleep(STATUS_PAUSE_MIN).await;
             wait_until(|| due <= Instant::now() || self.findings().addresses.needs_status(Instant::now())).await;
+            self.read_status(agent).await;
+        }
+    }
 
-            let asked_at = Instant::now();
-            // The controller itself reports an agent that does not respond.
-            if let Ok(summary) = agent.summary().await {
-                self.findings.borrow_mut().record_status(summary.problems, asked_at);
-            }
+    async fn read_status(&self, agent: &Agent) {
+        let asked_at = Instant::now();
+        // The controller itself reports an agent that does not respond.
+        if let Ok(summary) = agent.summary().await {
+            self.findings.borrow_mut().record_status(summary.problems, asked_at);
         }
     }
 }

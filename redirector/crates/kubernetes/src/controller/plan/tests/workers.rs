@@ -75,6 +75,30 @@ impl Site {
 }
 
 #[test]
+fn controller_suspects_its_own_node_if_that_is_the_outlier() {
+    use Way::{Broken, Open};
+    let suspects = |site: &Site| own_fault("w1", &site.settings, &site.resources, &site.committed, &site.findings);
+    for (ways, is_suspect) in [
+        (&[Open, Broken, Broken][..], true),
+        (&[Open, Open, Broken], false),
+        (&[Open, Broken], false),
+        (&[Broken, Broken, Broken], false),
+    ] {
+        let mut site = Site::with_web("Local", &[1, 2, 3]);
+        site.set_ways(ways);
+        assert_eq!(suspects(&site).is_some(), is_suspect, "{ways:?}");
+    }
+
+    let mut site = Site::new(&["192.0.2.100", "2001:db8::100"]);
+    site.committed.subnets.pop();
+    site.report("link-faulty", "w2");
+    assert_eq!(suspects(&site), None, "no Node has IPv6");
+    let address = from_value(json!({ "type": "InternalIP", "address": "2001:db8::2" })).unwrap();
+    site.node_status(2).addresses.as_mut().unwrap().push(address);
+    assert!(suspects(&site).is_some());
+}
+
+#[test]
 fn traffic_crosses_only_nodes_with_a_ready_pod() {
     for policy in ["Cluster", "Local"] {
         let mut site = Site::with_web(policy, &[1, 3]);
