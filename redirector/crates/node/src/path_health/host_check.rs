@@ -157,7 +157,7 @@ struct Service<P> {
     unanswered: u8,
     /// When its last control request was sent. `None` while it responds.
     control_sent_at: Option<Time>,
-    /// What a timeout means, by the responses to that request.
+    /// What a timeout means, by the responses to that request. Before it is sent, the last refusal stands.
     on_timeout: Failure,
 }
 
@@ -360,6 +360,8 @@ impl<P: SharedProbe> HostCheck<P> {
                 // The ICMP error may still be on its way.
                 (Expected::OpenUdpPort, _) => continue,
             };
+            // A firewall's refusals are rate-limited ICMP errors. The gaps between them must not look like a dead host.
+            service.on_timeout = result.err().unwrap_or(Failure::NoResponse);
             if service.is_pending {
                 self.end(index, Some(result), now);
             }
@@ -414,6 +416,8 @@ impl<P: SharedProbe> HostCheck<P> {
         let mut interval = self.interval;
         match result {
             Err(Failure::PortUnreachable) => interval = interval.max(self.time_to_next_turn(index)),
+            // The refusal is an old one, so the control request is needed soon.
+            Err(Failure::ConnectionRefused) if self.services[index].unanswered > 0 => interval = self.timing.retry(),
             Err(why @ (Failure::NoResponse | Failure::OnlyNeighbourResponds)) if before == CheckResult::Healthy => {
                 self.count_unreachable_service(why, now);
             }

@@ -252,6 +252,25 @@ fn next_hop_tells_about_a_host_whose_firewall_drops_syns() {
 }
 
 #[test]
+fn host_that_limits_its_refusals_is_down_only_once_it_has_died() {
+    let mut simulation = Simulation::of(HostCheck::new(TIMING, true), &[service(80, Expected::Connection)]);
+    let verdict = |simulation: &Simulation| simulation.results.failure().map(|failure| failure.verdict);
+    simulation.answers_arp = true;
+    for _ in 0..3 {
+        simulation.run(SECOND, None, |_| REFUSES.to_vec());
+        for _ in 0..300 {
+            simulation.run(STEP, None, |_| NO_RESPONSE.to_vec());
+            assert!(matches!(verdict(&simulation), Some(BackendVerdict::NotReady(_))));
+        }
+    }
+
+    simulation.run(SECOND, None, |_| REFUSES.to_vec());
+    simulation.answers_arp = false;
+    simulation.run(TIMING.detection_time().1 + STEP, None, |_| NO_RESPONSE.to_vec());
+    assert_eq!(verdict(&simulation), Some(BackendVerdict::Down));
+}
+
+#[test]
 fn responses_are_recognised() {
     const SECRET: Secret = Secret { first_port: 40_000, number: 0xfedc_ba98 };
     for (source, vip) in [("10.0.0.1", "192.0.2.10"), ("2001:db8::1", "2001:db8::10")] {
