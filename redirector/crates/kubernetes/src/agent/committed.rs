@@ -96,11 +96,9 @@ impl From<BundleView> for CommittedBundle {
 impl Committed {
     /// Returns `POOL/BACKEND`, if a pool has exactly one backend that gets new connections.
     pub(crate) fn only_backend_of(&self, pool: &str) -> Option<String> {
-        let mut pools = self.bundles.values().flat_map(|bundle| &bundle.tables.pool);
-        let backends = &pools.find(|table| table.name == pool)?.backend;
-        let mut active = backends.iter().filter(|backend| backend.state == "active");
+        let mut active = self.bundles.values().flat_map(|bundle| bundle.active_backends(pool));
         let first = active.next()?;
-        active.next().is_none().then(|| format!("{pool}/{}", first.name))
+        active.next().is_none().then(|| format!("{pool}/{first}"))
     }
 }
 
@@ -115,6 +113,12 @@ impl CommittedBundle {
 
     pub(crate) fn pool_names(&self) -> impl Iterator<Item = &String> {
         self.tables.pool.iter().map(|pool| &pool.name)
+    }
+
+    /// Returns the names of a pool's backends that get new connections.
+    pub(crate) fn active_backends(&self, pool: &str) -> impl Iterator<Item = &String> {
+        let pools = self.tables.pool.iter().filter(move |table| table.name == pool);
+        pools.flat_map(|table| &table.backend).filter(|backend| backend.state == "active").map(|backend| &backend.name)
     }
 
     pub(crate) fn has_service(&self, name: &str) -> bool {

@@ -78,9 +78,8 @@ impl ClusterProblem {
         self.subject.parse().ok()
     }
 
-    /// Returns whether a subject is this pool, or a backend there.
-    pub(crate) fn concerns_pool(&self, pool: &str) -> bool {
-        self.further_subjects.iter().chain([&self.subject]).any(|subject| subject.split('/').next() == Some(pool))
+    pub(crate) fn subjects(&self) -> impl Iterator<Item = &String> {
+        self.further_subjects.iter().chain([&self.subject])
     }
 }
 

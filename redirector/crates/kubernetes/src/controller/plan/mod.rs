@@ -154,6 +154,9 @@ impl Plan {
                     self.add_problem(service, Reason::Refused, fault.note);
                 }
                 self.add_problem(service, Reason::Refused, problem);
+                if !present.is_empty() {
+                    self.add_problem(service, Reason::Refused, "meanwhile, it keeps its present addresses".to_owned());
+                }
                 present
             }
         };

@@ -27,9 +27,13 @@ pub(super) fn concerns_addresses(problem: &ClusterProblem, bundle: &CommittedBun
         || bundle.vips().iter().any(|vip| problem.address() == Some(vip.address))
 }
 
-/// Returns whether the subject of a problem is a service of this Service, its pool, or a backend there.
+/// Returns whether the subject of a problem is a service of this Service, its pool, or an active backend there. The status
+/// is some seconds old, so it may still name a worker that the Service's pods have left.
 pub(super) fn concerns_pool(problem: &ClusterProblem, bundle: &CommittedBundle) -> bool {
-    bundle.has_service(&problem.subject) || bundle.pool_names().any(|pool| problem.concerns_pool(pool))
+    problem.subjects().any(|subject| match subject.split_once('/') {
+        Some((pool, backend)) => bundle.active_backends(pool).any(|name| name == backend),
+        None => bundle.has_service(subject) || bundle.pool_names().any(|pool| pool == subject),
+    })
 }
 
 /// Returns the reason and the note of the Event.

@@ -351,6 +351,7 @@ fn problem_of_the_status_is_an_event_of_the_services_that_it_concerns() {
         ("vip-not-held", "192.0.2.100", Some(Reason::Unavailable)),
         ("connections-fail", "shop.web", Some(Reason::Degraded)),
         ("any-other-kind", "shop.web/w1", Some(Reason::Degraded)),
+        ("backend-down", "shop.web/w2", None),
         ("node-overloaded", "w3", Some(Reason::Degraded)),
         ("service-down", "shop.web2.tcp", None),
         ("vip-conflict", "192.0.2.101", None),
