@@ -157,7 +157,7 @@ struct Service<P> {
     unanswered: u8,
     /// When its last control request was sent. `None` while it responds.
     control_sent_at: Option<Time>,
-    /// What a timeout means, by the responses to that request. Before it is sent, the last refusal stands.
+    /// What a timeout means, by the responses to that request. Before it is sent, the last response decides.
     on_timeout: Failure,
 }
 
@@ -203,6 +203,24 @@ impl<P> Service<P> {
         let CheckedService { vip, port, expected, .. } = self.checked;
         let protocol = if expected == Expected::OpenUdpPort { "udp" } else { "tcp" };
         CheckFailure::new(verdict, format!("{protocol} {}: {why}", SocketAddr::new(vip, port)))
+    }
+}
+
+impl<P: SharedProbe> Service<P> {
+    fn record_response(&mut self, kind: ResponseKind) {
+        self.unanswered = 0;
+        self.control_sent_at = None;
+        // A firewall's refusals are rate-limited ICMP errors. The gaps between them must not look like a dead host.
+        self.on_timeout = match (self.checked.expected, kind) {
+            (Expected::Connection, ResponseKind::Refused) => Failure::ConnectionRefused,
+            _ if self.results.check_result() == CheckResult::Unhealthy => Failure::OnlyHostResponds,
+            _ => Failure::NoResponse,
+        };
+    }
+
+    /// Returns whether its requests time out, and it is not known yet whether its host is still alive.
+    fn awaits_control(&self) -> bool {
+        (1..CONTROL_FROM).contains(&self.unanswered) && self.on_timeout != Failure::NoResponse
     }
 }
 
@@ -346,9 +364,7 @@ impl<P: SharedProbe> HostCheck<P> {
         }
         for index in first..end {
             let service = &mut self.services[index];
-            service.unanswered = 0;
-            service.control_sent_at = None;
-            service.on_timeout = Failure::NoResponse;
+            service.record_response(kind);
             if kind == ResponseKind::DatagramRefused {
                 service.refused_at = (service.checked.expected == Expected::OpenUdpPort).then_some(now);
                 continue;
@@ -360,8 +376,6 @@ impl<P: SharedProbe> HostCheck<P> {
                 // The ICMP error may still be on its way.
                 (Expected::OpenUdpPort, _) => continue,
             };
-            // A firewall's refusals are rate-limited ICMP errors. The gaps between them must not look like a dead host.
-            service.on_timeout = result.err().unwrap_or(Failure::NoResponse);
             if service.is_pending {
                 self.end(index, Some(result), now);
             }
@@ -416,8 +430,7 @@ impl<P: SharedProbe> HostCheck<P> {
         let mut interval = self.interval;
         match result {
             Err(Failure::PortUnreachable) => interval = interval.max(self.time_to_next_turn(index)),
-            // The refusal is an old one, so the control request is needed soon.
-            Err(Failure::ConnectionRefused) if self.services[index].unanswered > 0 => interval = self.timing.retry(),
+            Err(_) if self.services[index].awaits_control() => interval = self.timing.retry(),
             Err(why @ (Failure::NoResponse | Failure::OnlyNeighbourResponds)) if before == CheckResult::Healthy => {
                 self.count_unreachable_service(why, now);
             }

@@ -253,21 +253,22 @@ fn next_hop_tells_about_a_host_whose_firewall_drops_syns() {
 
 #[test]
 fn host_that_limits_its_refusals_is_down_only_once_it_has_died() {
-    let mut simulation = Simulation::of(HostCheck::new(TIMING, true), &[service(80, Expected::Connection)]);
     let verdict = |simulation: &Simulation| simulation.results.failure().map(|failure| failure.verdict);
-    simulation.answers_arp = true;
-    for _ in 0..3 {
-        simulation.run(SECOND, None, |_| REFUSES.to_vec());
-        for _ in 0..300 {
-            simulation.run(STEP, None, |_| NO_RESPONSE.to_vec());
-            assert!(matches!(verdict(&simulation), Some(BackendVerdict::NotReady(_))));
+    for (expected, refusal) in [(Expected::Connection, REFUSES), (Expected::OpenUdpPort, CLOSED_UDP)] {
+        let mut simulation = Simulation::of(HostCheck::new(TIMING, true), &[service(80, expected)]);
+        simulation.answers_arp = true;
+        for _ in 0..3 {
+            simulation.run(2 * SECOND, None, |_| refusal.to_vec());
+            for _ in 0..600 {
+                simulation.run(STEP, None, |_| NO_RESPONSE.to_vec());
+                assert!(matches!(verdict(&simulation), Some(BackendVerdict::NotReady(_))), "{expected:?}");
+            }
         }
-    }
 
-    simulation.run(SECOND, None, |_| REFUSES.to_vec());
-    simulation.answers_arp = false;
-    simulation.run(TIMING.detection_time().1 + STEP, None, |_| NO_RESPONSE.to_vec());
-    assert_eq!(verdict(&simulation), Some(BackendVerdict::Down));
+        simulation.answers_arp = false;
+        simulation.run(3 * SECOND, None, |_| NO_RESPONSE.to_vec());
+        assert_eq!(verdict(&simulation), Some(BackendVerdict::Down), "{expected:?}");
+    }
 }
 
 #[test]
