@@ -141,8 +141,8 @@ impl ProbeStateMachine {
             self.since = now;
         }
 
-        // A single timeout may be a lost packet, but a second one, a refusal or a wrong response is the server's own.
-        let is_sure = self.streak > 1
+        // A few timeouts may be lost packets, but a second stall, a refusal or a wrong response is the server's own.
+        let is_sure = self.stalls > 1
             || self.check_result == CheckResult::Unhealthy
             || self.failure.as_ref().is_some_and(|failure| !failure.verdict.is_timeout());
         if !is_good && is_sure && self.succeeded > 0 && self.outages[0] < Some(self.succeeded_at) {
