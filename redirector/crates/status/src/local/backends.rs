@@ -245,7 +245,8 @@ impl PathFault<'_> {
     fn wrong_source(&self) -> Option<ClusterProblem> {
         let (service, source) = self.fault.wrong_source?;
         let cause = format!(
-            "its UDP server replies from {source} instead of {service}, and clients drop that: bind it to the VIP"
+            "its UDP server replies from {source} instead of {service}, and clients drop that: bind it to {}",
+            service.ip()
         );
         let next = self.on_backend(&format!("ss -ulpn sport = :{}", service.port()));
         Some(self.problem(ProblemKind::BackendWrongSource, cause, next))
