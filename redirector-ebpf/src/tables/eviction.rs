@@ -16,7 +16,7 @@ use crate::verifier::{barrier_index, barrier_ref, barrier_var, store_volatile};
 /// Neighbouring buckets from which the services' shares of the table are estimated.
 const SAMPLE_BUCKETS: u32 = 8;
 
-/// No service evicts the established flows with source NAT of another one that has at most this many in the sample.
+/// No service evicts the established flows of another one that has at most this many in the sample.
 const GUARANTEED_ENTRIES: u64 = 4;
 
 /// Positions of the two keys by which candidates are ranked, above their [order](Way::order).
@@ -211,11 +211,10 @@ impl Eviction {
         store_volatile(&mut self.largest_entries, 0);
         let this = self.repeat(SAMPLE_BUCKETS as usize, |this, offset| this.sample(table, offset as u32))?;
 
-        // Without a binding, the hash usually gives the flow its backend anyway. With one, the eviction breaks it, so services
-        // of a similar size must not evict each other.
-        let has_binding = table.records(this.index)?(this.of_largest.way())?.binding.is_bound();
-        let breaks_flow = has_binding && this.of_largest.minor_key() == 0;
-        let limit = if breaks_flow { 2 * this.own_entries + GUARANTEED_ENTRIES } else { this.own_entries };
+        // An eviction breaks an established flow unless its hash selects its backend, which is not so with source NAT, with
+        // a scheduler, or after a change. So services of a similar size must not evict each other.
+        let is_established = this.of_largest.minor_key() == 0;
+        let limit = if is_established { 2 * this.own_entries + GUARANTEED_ENTRIES } else { this.own_entries };
         if this.largest_entries > limit {
             this.evictable = this.of_largest;
         }

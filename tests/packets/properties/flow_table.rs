@@ -160,6 +160,28 @@ fn full_bucket_serves_flow_untracked_and_expired_entry_is_replaced() {
     assert_eq!((late.verdict.reason, &late.notes[..]), (Reason::Served, &[Reason::FlowEvicted][..]));
 }
 
+#[test]
+fn services_of_a_similar_size_evict_no_established_flow_of_each_other() {
+    let tables = with_buckets(64);
+    let mut random = Random::new(12);
+    let mut untracked = 0;
+    for datagrams in [false, true].repeat(600) {
+        let packet = flow(&mut random, datagrams);
+        let opening = if datagrams { packet.clone() } else { packet.clone().syn() };
+        let notes = node::send(&tables, &opening.bytes()).notes;
+        assert!(!notes.contains(&Reason::FlowEvicted), "an established flow was evicted");
+        if notes.contains(&Reason::FlowBucketFull) {
+            untracked += 1;
+            continue;
+        }
+        for _ in 0..2 {
+            advance_ms(&tables, 2);
+            node::send(&tables, &packet.bytes());
+        }
+    }
+    assert!(untracked > 100, "the table must overflow");
+}
+
 /// Opens a connection within the same millisecond. Returns the backends of its SYN and of its ACK.
 fn connect(tables: &MemoryTables, packet: &Packet) -> [u16; 2] {
     [packet.clone().syn(), packet.clone()].map(|packet| node::send(tables, &packet.bytes()).context.backend)
