@@ -76,7 +76,7 @@ fn serve_request<F: Frame, T: Subprograms>(
 
     // The claim has changed, so the fast path must finish the packet.
     flow.stamp(tables, node, packet.v6);
-    if passive_check::is_relevant(packet, path) {
+    if passive_check::is_relevant(packet, path) && claim.member == node.id {
         passive_check::record_request(frame, tables, packet, SampleTarget::new(service.id, backend, rank));
     }
     if send(frame, packet, barrier_ref(&mut context.translated), &link, path.vlan).is_none() {

@@ -14,6 +14,8 @@ use crate::verifier::{barrier_ref, store_volatile};
 pub(in crate::pipeline) struct OpenClaim<'a> {
     claim: &'a Claim,
     state: ClaimState,
+    /// The member whose source address the flow has.
+    pub(in crate::pipeline) member: u8,
 }
 
 impl<'a> OpenClaim<'a> {
@@ -83,7 +85,7 @@ impl<'a> OpenClaim<'a> {
         let state = claim.state();
         let is_held = state.is_of(v6, flow.index) && claim.has_fingerprint(hash.flow_bits());
         (is_held && state.phase().answered() == Phase::OPEN && binding.end_flags() == 0)
-            .then_some(Self { claim, state })
+            .then_some(Self { claim, state, member: binding.member() })
     }
 
     /// Follows a packet of the client. `None`: nothing has changed, and the whole stage must decide.

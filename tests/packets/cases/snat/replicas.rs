@@ -41,6 +41,21 @@ fn peer_translates_a_replica_unless_its_member_serves() {
 }
 
 #[test]
+fn passive_check_samples_no_flow_whose_replies_pass_a_peer() {
+    let first = Node::new(1);
+    let mut second = Node::new(2);
+    let source = first.query(client(1)).unwrap();
+    first.wait_s(2);
+    first.query(client(1));
+    second.store_replica(&first.flow(client(1)).unwrap());
+    second.0.desired.alive.set(1, false);
+    assert_eq!(second.query(client(1)), Some(source));
+
+    let has_sample = |node: &Node| node.0.flow_samples.iter().any(|sample| sample.began_at_ms() != 0);
+    assert!(has_sample(&first) && !has_sample(&second));
+}
+
+#[test]
 fn replica_serves_requests_except_a_response_to_a_tickle() {
     let first = Node::new(1);
     let second = Node::new(2);
