@@ -84,8 +84,8 @@ impl<'a> OpenClaim<'a> {
     fn held_by(claim: &'a Claim, v6: bool, flow: &EstablishedFlow, binding: Binding, hash: FlowHash) -> Option<Self> {
         let state = claim.state();
         let is_held = state.is_of(v6, flow.index) && claim.has_fingerprint(hash.flow_bits());
-        (is_held && state.phase().answered() == Phase::OPEN && binding.end_flags() == 0)
-            .then_some(Self { claim, state, member: binding.member() })
+        let is_open = is_held && state.phase().answered() == Phase::OPEN && binding.end_flags() == 0;
+        is_open.then_some(Self { claim, state, member: binding.member() })
     }
 
     /// Follows a packet of the client. `None`: nothing has changed, and the whole stage must decide.
