@@ -121,7 +121,7 @@ impl Election {
         self.is_eligible.set(is_eligible);
     }
 
-    /// Hands the Lease over because this Node may be faulty. Returns false if it has come back since the last attempt.
+    /// Hands the Lease over because this Node may be faulty. Returns false if this pod has already resigned for that fault.
     pub(crate) fn resign(&self) -> bool {
         let now = Instant::now();
         let is_new_fault = self.faulty_at.replace(Some(now)).is_none_or(|at| now - at >= FAULT_LIFETIME);
