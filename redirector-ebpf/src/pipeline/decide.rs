@@ -171,16 +171,6 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
     }
 }
 
-/// Returns the backend for a SYN whose flow cannot be recorded: the one that its later packets will reach.
-#[inline(always)]
-pub(super) fn backend_without_entry<T: Tables>(tables: &T, lookup: &MaglevLookup) -> u16 {
-    let previous = lookup.maglev_entry.previous_backend();
-    match tables.backend(previous) {
-        Some(backend) if BackendState::from_number(backend.state).keeps_connections() => previous,
-        _ => lookup.maglev_entry.backend(),
-    }
-}
-
 /// Admits the packet, and updates the flow table. `is_forwarded` returns whether another node forwarded the packet.
 /// Returns false if a new flow cannot be recorded.
 ///

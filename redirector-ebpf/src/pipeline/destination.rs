@@ -1,10 +1,10 @@
 //! Where a packet goes: the result of all stages before sending.
 
 use super::context::PacketContext;
-use super::path;
 use super::redispatch::Redispatch;
 use super::reply::Reply;
 use super::subprograms::Subprograms;
+use super::{hash_fallback, path};
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::{BackendState, ForwardedBy, Service};
@@ -90,9 +90,7 @@ pub(super) fn select_path<T: Subprograms>(
         let replacement = Redispatch::of(tables.find_redispatch(context));
         let is_moved = replacement != Redispatch::NONE
             && (tables.reassign_flow(context, replacement.backend())
-                || tables.record_redispatched_syn(context, replacement.backend())
-                || tables.evict_redundant_flow(context)
-                    && tables.record_redispatched_syn(context, replacement.backend()));
+                || hash_fallback::force_entry(tables, context, replacement.backend()));
         if !is_moved {
             if !choice.alive {
                 tables.count(Reason::NoPathAlive);

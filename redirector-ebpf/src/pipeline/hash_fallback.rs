@@ -2,6 +2,8 @@
 //! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
 
 use super::context::PacketContext;
+use super::maglev::MaglevLookup;
+use super::subprograms::Subprograms;
 use super::transmit::Link;
 use super::{flow, maglev};
 use crate::flow_hash::{DestinationHash, FlowHash};
@@ -9,7 +11,7 @@ use crate::packet::{PacketKind, protocol};
 use crate::reason::Reason;
 use crate::tables::flow::{FlowEntry, WAYS};
 use crate::tables::service::{option, tracking};
-use crate::tables::{Path, Service, Tables, service_cache};
+use crate::tables::{BackendState, Path, Service, Tables, service_cache};
 use crate::verifier::barrier_index;
 
 /// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
@@ -30,6 +32,28 @@ fn follows_hash<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> 
     }
     let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
     Some(!maglev::find(tables, service, hash).ok()?.maglev_entry.is_migrating())
+}
+
+/// Returns the backend for a SYN that had no room in the flow table: the one that its later packets will reach.
+#[inline(always)]
+pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &PacketContext, lookup: &MaglevLookup) -> u16 {
+    let previous = lookup.maglev_entry.previous_backend();
+    if tables.backend(previous).is_some_and(|backend| BackendState::from_number(backend.state).keeps_connections()) {
+        return previous;
+    }
+    // Without an entry, the next segment would count as part of an old connection to the failed backend, and be reset.
+    let current = lookup.maglev_entry.backend();
+    if current != previous {
+        force_entry(tables, context, current);
+    }
+    current
+}
+
+/// Records a SYN that had no room on this backend, in place of a flow that needs its entry less. Returns whether it did.
+#[inline(always)]
+pub(super) fn force_entry<T: Subprograms>(tables: &T, context: &PacketContext, backend: u16) -> bool {
+    tables.record_redispatched_syn(context, backend)
+        || tables.evict_redundant_flow(context) && tables.record_redispatched_syn(context, backend)
 }
 
 /// Makes room in a full bucket for a SYN that would go to a failed backend without an entry. It evicts a connection that

@@ -5,7 +5,7 @@
 //! [`transmit`]. In the kernel it is two programs, since both together need too much stack.
 
 use super::context::PacketContext;
-use super::decide::{Decision, backend_without_entry, commit, decide, follow_backend_state};
+use super::decide::{Decision, commit, decide, follow_backend_state};
 use super::destination::{Destination, select_path};
 use super::flow::FoundFlow;
 use super::owner::Owners;
@@ -264,7 +264,9 @@ fn serve<T: Subprograms>(
     };
     context.has_new_entry &= is_recorded;
     let backend = match decision {
-        Decision::New(..) if !is_recorded && context.packet.is_syn() => backend_without_entry(tables, &lookup),
+        Decision::New(..) if !is_recorded && context.packet.is_syn() => {
+            hash_fallback::backend_without_entry(tables, context, &lookup)
+        }
         Decision::Untracked(backend) | Decision::Reopened(_, _, backend) | Decision::New(_, backend, _) => backend,
         Decision::Known(_, found) => found.entry.backend(),
         Decision::Forward(to) => {

@@ -97,17 +97,41 @@ fn node_serves_for_owners_that_it_has_not_resolved() {
     });
 }
 
+/// Takes backend `a` out of the pool.
+fn fail_backend(cluster: &mut Cluster, state: BackendState) {
+    for tables in &mut cluster.nodes {
+        let [failed, other] = ["pool/a", "pool/b"].map(|name| node::backend(tables, name));
+        tables.paths_off.insert(tables.desired.backends[&failed].paths[0], alive::OFF);
+        tables.desired.overlay.states.insert(BackendId(failed), state);
+        for entry in tables.tables.values_mut().flatten().filter(|entry| entry.backend() == failed) {
+            *entry = MaglevEntry::new(other, failed, true);
+        }
+    }
+}
+
 #[test]
 fn new_connections_avoid_a_failed_backend_although_the_table_is_full() {
     compare_after(|cluster| {
         send(cluster, ATTACKERS, &[SYN, ACK, ACK]);
-        for tables in &mut cluster.nodes {
-            let [failed, other] = ["pool/a", "pool/b"].map(|name| node::backend(tables, name));
-            tables.paths_off.insert(tables.desired.backends[&failed].paths[0], alive::OFF);
-            tables.desired.overlay.states.insert(BackendId(failed), BackendState::Refusing);
-            for entry in tables.tables.values_mut().flatten().filter(|entry| entry.backend() == failed) {
-                *entry = MaglevEntry::new(other, failed, true);
-            }
-        }
+        fail_backend(cluster, BackendState::Refusing);
     });
+}
+
+/// The previous owner has room, so it would take a connection without an entry for one of the dead backend.
+#[test]
+fn full_table_resets_no_new_connection_after_a_slot_has_moved() {
+    for flood in [&[SYN, ACK][..], &[SYN, ACK, ACK]] {
+        let mut cluster = cluster(ForwardMode::Mac, true);
+        for slot in cluster.nodes.iter_mut().flat_map(|tables| &mut tables.desired.slots) {
+            slot.ranks = [1, 2, 3, 0];
+        }
+        send(&cluster, ATTACKERS, flood);
+        for slot in cluster.nodes.iter_mut().flat_map(|tables| &mut tables.desired.slots) {
+            slot.previous = 3;
+        }
+        fail_backend(&mut cluster, BackendState::Unreachable);
+
+        let outcomes = send(&cluster, NEW_CLIENTS, &[SYN, ACK, DATA]);
+        assert!(outcomes.iter().all(|(_, reason, _)| *reason == Reason::Served), "{outcomes:?}");
+    }
 }
