@@ -8,6 +8,7 @@ use redirector_policy::state::{ClusterState, Content, Origin};
 use redirector_types::node::NodeId;
 
 use super::{Flow, Kind, Layout, STEP, ServerId, Site};
+use crate::agent::Agent;
 use crate::host::{Host, parse_config};
 use crate::{Failure, MS, SECOND};
 
@@ -16,6 +17,9 @@ const CONFIRM_WITHIN: u64 = 12 * SECOND;
 
 /// All nodes have reverted this long after the deadline. They check twice a second, and may have to elect a leader.
 const REVERT_TIME_S: u64 = 4;
+
+/// A node that returns from isolation has the committed version after this time.
+const CATCH_UP_TIME: u64 = 2 * SECOND;
 
 /// A change that awaits its confirmation.
 #[must_use]
@@ -106,11 +110,15 @@ impl Site {
     }
 
     /// Returns whether a client's node has missed a confirmation, and the version before has no healthy server for it.
-    /// That node cannot know whether the change has cut it off, so it must revert.
+    /// That node cannot know whether the change has cut it off, so it must revert. After its return, it needs a
+    /// moment to get the log.
     pub(super) fn has_reverted_to_failed_servers(&self, flow: Flow) -> bool {
         let Some(before) = &self.layout_before_confirmation else { return false };
-        let is_cut_off = self.ingress_node(flow).is_some_and(|node| self.world.network.cuts_off(NodeId(node)));
-        is_cut_off && self.healthy_servers(before, flow.service).is_empty()
+        let Some(node) = self.ingress_node(flow).map(NodeId) else { return false };
+        let is_catching_up = self.isolation_ended_at.is_some_and(|at| self.world.now < at + CATCH_UP_TIME)
+            && self.world.host(node).agent.as_ref().is_some_and(Agent::has_reverted);
+        let lacks_confirmation = self.world.network.cuts_off(node) || is_catching_up;
+        lacks_confirmation && self.healthy_servers(before, flow.service).is_empty()
     }
 
     /// Commits the layout with this time for its confirmation. Zero: it needs none.
