@@ -64,8 +64,9 @@ struct Options {
     host_agent: bool,
     #[command(flatten)]
     pod: Pod,
-    #[command(flatten)]
-    agents: member::AgentSettings,
+    /// Further tables of the agent's node.toml, as JSON.
+    #[arg(long, value_name = "JSON", default_value = "{}", value_parser = member::parse_node_config)]
+    node_config: serde_json::Value,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -86,7 +87,7 @@ async fn main() -> Result<()> {
 }
 
 async fn run(options: Options, client: Client, terminate: Signal) -> Result<()> {
-    let Options { run_dir, address, host_agent, pod, agents } = options;
+    let Options { run_dir, address, host_agent, pod, node_config } = options;
     let settings = SettingsWatch::start(&client, &pod);
     let sockets = run_dir.join("controller");
     let installation = Installation::watch(&client, &pod);
@@ -99,7 +100,7 @@ async fn run(options: Options, client: Client, terminate: Signal) -> Result<()> 
             until(terminate, follow_host_agent(&election, &mut readiness)).await;
             return Ok(());
         }
-        let host = member::Host::open(&pod.node, address, run_dir, agents, settings.clone()).await?;
+        let host = member::Host::open(&pod.node, address, run_dir, node_config, settings.clone()).await?;
         let mut member = Member::new(&client, &pod, host, &election, &installation);
         until(terminate, member.run(&mut readiness)).await;
         member.shut_down().await

@@ -25,7 +25,6 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time after which the connection of a silent client is closed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(PartialEq)]
 pub(crate) enum PodState {
     Ready,
     /// It is not ready, for a reason that normally ends by itself.

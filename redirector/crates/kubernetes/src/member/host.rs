@@ -39,14 +39,7 @@ const RESTART_SPACING: Duration = Duration::from_secs(8);
 /// A part of the agent's error if the pinned maps have another layout.
 const OTHER_LAYOUT: &str = "the data plane of another version";
 
-#[derive(clap::Args)]
-pub(crate) struct AgentSettings {
-    /// Further tables of the agent's node.toml, as JSON.
-    #[arg(long, value_name = "JSON", default_value = "{}", value_parser = parse_node_config)]
-    node_config: Value,
-}
-
-fn parse_node_config(json: &str) -> Result<Value> {
+pub(crate) fn parse_node_config(json: &str) -> Result<Value> {
     let tables: Value = serde_json::from_str(json)?;
     ensure!(tables.is_object() && tables.get("node").is_none_or(Value::is_object), "write tables of node.toml");
     Ok(tables)
@@ -64,7 +57,6 @@ struct Finding {
 pub(crate) struct Host {
     pub(super) node: String,
     pub(super) address: IpAddr,
-    pub(super) settings: AgentSettings,
     pub(super) pools: Vec<AddressPool>,
     /// `None` while this host is not a member.
     pub(super) identity: Option<Identity>,
@@ -74,6 +66,8 @@ pub(crate) struct Host {
     pub(super) restarts: Backoff,
     /// Whether the agent has been an active member of a quorum, since this pod started or joined.
     pub(super) has_served: bool,
+    /// Further tables of the agent's node.toml: the value `nodeConfig` of the chart.
+    node_config: Value,
     pool_source: SettingsWatch,
     /// Since when a pool has had an interface that the agent does not use.
     lacks_interface_since: Option<Instant>,
@@ -89,14 +83,14 @@ impl Host {
         node: &str,
         address: IpAddr,
         run_dir: PathBuf,
-        settings: AgentSettings,
+        node_config: Value,
         pool_source: SettingsWatch,
     ) -> Result<Self> {
         let lock = files::lock().await?;
         let mut host = Self {
             node: node.to_owned(),
             address,
-            settings,
+            node_config,
             pools: Vec::new(),
             pool_source,
             lacks_interface_since: None,
@@ -251,7 +245,7 @@ impl Host {
 
     fn write_node_file(&self) -> Result<()> {
         let uplink = Uplink::find(self.address)?;
-        files::write_node_file(&shorten(&self.node), &self.interfaces(&uplink), &self.settings.node_config)
+        files::write_node_file(&shorten(&self.node), &self.interfaces(&uplink), &self.node_config)
     }
 
     /// Makes this host a member of a cluster, and starts its agent. Without an invitation, it is the first member.

@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use self::backoff::Backoff;
 pub(crate) use self::decide::JOIN_TIMEOUT;
 use self::decide::{AgentState, Situation, Step};
-pub(crate) use self::host::{AgentSettings, Host};
+pub(crate) use self::host::{Host, parse_node_config};
 pub(crate) use self::network::Uplink;
 pub(crate) use self::roster::{Roster, RosterStore};
 use crate::api::{self, FailureLog};
