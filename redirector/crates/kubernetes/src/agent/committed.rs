@@ -94,6 +94,11 @@ impl From<BundleView> for CommittedBundle {
 }
 
 impl Committed {
+    /// Returns the VIPs of all bundles. A shared address occurs once for each of its Services.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.bundles.values().flat_map(CommittedBundle::addresses)
+    }
+
     /// Returns `POOL/BACKEND`, if a pool has exactly one backend that gets new connections.
     pub(crate) fn only_backend_of(&self, pool: &str) -> Option<String> {
         let mut active = self.bundles.values().flat_map(|bundle| bundle.active_backends(pool));

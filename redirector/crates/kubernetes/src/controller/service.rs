@@ -49,6 +49,10 @@ pub(super) fn object_name(service: &Service) -> String {
     shorten(&full_name(service).replace('/', "."))
 }
 
+pub(super) fn is_load_balancer(service: &Service) -> bool {
+    spec(service).type_.as_deref() == Some("LoadBalancer")
+}
+
 /// Returns whether a worker passes a Service's traffic only to its own pods.
 pub(super) fn is_local(service: &Service) -> bool {
     spec(service).external_traffic_policy.as_deref() == Some("Local")

@@ -46,7 +46,7 @@ impl<'a> Allocator<'a> {
         let edges = committed.subnets.iter().flat_map(|subnet| [subnet.network(), subnet.broadcast()]);
         let mut reserved = committed.reserved.clone();
         reserved.extend(nodes.chain(edges).map(AddressRange::from));
-        let in_use: Vec<IpAddr> = committed.bundles.values().flat_map(|bundle| bundle.addresses()).collect();
+        let in_use: Vec<IpAddr> = committed.addresses().collect();
         reserved.retain(|range| {
             pools.iter().any(|pool| pool.overlaps(*range)) || in_use.iter().any(|address| range.contains(*address))
         });

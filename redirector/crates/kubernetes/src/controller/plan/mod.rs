@@ -26,7 +26,9 @@ use self::selection::Selection;
 pub(super) use self::self_check::own_fault;
 use self::workers::Workers;
 pub(super) use self::workers::{WorkerProbe, worker_nodes};
-use super::service::{address_request, full_name, is_assigned, last_addresses, ports, published_addresses, spec};
+use super::service::{
+    address_request, full_name, is_assigned, is_load_balancer, last_addresses, ports, published_addresses, spec,
+};
 use super::survey::{Findings, WayCheck};
 use crate::agent::{Change, Committed, CommittedBundle, Vip};
 use crate::events::Reason;
@@ -44,7 +46,7 @@ impl Settings {
     }
 
     fn select(&self, resources: &Resources) -> Services {
-        let balanced = resources.services.iter().filter(|one| spec(one).type_.as_deref() == Some("LoadBalancer"));
+        let balanced = resources.services.iter().filter(|service| is_load_balancer(service));
         // A mistake in the chart's values must not take a running Service from its clients.
         let own = balanced.filter(|service| self.has_class_of(service) || is_assigned(service));
         own.map(|service| (full_name(service), Arc::clone(service))).collect()

@@ -84,7 +84,7 @@ impl<'a> Workers<'a> {
         // A new host may have the address of a Node that was never deleted.
         let mut nodes = worker_nodes(&resources.nodes);
         nodes.sort_by_cached_key(|node| (Reverse(node.creation_timestamp()), node.name_any()));
-        let mut taken = committed.bundles.values().flat_map(|bundle| bundle.addresses()).collect();
+        let mut taken = committed.addresses().collect();
         for node in nodes {
             let name = node.name_any();
             match claim_address(node, committed, &mut taken) {

@@ -14,7 +14,7 @@ use kube::Client;
 use tokio::time::sleep;
 
 use crate::agent::Agent;
-use crate::controller::service::{full_name, is_local, published_addresses, spec};
+use crate::controller::service::{full_name, is_load_balancer, is_local, published_addresses, spec};
 use crate::controller::{RESYNC, Watch, wait_until};
 
 /// By the full name of the Service.
@@ -42,7 +42,7 @@ impl Edits {
     /// Compares the Services with those of the last call.
     pub(crate) fn track(&self, services: &[Arc<Service>], now: Timestamp) {
         let known = self.0.take();
-        for service in services.iter().filter(|service| spec(service).type_.as_deref() == Some("LoadBalancer")) {
+        for service in services.iter().filter(|service| is_load_balancer(service)) {
             let name = full_name(service);
             let edited_at = match known.get(&name) {
                 Some(before) if needs_other_rules(&before.service, service) => Some(now),

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::agent::{ClusterProblem, Committed, CommittedBundle};
+use crate::agent::{ClusterProblem, Committed};
 
 /// Time in which the nodes plan a holder for a new VIP, and report a host that answers for it.
 const DETECTION_TIME: Duration = Duration::from_millis(1500);
@@ -68,8 +68,7 @@ impl NewAddresses {
         self.has_wait_expired = self.late_since.is_some_and(|since| now - since >= LATE_TIMEOUT);
         let must_wait = self.must_wait(committed);
 
-        let vips = committed.bundles.values().flat_map(CommittedBundle::addresses);
-        let vips: BTreeSet<IpAddr> = vips.filter(|vip| new.contains(vip)).collect();
+        let vips: BTreeSet<IpAddr> = committed.addresses().filter(|vip| new.contains(vip)).collect();
         self.trials.retain(|address, _| vips.contains(address));
         for vip in vips {
             let trial = self.trials.entry(vip).or_default();
