@@ -47,6 +47,17 @@ pub(crate) enum Reason {
     Resolved,
 }
 
+impl Reason {
+    /// Returns how long a problem must last before its first Event.
+    fn grace_period(self) -> Duration {
+        match self {
+            Self::Unavailable | Self::Degraded | Self::CannotServe => GRACE_PERIOD,
+            Self::Waiting => WAITING_PERIOD,
+            Self::Refused | Self::ClassNotSelected | Self::Skipped | Self::Resolved => Duration::ZERO,
+        }
+    }
+}
+
 /// A present problem of an object.
 pub(crate) struct Warning {
     pub(crate) object: ObjectReference,
@@ -106,15 +117,12 @@ impl Events {
             since: Instant::now(),
             written: None,
         });
-        let is_due = match (&known.written, reason) {
-            (Some(last), _) if last.note != *note => last.at.elapsed() >= last.pause,
-            (Some(last), _) => last.at.elapsed() >= REPEAT_INTERVAL,
-            (None, Reason::Unavailable | Reason::Degraded | Reason::CannotServe) => {
-                known.since.elapsed() >= GRACE_PERIOD
-            }
-            (None, Reason::Waiting) => known.since.elapsed() >= WAITING_PERIOD,
-            (None, _) => true,
+        let is_due = match &known.written {
+            None => known.since.elapsed() >= reason.grace_period(),
+            Some(last) if last.note == *note => last.at.elapsed() >= REPEAT_INTERVAL,
+            Some(last) => last.at.elapsed() >= last.pause,
         };
+
         if is_due {
             publish(&self.client, object, *reason, note).await?;
             tracing::warn!(kind = object.kind, namespace = object.namespace, name = object.name, "{note}");

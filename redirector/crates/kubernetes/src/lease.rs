@@ -154,6 +154,7 @@ impl Election {
                 has_leader: history.has_leader,
                 vacant_for: history.vacant_since.elapsed(),
             });
+
             if let (Some((agent, _)), Ok(_)) = (&agent, &result) {
                 // The next round notices an agent that has stopped.
                 let _ = agent.heartbeat().await;
@@ -179,6 +180,7 @@ impl Election {
         self.is_deleted.set(lease.is_none());
         let mut lease = lease.context(INCOMPLETE)?;
         history.observe(lease.spec.take().unwrap_or_default(), Instant::now());
+
         let identity = format!("{}{}", self.node, if wanted == Role::Reporter { REPORTER_SUFFIX } else { "" });
         let (holder_identity, role) = if history.is_available(&identity, wanted, Instant::now()) {
             (Some(identity), wanted)

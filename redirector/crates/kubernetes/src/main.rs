@@ -106,9 +106,9 @@ async fn run(options: Options, client: Client, terminate: Signal) -> Result<()> 
         member.shut_down().await
     };
     tokio::select! {
-    result = until_shutdown => result?,
-    never = election.run(&sockets) => match never {},
-    never = controller::run(&client, &sockets, &settings, &election) => match never {},
+        result = until_shutdown => result?,
+        never = election.run(&sockets) => match never {},
+        never = controller::run(&client, &sockets, &settings, &election) => match never {},
     }
 
     // An agent of the host outlives the chart, and would keep its Services.
@@ -118,10 +118,11 @@ async fn run(options: Options, client: Client, terminate: Signal) -> Result<()> 
     Ok(())
 }
 
+/// Runs `work`, and cancels it when the signal arrives.
 async fn until(mut signal: Signal, work: impl Future<Output = Infallible>) {
     tokio::select! {
-    _ = signal.recv() => {}
-    never = work => match never {},
+        _ = signal.recv() => {}
+        never = work => match never {},
     }
 }
 

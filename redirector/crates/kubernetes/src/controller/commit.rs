@@ -87,9 +87,10 @@ impl<'a> Committer<'a> {
 
     /// Adds the agent's reasons to the problems of the Services that they affect.
     pub(crate) fn add_refusals(&self, plan: &mut Plan) {
-        for (name, Refusal { reason, .. }) in self.refusals.iter().filter(|(name, _)| plan.services.contains_key(*name))
-        {
-            plan.problems.entry((name.clone(), Reason::Refused)).or_insert_with(|| reason.clone());
+        for (name, refusal) in &self.refusals {
+            if plan.services.contains_key(name) {
+                plan.problems.entry((name.clone(), Reason::Refused)).or_insert_with(|| refusal.reason.clone());
+            }
         }
     }
 }

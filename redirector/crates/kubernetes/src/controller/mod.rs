@@ -168,12 +168,11 @@ impl Leader<'_> {
                 self.in_sync_at = Instant::now();
                 self.reporter.report(&plan, &committed).await?;
                 // A terminating pod waits for the first probe of its successor, and a new Service for its address.
-                let is_settled = committed.bundles.values().all(|bundle| bundle.joining.is_empty());
-                Ok(if is_settled && plan.first_pods.is_empty() && plan.new_addresses.is_empty() && !plan.awaits_agent {
-                    Pace::Settled
-                } else {
-                    Pace::Waiting
-                })
+                let is_waiting = committed.bundles.values().any(|bundle| !bundle.joining.is_empty())
+                    || !plan.first_pods.is_empty()
+                    || !plan.new_addresses.is_empty()
+                    || plan.awaits_agent;
+                Ok(if is_waiting { Pace::Waiting } else { Pace::Settled })
             }
             Err(error) if self.in_sync_at.elapsed() >= FAILURE_TIMEOUT => {
                 let cause = format!("the controller fails: {error:#}");

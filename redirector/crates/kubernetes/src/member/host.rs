@@ -116,7 +116,8 @@ impl Host {
         if let Err(error) = self.keep_running().await {
             self.restarts.fail(&error);
         }
-        self.membership = async { self.agent().await?.membership().await }.await.ok();
+
+        self.membership = self.read_membership().await.ok();
         if let Some(membership) = &self.membership {
             self.has_served |= membership.is_active();
             self.responded_at = Instant::now();
@@ -125,6 +126,10 @@ impl Host {
         if self.membership.as_ref().is_none_or(Membership::has_quorum) {
             self.without_quorum_since = Instant::now();
         }
+    }
+
+    async fn read_membership(&self) -> Result<Membership> {
+        self.agent().await?.membership().await
     }
 
     async fn keep_running(&mut self) -> Result<()> {
@@ -136,6 +141,7 @@ impl Host {
             tracing::warn!("this release has another map layout: replacing the data plane");
             unload().await?;
         }
+
         self.stop_for_new_interface().await?;
         if self.process.is_none() && self.identity.is_some() && self.restarts.is_due() {
             self.write_node_file()?;

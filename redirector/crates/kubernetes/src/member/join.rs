@@ -27,6 +27,7 @@ impl Member<'_> {
                 "waiting for the agent on {name} to have a quorum"
             );
         }
+
         let mut nodes = self.list_nodes().await?;
         nodes.retain(|node| self.installation.allows(node) && is_ready(node));
         let addresses: Vec<IpAddr> = nodes.iter().filter_map(|node| internal_addresses(node).next()).collect();

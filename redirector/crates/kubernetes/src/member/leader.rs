@@ -32,6 +32,7 @@ impl Member<'_> {
         if is_own && self.invited_at.is_some_and(|at| at.elapsed() < INVITATION_INTERVAL) {
             return Ok(());
         }
+
         let subnet = Uplink::find(server)?.subnet;
         let command = process::run(&["pki", "token"]).await?;
         let token = command.split_whitespace().last().context("`redirector pki token` has printed nothing")?.to_owned();

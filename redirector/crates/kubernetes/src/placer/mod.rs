@@ -89,6 +89,7 @@ impl Placer {
         // A new cluster may begin in another subnet.
         let reachable = allowed.filter(|node| is_leaderless || is_beside_members(node, roster));
         let eligible: Vec<Eligible> = reachable.map(|node| describe(node, &template, roster)).collect();
+
         self.record_progress(&eligible);
         let is_stalled = self.progressed_at.elapsed() >= JOIN_TIMEOUT;
         let chosen = choose(eligible, Demand { agents, is_leaderless, is_stalled });

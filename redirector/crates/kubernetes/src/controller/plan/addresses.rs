@@ -46,6 +46,8 @@ impl<'a> Allocator<'a> {
         let edges = committed.subnets.iter().flat_map(|subnet| [subnet.network(), subnet.broadcast()]);
         let mut reserved = committed.reserved.clone();
         reserved.extend(nodes.chain(edges).map(AddressRange::from));
+
+        // Each lookup scans this list, so it keeps only the ranges that overlap a pool or a committed VIP.
         let in_use: Vec<IpAddr> = committed.addresses().collect();
         reserved.retain(|range| {
             pools.iter().any(|pool| pool.overlaps(*range)) || in_use.iter().any(|address| range.contains(*address))
@@ -206,14 +208,16 @@ impl<'a> Allocator<'a> {
                 POOL.name
             );
         }
+
         for pool in pools {
             let reachable = pool.reachable_ranges(self.subnets);
-            let is_outside = |range: &&AddressRange| reachable.iter().all(|part| range.intersection(*part).is_none());
-            if let Some(range) = pool.addresses.iter().filter(|range| family_of(range.first) == family).find(is_outside)
-            {
-                return self.describe_unreachable(&range.to_string(), pool);
+            for range in pool.addresses.iter().filter(|range| family_of(range.first) == family) {
+                if reachable.iter().all(|part| range.intersection(*part).is_none()) {
+                    return self.describe_unreachable(&range.to_string(), pool);
+                }
             }
         }
+
         let names = list(pools.iter().map(|pool| &pool.name));
         let mut note =
             format!("no {family} address is free in its pools ({names}): add addresses in the chart's values");

@@ -59,10 +59,7 @@ impl<'a> Endpoints<'a> {
 
     /// Returns the Nodes that have a pod for each port that has any. `None` if no port has one.
     pub(super) fn nodes_with_all_ports(&self, service: &Service) -> Option<BTreeSet<&'a String>> {
-        let by_port =
-            spec(service).ports.iter().flatten().map(|port| {
-                self.pods_for(service, port).filter_map(|pod| pod.node_name.as_ref()).collect::<BTreeSet<_>>()
-            });
+        let by_port = spec(service).ports.iter().flatten().map(|port| self.nodes_for(service, port));
         by_port.filter(|nodes| !nodes.is_empty()).reduce(|common, nodes| &common & &nodes)
     }
 
@@ -75,6 +72,10 @@ impl<'a> Endpoints<'a> {
             }
         }
         pods
+    }
+
+    fn nodes_for(&self, service: &Service, port: &ServicePort) -> BTreeSet<&'a String> {
+        self.pods_for(service, port).filter_map(|pod| pod.node_name.as_ref()).collect()
     }
 
     fn pods_for(&self, service: &Service, port: &ServicePort) -> impl Iterator<Item = &'a Endpoint> {

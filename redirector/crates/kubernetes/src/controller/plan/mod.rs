@@ -177,6 +177,7 @@ impl Plan {
         if new.iter().all(|address| findings.addresses.is_confirmed(*address)) {
             self.publishable.insert(name.clone(), addresses);
         }
+
         let mut open_ports = ports(service);
         if let Some(bundle) = bundle
             && findings.addresses.must_wait(committed)
@@ -197,9 +198,13 @@ impl Plan {
             Ok(text) => self.set(&name, Some(text), committed),
             Err(problem) => self.add_problem(service, Reason::Refused, problem),
         }
-        self.checks
-            .extend(selections.iter().filter_map(|selection| Some((selection.pool.to_owned(), selection.check()?))));
-        self.first_pods.extend(selections.iter().flat_map(Selection::with_first_pods));
+
+        for selection in &selections {
+            if let Some(check) = selection.check() {
+                self.checks.insert(selection.pool.to_owned(), check);
+            }
+            self.first_pods.extend(selection.with_first_pods());
+        }
         self.add_faults(service, &selections, inputs);
     }
 
@@ -211,6 +216,7 @@ impl Plan {
         if !has_pods {
             self.without_pods.extend(selections.iter().map(|selection| selection.pool.to_owned()));
         }
+
         let mut faults = match outage {
             Some(cause) if selections.iter().all(|selection| !selection.last_workers.is_empty()) => {
                 vec![(Reason::Degraded, format!("it stays on its last workers, although {cause}"))]

@@ -268,12 +268,15 @@ impl<'a> Selection<'a> {
         // once, and so before kube-proxy has its rules.
         let admitted = self.candidates.values().filter(|candidate| self.is_admitted(candidate.worker));
         let best = self.candidates.values().map(Candidate::rank).min();
-        let Some(worst_active) = admitted.map(Candidate::rank).min().or(best) else { return self.last_workers.clone() };
+        let Some(best_admitted) = admitted.map(Candidate::rank).min().or(best) else {
+            return self.last_workers.clone();
+        };
 
         let mut backends = Vec::new();
         for candidate @ &Candidate { worker, health, weight, .. } in self.candidates.values() {
-            let is_draining =
-                Some(candidate.rank()) != best && !(candidate.rank() == worst_active && self.is_admitted(worker));
+            let is_best = Some(candidate.rank()) == best;
+            let is_best_admitted = candidate.rank() == best_admitted && self.is_admitted(worker);
+            let is_draining = !is_best && !is_best_admitted;
             if !is_draining || health.may_keep_udp_flows() {
                 backends.push(Backend { name: shorten(&worker.name), address: worker.address, weight, is_draining });
             }
@@ -301,14 +304,16 @@ impl<'a> Selection<'a> {
     /// Returns the faults of the candidates. The probe of one with only terminating pods fails on purpose.
     pub(super) fn problems(&self) -> Vec<(Reason, String)> {
         let mut by_health: BTreeMap<Health, Vec<&str>> = BTreeMap::new();
-        for (name, candidate) in self.candidates.iter().filter(|(_, candidate)| candidate.role != Role::TerminatingPod)
-        {
-            by_health.entry(candidate.health).or_default().push(name);
+        for (name, candidate) in &self.candidates {
+            if candidate.role != Role::TerminatingPod {
+                by_health.entry(candidate.health).or_default().push(name);
+            }
         }
         if by_health.keys().any(|health| *health < Health::NotReady) {
             // Kubernetes reports such a Node itself, and each new one is in this state for a while.
             by_health.remove(&Health::NotReady);
         }
+
         let is_served = by_health.keys().any(|health| *health < Health::MissesChange);
         let reason = if is_served { Reason::Degraded } else { Reason::Unavailable };
         by_health

@@ -70,9 +70,7 @@ impl<'a> Workers<'a> {
         let endpoints = Endpoints::new(&resources.slices);
         let hosts = resources.nodes.iter().flat_map(|node| node::internal_addresses(node));
         let with_pod_network = endpoints.nodes_with_pod_network(&hosts.map(|address| address.to_string()).collect());
-        let local = resources.services.iter().filter(|service| is_local(service));
-        let local_pools =
-            local.flat_map(|service| PortGroup::all(service, &endpoints)).map(|group| group.name).collect();
+        let local_pools = local_pool_names(&resources.services, &endpoints);
         let mut workers = Self {
             usable: BTreeMap::new(),
             skipped: Vec::new(),
@@ -106,6 +104,7 @@ impl<'a> Workers<'a> {
                 Err(cause) => workers.skipped.push((Arc::clone(node), cause)),
             }
         }
+
         for node in resources.nodes.iter().filter(|node| node.labels().contains_key(EXCLUDE_LABEL)) {
             if node::is_ready(node)
                 && let Ok(address) = claim_address(node, committed, &mut taken)
@@ -151,6 +150,12 @@ pub(crate) fn worker_nodes(nodes: &[Arc<Node>]) -> Vec<&Arc<Node>> {
     let included: Vec<_> = nodes.iter().filter(|node| !node.labels().contains_key(EXCLUDE_LABEL)).collect();
     let is_only_control_plane = nodes.iter().all(|node| node::is_control_plane(node));
     if included.is_empty() && is_only_control_plane { nodes.iter().collect() } else { included }
+}
+
+/// Returns the names of the pools of all Services with policy `Local`.
+fn local_pool_names(services: &[Arc<Service>], endpoints: &Endpoints<'_>) -> BTreeSet<String> {
+    let local = services.iter().filter(|service| is_local(service));
+    local.flat_map(|service| PortGroup::all(service, endpoints)).map(|group| group.name).collect()
 }
 
 /// Returns the address at which the agents reach a Node. They would refuse a whole pool because of one wrong address.

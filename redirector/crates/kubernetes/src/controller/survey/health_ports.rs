@@ -58,7 +58,7 @@ impl HealthPorts {
         let requests = stream::iter(ready).map(|node| async move { (node.name_any(), ask(node).await) });
         let results: Vec<_> = requests.buffer_unordered(REQUESTS_MAX).collect().await;
 
-        // k3s binds the port to localhost, and Cilium has none. With half, the other of two workers may have failed.
+        // k3s binds the port to localhost, and Cilium has none. Half is enough, since one of two workers may be down.
         let responses = results.iter().filter(|(_, response)| response.is_some()).count();
         if responses == 0 || 2 * responses < results.len() {
             return Self { probe: WorkerProbe::Neighbour, ..ports };

@@ -92,7 +92,8 @@ impl Findings {
         2 * broken.max(own_failures.count()) >= ways.len().max(1)
     }
 
-    /// Returns whether at least half of the ways through a Node are broken.
+    /// Returns whether at least half of the ways through a Node are broken. Unlike [`Self::fails_most_services`], it counts
+    /// both IP families and the Services that fail everywhere, and ignores failed clients.
     pub(super) fn are_most_ways_broken(&self, node: &str) -> bool {
         let ways: Vec<&Way> = self.ways.values().filter_map(|ways| ways.by_node.get(node)).collect();
         2 * ways.iter().filter(|way| ***way == Way::Broken).count() >= ways.len().max(1)

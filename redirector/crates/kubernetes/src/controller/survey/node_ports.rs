@@ -26,7 +26,7 @@ static SOCKETS: Semaphore = Semaphore::const_new(512);
 pub(super) async fn connect_half_open(target: SocketAddr) -> io::Result<()> {
     let _permit = SOCKETS.acquire().await;
     let socket = if target.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // The kernel holds the last ACK of the handshake back for 200 ms then.
+    // The kernel then delays the last ACK of the handshake by 200 ms, so the reset is sent first.
     SockRef::from(&socket).set_tcp_quickack(false)?;
     SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
     timeout(TIMEOUT, socket.connect(target)).await?.map(drop)

@@ -76,6 +76,7 @@ impl WayCheck {
     async fn run_udp(&self, port: u16, before: &Ways) -> Ways {
         let results = join_all(self.targets.values().map(|addresses| fails_udp(addresses, port))).await;
         let mut ways = Ways { is_in_doubt: results.contains(&true), ..Ways::default() };
+        // A single failed check breaks no way.
         if before.is_in_doubt {
             let broken = self.targets.keys().zip(results).filter(|(_, has_failed)| *has_failed);
             ways.by_node = broken.map(|(node, _)| (node.clone(), Way::Broken)).collect();
@@ -112,6 +113,7 @@ impl WayCheck {
         let mut ways = Ways { have_all_failed, ..Ways::default() };
         for (node, &failures) in self.targets.keys().zip(failures) {
             let last = before.by_node.get(node).copied();
+            // A NetworkPolicy may deny this host, so failures say nothing about a worker without an earlier result.
             if !is_admitted && last.is_none() && failures == before.next_attempts() {
                 continue;
             }
