@@ -60,11 +60,11 @@ impl Member<'_> {
         let unlisted = || membership.peers().filter(is_unlisted);
         // Only a drained member keeps passing packets to its own pods after its removal.
         let is_overdue = self.store.unchanged_for() >= DRAIN_TIMEOUT;
-        let is_ready =
+        let is_removable =
             |peer: &&RaftMember| is_overdue || !matches!(peer.state, MemberState::Up | MemberState::Draining);
 
         // Lost members go first, since the removal of a live one may cost the quorum.
-        if let Some(peer) = membership.lost_peers().find(is_unlisted).or_else(|| unlisted().find(is_ready)) {
+        if let Some(peer) = membership.lost_peers().find(is_unlisted).or_else(|| unlisted().find(is_removable)) {
             tracing::info!(member = peer.name, "removing a member");
             process::run(&["remove", "member", &peer.name]).await?;
         } else if let Some(peer) = unlisted().find(|peer| peer.state == MemberState::Up) {

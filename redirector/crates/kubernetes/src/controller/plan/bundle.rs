@@ -47,14 +47,19 @@ pub(super) fn of_service(
 }
 
 /// Returns a service for each protocol at one address.
-fn services_at(vip: IpAddr, ports: &BTreeSet<Port>, workers: &Selection<'_>, sources: &BTreeSet<IpNet>) -> Vec<Value> {
+fn services_at(
+    vip: IpAddr,
+    ports: &BTreeSet<Port>,
+    selection: &Selection<'_>,
+    sources: &BTreeSet<IpNet>,
+) -> Vec<Value> {
     let clients: Vec<&IpNet> = sources.iter().filter(|range| range.addr().is_ipv4() == vip.is_ipv4()).collect();
     // An empty list would admit all clients of this family.
     if clients.is_empty() && !sources.is_empty() {
         return Vec::new();
     }
 
-    let name = workers.pool;
+    let name = selection.pool;
     let mut services = Vec::new();
     for protocol in PROTOCOLS {
         let ports: Vec<i32> = ports.iter().filter(|port| port.protocol == protocol).map(|port| port.number).collect();
@@ -68,7 +73,7 @@ fn services_at(vip: IpAddr, ports: &BTreeSet<Port>, workers: &Selection<'_>, sou
             "ports": ports,
             "pool": name,
         });
-        if has_affinity(workers.service) {
+        if has_affinity(selection.service) {
             table["hash"] = "client".into();
         }
         if !clients.is_empty() && clients.iter().all(|range| range.prefix_len() > 0) {
@@ -79,17 +84,17 @@ fn services_at(vip: IpAddr, ports: &BTreeSet<Port>, workers: &Selection<'_>, sou
     services
 }
 
-fn pool(workers: &Selection<'_>) -> Value {
+fn pool(selection: &Selection<'_>) -> Value {
     json!({
-        "name": workers.pool,
+        "name": selection.pool,
         // L4 checks do not get through kube-proxy. Its rules keep working if its process dies, so the pool must fail
         // open, as it does by default.
         "health": { "l4_check": "off" },
-        "probe": match workers.probe.port() {
+        "probe": match selection.probe.port() {
             Some(port) => json!({ "kind": "http", "port": port, "path": "/healthz", "interval": "1s", "rise": 1 }),
             None => json!({ "kind": "neighbour", "interval": "1s", "rise": 1 }),
         },
-        "backend": workers.backends().iter().map(backend).collect::<Vec<_>>(),
+        "backend": selection.backends().iter().map(backend).collect::<Vec<_>>(),
     })
 }
 
