@@ -40,12 +40,12 @@ pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Addr
     params.__bindgen_anon_4.ipv6_dst = address.words;
     let size = core::mem::size_of::<bpf_fib_lookup>() as i32;
     // SAFETY: the context is this program's own, and the parameters have the given size.
-    let ask = |params: &mut bpf_fib_lookup| unsafe { fib_lookup(ctx.ctx.cast(), params, size, 0) } as u32;
-    let mut result = ask(params);
+    let query = |params: &mut bpf_fib_lookup| unsafe { fib_lookup(ctx.ctx.cast(), params, size, 0) } as u32;
+    let mut result = query(params);
     // For source NAT only the loopback forwards, so that the host does not become a router.
     if result == BPF_FIB_LKUP_RET_FWD_DISABLED {
         params.ifindex = LOOPBACK;
-        result = ask(params);
+        result = query(params);
     }
     match result {
         BPF_FIB_LKUP_RET_SUCCESS => {}

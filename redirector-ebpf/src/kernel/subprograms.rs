@@ -141,7 +141,7 @@ fn is_client_allowed(ctx: &XdpContext) -> u32 {
 /// Checks the mode of a backend. Not inlined, so that its branches end here.
 #[inline(never)]
 fn is_snat_backend(ctx: &XdpContext, backend: u32) -> u32 {
-    snat::translates(&MapTables::new(ctx), backend as u16).into()
+    snat::is_snat_backend(&MapTables::new(ctx), backend as u16).into()
 }
 
 /// Changes the current packet's slot. Not inlined, since few services need it.
@@ -207,7 +207,7 @@ pub(super) fn tail_call(ctx: &XdpContext, program: u32) -> Verdict {
     Verdict { reason: Reason::TablesMissing, interface: 0 }
 }
 
-const REQUEST: u32 = 1;
+const ARP_REQUEST: u32 = 1;
 const SOLICITATION: u32 = 2;
 
 /// Runs the neighbour stage with a new frame for the same packet. Not inlined, like the next function, so that its
@@ -216,7 +216,7 @@ const SOLICITATION: u32 = 2;
 fn handle_neighbour_frame(ctx: &XdpContext) -> u32 {
     match neighbour::handle_neighbour_frame(&mut XdpFrame::new(ctx), &MapTables::new(ctx)) {
         NeighbourRequest::Nothing => 0,
-        NeighbourRequest::Request => REQUEST,
+        NeighbourRequest::Arp => ARP_REQUEST,
         NeighbourRequest::Solicitation => SOLICITATION,
     }
 }
@@ -279,7 +279,7 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn handle_neighbour_frame<F: Frame>(&self, _: &mut F) -> NeighbourRequest {
         match handle_neighbour_frame(self.ctx) {
-            REQUEST => NeighbourRequest::Request,
+            ARP_REQUEST => NeighbourRequest::Arp,
             SOLICITATION => NeighbourRequest::Solicitation,
             _ => NeighbourRequest::Nothing,
         }

@@ -117,7 +117,7 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     log::write_lines();
     // SAFETY: the helper has no arguments.
     let now = unsafe { aya_ebpf::helpers::bpf_ktime_get_ns() };
-    let _ = round(now);
+    let _ = check_peers(now);
     let _ = check_paths();
     let _ = peer_liveness::update_headless(&MapLiveness);
     let _ = update_local_node(now);
@@ -132,7 +132,7 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
 }
 
 #[inline(always)]
-fn round(now: u64) -> Option<()> {
+fn check_peers(now: u64) -> Option<()> {
     let can_suspect = peer_liveness::begin_round(&MapLiveness, now)?;
     let peers = MapLiveness.heartbeat_config()?.peers & 0xff;
     repeat(peers, |index| check_peer(index));

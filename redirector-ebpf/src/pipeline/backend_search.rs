@@ -57,7 +57,7 @@ pub(super) fn in_own_pool<T: Tables>(tables: &T, context: &PacketContext) -> Opt
 /// Looks at one backend. Returns whether the search goes on.
 #[inline(always)]
 pub fn try_next_backend<T: Tables>(tables: &T, context: &mut PacketContext) -> bool {
-    if serves(tables, context) == Some(true) && rank(tables, barrier_ref(context)).is_some() {
+    if gets_new_flows(tables, context) == Some(true) && rank_current(tables, barrier_ref(context)).is_some() {
         let search = &mut barrier_ref(context).schedule;
         if search.best == 0 || search.rank.is_below(&search.best_rank) {
             search.best = search.current;
@@ -74,10 +74,10 @@ pub fn try_next_backend<T: Tables>(tables: &T, context: &mut PacketContext) -> b
 
 /// Whether the current backend gets new flows of the service.
 #[inline(always)]
-fn serves<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+fn gets_new_flows<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
     let search = &context.schedule;
     let id = search.current;
-    let is_excluded = |place: u32| (search.excluded >> (place * u16::BITS)) as u16 == id;
+    let is_excluded = |position: u32| (search.excluded >> (position * u16::BITS)) as u16 == id;
     if is_excluded(0) || is_excluded(1) || is_excluded(2) {
         return None;
     }
@@ -93,7 +93,7 @@ fn serves<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
 
 /// Writes the rank of the current backend to the context. `None` if it is full.
 #[inline(always)]
-fn rank<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
+fn rank_current<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
     let search = &mut context.schedule;
     let backend = tables.backend(search.current)?;
     let load = tables.backend_load(search.current)?;

@@ -87,7 +87,7 @@ pub(super) fn select_path<T: Subprograms>(
     context.path = choice.path;
     context.rank = choice.rank;
     if !choice.alive || backend.is_closed_for(id, service, tables) {
-        let replacement = Redispatch::of(tables.find_redispatch(context));
+        let replacement = Redispatch::from_word(tables.find_redispatch(context));
         let is_moved = replacement != Redispatch::NONE
             && (tables.reassign_flow(context, replacement.backend())
                 || hash_fallback::force_entry(tables, context, replacement.backend()));

@@ -22,7 +22,7 @@ use crate::tables::path::{PERMANENT, RESOLVED};
 use crate::tables::{NeighbourKey, Tables, XdpInterface};
 
 /// The link-layer header of a frame with at most one VLAN tag.
-struct Link {
+struct LinkHeader {
     ethertype: u16,
     /// Offset of the payload.
     l3: usize,
@@ -30,7 +30,7 @@ struct Link {
     vlan: u16,
 }
 
-impl Link {
+impl LinkHeader {
     #[inline(always)]
     fn read<F: Frame>(frame: &F) -> Option<Self> {
         let ethertype = frame.read(12)?;
@@ -57,12 +57,12 @@ pub fn handle_neighbour_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T) ->
 
 #[inline(always)]
 fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<NeighbourRequest> {
-    let link = Link::read(frame)?;
+    let link = LinkHeader::read(frame)?;
     let interface = link.interface(tables)?;
     let ethernet: Ethernet = frame.read(0)?;
-    let to_me = ethernet.dst.word() == interface.mac;
+    let is_to_me = ethernet.dst.word() == interface.mac;
     // A reply to a forged multicast source would reach the whole segment.
-    if !(to_me || ethernet.dst.is_group()) || ethernet.src.is_group() {
+    if !(is_to_me || ethernet.dst.is_group()) || ethernet.src.is_group() {
         return None;
     }
     if link.ethertype == ethertype::IPV6.to_be() {
@@ -74,10 +74,10 @@ fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<Neighb
     }
     let arp: Arp = frame.read(link.l3)?;
     if arp.operation == ARP_REQUEST {
-        vip_reply::request(frame, tables, interface, link.l3, arp)?;
-        return Some(NeighbourRequest::Request);
+        vip_reply::reply_to_arp(frame, tables, interface, link.l3, arp)?;
+        return Some(NeighbourRequest::Arp);
     }
-    if arp.operation == ARP_REPLY && arp.sender_mac == ethernet.src && to_me {
+    if arp.operation == ARP_REPLY && arp.sender_mac == ethernet.src && is_to_me {
         set_neighbour_mac(tables, interface, Address::mapped(join(arp.sender)), arp.sender_mac);
     }
     None
@@ -86,7 +86,7 @@ fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<Neighb
 /// Turns a [`NeighbourRequest::Solicitation`] into the advertisement. None if the frame cannot be resized.
 #[inline(always)]
 pub fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, interface: &XdpInterface) -> Option<()> {
-    let l3 = Link::read(frame)?.l3;
+    let l3 = LinkHeader::read(frame)?.l3;
     vip_reply::advertise(frame, tables, Mac::from_word(interface.mac), l3)
 }
 
@@ -101,7 +101,7 @@ pub fn respond<F: Frame, T: Subprograms>(
     match tables.handle_neighbour_frame(frame) {
         NeighbourRequest::Nothing => reason,
         _ if drill::is_in_drill(tables) => Reason::Drill,
-        NeighbourRequest::Request => Reason::ArpReplySent,
+        NeighbourRequest::Arp => Reason::ArpReplySent,
         NeighbourRequest::Solicitation if tables.advertise(frame, interface) => Reason::NdReplySent,
         NeighbourRequest::Solicitation => Reason::ResizeFailed,
     }
@@ -113,7 +113,7 @@ pub fn advertisement<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet
     if !packet.v6 || packet.tuple.protocol != protocol::ICMPV6 || packet.ttl != 255 {
         return;
     }
-    let link = Link::read(frame).filter(|link| link.ethertype == ethertype::IPV6.to_be());
+    let link = LinkHeader::read(frame).filter(|link| link.ethertype == ethertype::IPV6.to_be());
     let Some(interface) = link.and_then(|link| link.interface(tables)) else { return };
     let Some(message) = frame.read::<Advertisement>(usize::from(packet.l4)) else { return };
     if message.kind == ADVERTISEMENT && message.option == TARGET_ADDRESS && message.option_len == 1 {

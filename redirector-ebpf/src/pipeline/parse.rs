@@ -74,7 +74,7 @@ pub(super) fn ipv4(ip: &Ipv4, l3: u16, source_mac: u64) -> Option<Packet> {
         return None;
     }
     let fragment_offset = u16::from_be(ip.fragment) & 0x1fff;
-    let (kind, fragment_id) = fragment_kind(fragment_offset, 0x2000u16.to_be() & ip.fragment != 0);
+    let (kind, is_fragment) = fragment_kind(fragment_offset, 0x2000u16.to_be() & ip.fragment != 0);
     Some(Packet {
         v6: false,
         kind,
@@ -85,7 +85,7 @@ pub(super) fn ipv4(ip: &Ipv4, l3: u16, source_mac: u64) -> Option<Packet> {
         l4: l3 + header,
         l3_len: total,
         fragment_offset,
-        fragment_id: if fragment_id { u32::from(ip.id) } else { 0 },
+        fragment_id: if is_fragment { u32::from(ip.id) } else { 0 },
         sequence: 0,
         source_mac,
         tuple: Tuple { src: Address::v4(ip.src), dst: Address::v4(ip.dst), sport: 0, dport: 0, protocol: ip.protocol },
@@ -134,11 +134,11 @@ pub(super) fn ipv6(ip: &Ipv6, l3: u16, source_mac: u64) -> Option<Packet> {
     })
 }
 
-/// Takes ports, flags and sequence number from a TCP header. `left` is the length of the IP payload. `None` if the
+/// Takes ports, flags and sequence number from a TCP header. `l4_len` is the length of the IP payload. `None` if the
 /// header is inconsistent.
 #[inline(always)]
-pub(super) fn tcp(packet: &mut Packet, tcp: &Tcp, left: u16) -> Option<()> {
-    if left < 20 || tcp.data_offset >> 4 < 5 {
+pub(super) fn tcp(packet: &mut Packet, tcp: &Tcp, l4_len: u16) -> Option<()> {
+    if l4_len < 20 || tcp.data_offset >> 4 < 5 {
         return None;
     }
     packet.tuple.sport = tcp.ports.src;
@@ -150,9 +150,9 @@ pub(super) fn tcp(packet: &mut Packet, tcp: &Tcp, left: u16) -> Option<()> {
 
 /// Takes the ports from a UDP header, as [`tcp`]. The first fragment of a datagram may be shorter than that.
 #[inline(always)]
-pub(super) fn udp(packet: &mut Packet, udp: &Udp, left: u16) -> Option<()> {
+pub(super) fn udp(packet: &mut Packet, udp: &Udp, l4_len: u16) -> Option<()> {
     let len = u16::from_be(udp.len);
-    if left < 8 || len < 8 || len > left && matches!(packet.kind, PacketKind::Unfragmented) {
+    if l4_len < 8 || len < 8 || len > l4_len && matches!(packet.kind, PacketKind::Unfragmented) {
         return None;
     }
     packet.tuple.sport = udp.ports.src;
@@ -175,18 +175,18 @@ pub fn transport<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> {
         return Ok(());
     }
     let l4 = usize::from(packet.l4);
-    let left = (usize::from(packet.l3) + usize::from(packet.l3_len)).saturating_sub(l4);
+    let l4_len = (usize::from(packet.l3) + usize::from(packet.l3_len)).saturating_sub(l4);
     match packet.tuple.protocol {
         protocol::TCP => {
             let header = frame.read(l4).ok_or(Reason::MalformedTransport)?;
-            tcp(packet, &header, left as u16).ok_or(Reason::MalformedTransport)
+            tcp(packet, &header, l4_len as u16).ok_or(Reason::MalformedTransport)
         }
         protocol::UDP => {
             let header = frame.read(l4).ok_or(Reason::MalformedTransport)?;
-            udp(packet, &header, left as u16).ok_or(Reason::MalformedTransport)
+            udp(packet, &header, l4_len as u16).ok_or(Reason::MalformedTransport)
         }
-        protocol::ICMP if !packet.v6 => icmp4(frame, packet, l4, left),
-        protocol::ICMPV6 if packet.v6 => icmp6(frame, packet, l4, left),
+        protocol::ICMP if !packet.v6 => icmp4(frame, packet, l4, l4_len),
+        protocol::ICMPV6 if packet.v6 => icmp6(frame, packet, l4, l4_len),
         _ => Ok(()),
     }
 }
@@ -210,9 +210,9 @@ fn skip_extensions<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> 
         match next {
             protocol::FRAGMENT => {
                 let detail = u16::from_be(extension.detail);
-                let (kind, fragment) = fragment_kind(detail >> 3, detail & 1 == 1);
+                let (kind, is_fragment) = fragment_kind(detail >> 3, detail & 1 == 1);
                 // An atomic fragment header (RFC 6946) must not hide a real one before it from source NAT.
-                if fragment {
+                if is_fragment {
                     packet.kind = kind;
                     packet.fragment_offset = detail >> 3;
                     packet.fragment_id = extension.id;
@@ -262,9 +262,9 @@ fn read_within<F: Frame, T: crate::packet::Wire>(frame: &F, at: usize, end: usiz
 const OFFSET_MAX: usize = 22 + 40 + EXTENSION_HEADERS_MAX * 2048;
 
 #[inline(always)]
-fn icmp4<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, left: usize) -> StageResult<()> {
+fn icmp4<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, l4_len: usize) -> StageResult<()> {
     let header: Icmp = frame.read(l4).ok_or(Reason::MalformedTransport)?;
-    if left < 8 {
+    if l4_len < 8 {
         return Err(Reason::MalformedTransport);
     }
     match header.kind {
@@ -277,23 +277,23 @@ fn icmp4<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, left: usize) -> St
         }
         icmp::UNREACHABLE | icmp::TIME_EXCEEDED | icmp::PARAMETER => {
             // Without an IP header and 8 bytes of the quoted packet (RFC 792), the flow is unknown.
-            if left < 8 + 20 + 8 || !matches!(packet.kind, PacketKind::Unfragmented) {
+            if l4_len < 8 + 20 + 8 || !matches!(packet.kind, PacketKind::Unfragmented) {
                 return Err(Reason::IcmpBadQuote);
             }
-            quoted4(frame, packet, l4 + 8, left - 8)
+            quoted4(frame, packet, l4 + 8, l4_len - 8)
         }
         _ => Err(Reason::IcmpUnsupported),
     }
 }
 
 #[inline(always)]
-fn quoted4<F: Frame>(frame: &F, packet: &mut Packet, at: usize, left: usize) -> StageResult<()> {
+fn quoted4<F: Frame>(frame: &F, packet: &mut Packet, at: usize, l4_len: usize) -> StageResult<()> {
     let ip: Ipv4 = frame.read(at).ok_or(Reason::IcmpBadQuote)?;
     let header = usize::from(ip.version_ihl & 0xf) * 4;
-    let from_vip = ip.src == packet.tuple.dst.words[0];
-    let is_complete = header >= 20 && header + 8 <= left && u16::from_be(ip.fragment) & 0x1fff == 0;
+    let is_from_vip = ip.src == packet.tuple.dst.words[0];
+    let is_complete = header >= 20 && header + 8 <= l4_len && u16::from_be(ip.fragment) & 0x1fff == 0;
     // An error about another host's packet must not reach a backend.
-    if ip.version_ihl >> 4 != 4 || !is_complete || !from_vip {
+    if ip.version_ihl >> 4 != 4 || !is_complete || !is_from_vip {
         return Err(Reason::IcmpBadQuote);
     }
     let quoted = Tuple { src: Address::v4(ip.dst), dst: packet.tuple.dst, sport: 0, dport: 0, protocol: ip.protocol };
@@ -301,12 +301,12 @@ fn quoted4<F: Frame>(frame: &F, packet: &mut Packet, at: usize, left: usize) -> 
 }
 
 #[inline(always)]
-fn icmp6<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, left: usize) -> StageResult<()> {
+fn icmp6<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, l4_len: usize) -> StageResult<()> {
     if l4 > OFFSET_MAX {
         return Err(Reason::MalformedTransport);
     }
     let header: Icmp = frame.read(l4).ok_or(Reason::MalformedTransport)?;
-    if left < 8 {
+    if l4_len < 8 {
         return Err(Reason::MalformedTransport);
     }
     match header.kind {
@@ -318,7 +318,7 @@ fn icmp6<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, left: usize) -> St
             Ok(())
         }
         icmpv6::UNREACHABLE..=icmpv6::PARAMETER => {
-            if left < 8 + 40 + 8 || !matches!(packet.kind, PacketKind::Unfragmented) {
+            if l4_len < 8 + 40 + 8 || !matches!(packet.kind, PacketKind::Unfragmented) {
                 return Err(Reason::IcmpBadQuote);
             }
             quoted6(frame, packet, l4 + 8)

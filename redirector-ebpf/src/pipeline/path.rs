@@ -35,9 +35,9 @@ pub fn choose<T: Subprograms>(tables: &T, backend: &Backend) -> StageResult<Sele
     if backend.paths[0] == 0 {
         return Err(Reason::NoPath);
     }
-    let paths = packed(backend);
+    let paths = pack_paths(backend);
     let rank = tables.fallback_path(paths);
-    Ok(SelectedPath { path: of_rank(paths, rank.into()), rank, alive: false })
+    Ok(SelectedPath { path: path_at_rank(paths, rank.into()), rank, alive: false })
 }
 
 /// Where the fast path sends a packet.
@@ -89,13 +89,13 @@ pub fn first_alive<T: Tables>(tables: &T, backend: &Backend) -> Option<SelectedP
 
 /// Packs a backend's paths into one word, the first in the lowest bits.
 #[inline(always)]
-fn packed(backend: &Backend) -> u64 {
+fn pack_paths(backend: &Backend) -> u64 {
     let [first, second, third] = backend.paths;
     first as u64 | (second as u64) << 16 | (third as u64) << 32
 }
 
 #[inline(always)]
-fn of_rank(paths: u64, rank: u32) -> u16 {
+fn path_at_rank(paths: u64, rank: u32) -> u16 {
     paths.wrapping_shr(rank * u16::BITS) as u16
 }
 
@@ -104,7 +104,7 @@ fn of_rank(paths: u64, rank: u32) -> u16 {
 pub fn fallback_path<T: Tables>(tables: &T, paths: u64) -> u8 {
     let mut rank = 0;
     while rank < PATHS {
-        let path = of_rank(paths, rank as u32);
+        let path = path_at_rank(paths, rank as u32);
         // A path that fails its checks may still work. One without a carrier cannot.
         if path != 0 && tables.path_alive(path) != alive::UNPLUGGED {
             return rank as u8;

@@ -28,7 +28,7 @@ impl Redispatch {
 
     /// Unpacks a word.
     #[inline(always)]
-    pub const fn of(word: u64) -> Self {
+    pub const fn from_word(word: u64) -> Self {
         Self(word)
     }
 

@@ -216,13 +216,13 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
     if segment.flags & tcp::RST != 0 {
         return Err(Reason::NoServiceDrop);
     }
-    let acknowledged = segment.flags & tcp::ACK != 0;
+    let has_ack = segment.flags & tcp::ACK != 0;
     let mut reply = Tcp {
         ports: Ports { src: segment.ports.dst, dst: segment.ports.src },
-        seq: if acknowledged { segment.ack } else { 0 },
-        ack: if acknowledged { 0 } else { packet.next_sequence(&segment).to_be() },
+        seq: if has_ack { segment.ack } else { 0 },
+        ack: if has_ack { 0 } else { packet.next_sequence(&segment).to_be() },
         data_offset: 5 << 4,
-        flags: if acknowledged { tcp::RST } else { tcp::RST | tcp::ACK },
+        flags: if has_ack { tcp::RST } else { tcp::RST | tcp::ACK },
         window: 0,
         checksum: 0,
         urgent: 0,
@@ -234,10 +234,10 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
         + checksum::halves(reply.ack)
         + u32::from(u16::from_ne_bytes([reply.data_offset, reply.flags]));
     reply.checksum = !checksum::fold(sum);
-    let ip = if packet.v6 { 40 } else { 20 };
-    frame.truncate(usize::from(packet.l3) + ip + 20).ok_or(Reason::ResizeFailed)?;
+    let ip_len = if packet.v6 { 40 } else { 20 };
+    frame.truncate(usize::from(packet.l3) + ip_len + 20).ok_or(Reason::ResizeFailed)?;
     write_ip(frame, packet, protocol::TCP, 20)?;
-    frame.write(usize::from(packet.l3) + ip, reply).ok_or(Reason::ResizeFailed)
+    frame.write(usize::from(packet.l3) + ip_len, reply).ok_or(Reason::ResizeFailed)
 }
 
 /// Turns a packet into an ICMP error. It quotes the IPv4 header and eight more bytes (RFC 792), or as much of an IPv6
@@ -247,11 +247,11 @@ fn error<F: Frame>(frame: &mut F, context: &mut PacketContext, reply: Reply) -> 
     let packet = &context.packet;
     let l3 = usize::from(packet.l3);
     let l4 = usize::from(packet.l4);
-    let (ip, next, wanted) =
+    let (ip_len, next, quote_max) =
         if packet.v6 { (40, protocol::ICMPV6, ERROR_MAX as usize - 8) } else { (20, protocol::ICMP, l4 - l3 + 8) };
-    let quote = wanted.min(packet.l3_len.into()).min(frame.linear_length().saturating_sub(l3));
+    let quote = quote_max.min(packet.l3_len.into()).min(frame.linear_length().saturating_sub(l3));
     frame.truncate(l3 + quote)?;
-    insert_room(frame, l3, ip + 8)?;
+    insert_room(frame, l3, ip_len + 8)?;
     write_ip(frame, packet, next, 8 + quote).ok()?;
     // For IPv4, the MTU is the lower half of the field. For IPv6 it is the whole field, but always fits into the lower
     // half.
@@ -265,8 +265,8 @@ fn error<F: Frame>(frame: &mut F, context: &mut PacketContext, reply: Reply) -> 
     };
     let sum =
         if packet.v6 { checksum::pseudo_header(&packet.tuple.dst, &packet.tuple.src, next, 8 + quote) } else { 0 };
-    frame.write(l3 + ip, Icmp { kind, code, checksum: checksum::fold(sum), id: 0, sequence: mtu.to_be() })?;
-    context.summation = Summation::new(l3 + ip, 8 + quote, l3 + ip + 2);
+    frame.write(l3 + ip_len, Icmp { kind, code, checksum: checksum::fold(sum), id: 0, sequence: mtu.to_be() })?;
+    context.summation = Summation::new(l3 + ip_len, 8 + quote, l3 + ip_len + 2);
     summation::finish::<F, ERROR_MAX>(frame, context)
 }
 

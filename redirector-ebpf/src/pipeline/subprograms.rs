@@ -14,7 +14,7 @@ pub enum NeighbourRequest {
     /// No request for this node.
     Nothing,
     /// An ARP request for a held VIP. The frame already contains the reply.
-    Request,
+    Arp,
     /// A neighbour solicitation for a held VIP. [`advertise`](super::neighbour::advertise) turns it into the reply.
     Solicitation,
 }
@@ -63,7 +63,7 @@ pub trait Subprograms: Tables {
     fn distrust_replica(&self, context: &PacketContext);
     /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
     fn evict_redundant_flow(&self, context: &PacketContext) -> bool;
-    /// [`snat::translates`](super::snat::translates).
+    /// [`is_snat_backend`](super::snat::is_snat_backend).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).
     fn select_shared_slot(&self, context: &mut PacketContext);

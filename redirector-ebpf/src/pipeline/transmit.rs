@@ -17,7 +17,7 @@ const OUTER_TTL: u8 = 64;
 /// Length of a link-layer header without tags.
 const ETHERNET: u16 = 14;
 
-const MAC: u64 = 0xffff_ffff_ffff;
+const MAC_MASK: u64 = 0xffff_ffff_ffff;
 
 /// Bytes that a path adds before the IP packet, without the link-layer header.
 #[inline(always)]
@@ -47,7 +47,7 @@ impl Link {
     /// Returns the addresses for a neighbour's word, and the MAC address of the interface.
     #[inline(always)]
     pub(super) fn new(neighbour: u64, own: u64) -> Self {
-        Self { dst: neighbour & MAC, src: own }
+        Self { dst: neighbour & MAC_MASK, src: own }
     }
 
     /// Returns the addresses for a path, if the packet can take it.
@@ -90,7 +90,7 @@ impl Link {
             let mut head = frame.head_mut::<18>(0)?;
             head.put::<0, _>(first);
             head.put::<6, _>(last(ethertype::VLAN));
-            head.put::<14, _>(u32_of([vlan.to_be(), kind.to_be()]));
+            head.put::<14, _>(pack_2x16([vlan.to_be(), kind.to_be()]));
         }
         Some(())
     }
@@ -243,12 +243,12 @@ fn outer4<'a, F: Frame, const N: usize>(
     hash: FlowHash,
     protocol: u8,
 ) -> Option<HeadMut<'a, N>> {
-    const VERSION: u8 = 0x45;
+    const VERSION_IHL: u8 = 0x45;
     let mut head = tunnel_room(frame, packet, path)?;
     let len = packet.l3_len + (N as u16 - 14);
     let src = tunnel_source(path, hash.entropy()).words[0];
     let dst = path.remote.words[0];
-    let start = u16::from_ne_bytes([VERSION, packet.tos]);
+    let start = u16::from_ne_bytes([VERSION_IHL, packet.tos]);
     let ttl_and_protocol = u16::from_ne_bytes([OUTER_TTL, protocol]);
     let sum = u32::from(start)
         + u32::from(len.to_be())
@@ -257,8 +257,8 @@ fn outer4<'a, F: Frame, const N: usize>(
         + checksum::halves(src)
         + checksum::halves(dst);
     let sum = !checksum::fold(sum);
-    head.put::<14, _>(words16([start, len.to_be(), 0, DONT_FRAGMENT]));
-    head.put::<22, _>(words32([u32_of([ttl_and_protocol, sum]), src]));
+    head.put::<14, _>(pack_4x16([start, len.to_be(), 0, DONT_FRAGMENT]));
+    head.put::<22, _>(pack_2x32([pack_2x16([ttl_and_protocol, sum]), src]));
     head.put::<30, _>(dst);
     Some(head)
 }
@@ -275,13 +275,13 @@ fn outer6<'a, F: Frame, const N: usize>(
     let label = u32::from(hash.entropy());
     let start = (6 << 28 | u32::from(packet.tos) << 20 | label).to_be();
     let len = packet.l3_len + (N as u16 - 54);
-    let rest = u32_of([len.to_be(), u16::from_ne_bytes([protocol, OUTER_TTL])]);
+    let rest = pack_2x16([len.to_be(), u16::from_ne_bytes([protocol, OUTER_TTL])]);
     let local = tunnel_source(path, hash.entropy());
-    head.put::<14, _>(words32([start, rest]));
-    head.put::<22, _>(words32([local.words[0], local.words[1]]));
-    head.put::<30, _>(words32([local.words[2], local.words[3]]));
-    head.put::<38, _>(words32([path.remote.words[0], path.remote.words[1]]));
-    head.put::<46, _>(words32([path.remote.words[2], path.remote.words[3]]));
+    head.put::<14, _>(pack_2x32([start, rest]));
+    head.put::<22, _>(pack_2x32([local.words[0], local.words[1]]));
+    head.put::<30, _>(pack_2x32([local.words[2], local.words[3]]));
+    head.put::<38, _>(pack_2x32([path.remote.words[0], path.remote.words[1]]));
+    head.put::<46, _>(pack_2x32([path.remote.words[2], path.remote.words[3]]));
     Some(head)
 }
 
@@ -291,7 +291,7 @@ fn outer6<'a, F: Frame, const N: usize>(
 #[inline(always)]
 fn udp(packet: &Packet, path: &Path, hash: FlowHash, overhead: u16) -> u64 {
     let source = (0xc000 | hash.entropy() & 0x3fff).to_be();
-    words16([source, path.remote_port, (packet.l3_len + overhead).to_be(), 0])
+    pack_4x16([source, path.remote_port, (packet.l3_len + overhead).to_be(), 0])
 }
 
 /// The tunnel's source address, with the bits that vary by flow.
@@ -308,18 +308,18 @@ fn tunnel_source(path: &Path, entropy: u16) -> Address {
 
 /// Packs four 16-bit values into a word, in the packet's order.
 #[inline(always)]
-const fn words16(halves: [u16; 4]) -> u64 {
-    words32([u32_of([halves[0], halves[1]]), u32_of([halves[2], halves[3]])])
+const fn pack_4x16(halves: [u16; 4]) -> u64 {
+    pack_2x32([pack_2x16([halves[0], halves[1]]), pack_2x16([halves[2], halves[3]])])
 }
 
 #[inline(always)]
-const fn u32_of(halves: [u16; 2]) -> u32 {
+const fn pack_2x16(halves: [u16; 2]) -> u32 {
     let (low, high) = if cfg!(target_endian = "little") { (0, 1) } else { (1, 0) };
     halves[low] as u32 | (halves[high] as u32) << 16
 }
 
 #[inline(always)]
-const fn words32(words: [u32; 2]) -> u64 {
+const fn pack_2x32(words: [u32; 2]) -> u64 {
     let (low, high) = if cfg!(target_endian = "little") { (0, 1) } else { (1, 0) };
     words[low] as u64 | (words[high] as u64) << 32
 }

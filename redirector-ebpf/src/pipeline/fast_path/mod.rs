@@ -242,7 +242,7 @@ fn may_be_handled<T: Tables>(
     destination_hash: DestinationHash,
 ) -> Option<bool> {
     let (word, bit) = service_cache::vip_filter_bit(destination_hash);
-    let between_nodes = packet.tuple.protocol == protocol::UDP
+    let is_between_nodes = packet.tuple.protocol == protocol::UDP
         && (packet.tuple.dport == FORWARD_PORT.to_be() || packet.tuple.dport == HEARTBEAT_PORT.to_be());
-    Some(node.prefixes != 0 || between_nodes || tables.vip_filter_word(word)? & bit != 0)
+    Some(node.prefixes != 0 || is_between_nodes || tables.vip_filter_word(word)? & bit != 0)
 }

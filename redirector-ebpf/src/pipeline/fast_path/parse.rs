@@ -13,7 +13,7 @@ const HEAD4: usize = 14 + 20 + 20;
 /// Ethernet, IPv6 and TCP without options.
 const HEAD6: usize = 14 + 40 + 20;
 
-const MAC: u64 = 0xffff_ffff_ffff;
+const MAC_MASK: u64 = 0xffff_ffff_ffff;
 
 /// The link-layer header of a frame to this node.
 pub(super) struct Ingress {
@@ -27,7 +27,7 @@ pub(super) struct Ingress {
 #[inline(always)]
 pub(super) fn link<F: Frame>(frame: &F, own_mac: u64) -> Option<Ingress> {
     let head = frame.head::<HEAD4>(0)?;
-    if head.get::<0, u64>().to_le() & MAC == own_mac { Some(ingress(&head)) } else { None }
+    if head.get::<0, u64>().to_le() & MAC_MASK == own_mac { Some(ingress(&head)) } else { None }
 }
 
 /// As [`link`], for a frame whose destination has been checked.
@@ -39,12 +39,12 @@ pub(super) fn any_link<F: Frame>(frame: &F) -> Option<Ingress> {
 #[inline(always)]
 fn ingress(head: &Head<'_, HEAD4>) -> Ingress {
     // The source MAC address, followed by the ethertype.
-    let from = head.get::<6, u64>().to_le();
-    let (ethertype, tag) = match (from >> 48) as u16 {
+    let source_and_type = head.get::<6, u64>().to_le();
+    let (ethertype, tag) = match (source_and_type >> 48) as u16 {
         kind if kind == ethertype::VLAN.to_be() => (head.get::<16, u16>(), Vlan::LEN),
         kind => (kind, 0),
     };
-    Ingress { ethertype, source_mac: from & MAC, tag }
+    Ingress { ethertype, source_mac: source_and_type & MAC_MASK, tag }
 }
 
 /// Returns the packet with the offsets that it has in its frame.
@@ -77,8 +77,8 @@ pub(super) fn ipv4<F: Frame>(frame: &F, &Ingress { source_mac, tag, .. }: &Ingre
     if !frame.has_length(14 + usize::from(tag) + usize::from(packet.l3_len)) {
         return None;
     }
-    let left = packet.l3_len - 20;
-    transport::<34, HEAD4>(&head, &mut packet, left)?;
+    let l4_len = packet.l3_len - 20;
+    transport::<34, HEAD4>(&head, &mut packet, l4_len)?;
     Some(packet)
 }
 
@@ -94,17 +94,17 @@ pub(super) fn ipv6<F: Frame>(frame: &F, &Ingress { source_mac, tag, .. }: &Ingre
     if !frame.has_length(14 + usize::from(tag) + usize::from(packet.l3_len)) {
         return None;
     }
-    let left = packet.l3_len - 40;
-    transport::<54, HEAD6>(&head, &mut packet, left)?;
+    let l4_len = packet.l3_len - 40;
+    transport::<54, HEAD6>(&head, &mut packet, l4_len)?;
     Some(packet)
 }
 
-/// Parses the TCP or UDP header at offset `AT`. `left` is the length of the IP payload.
+/// Parses the TCP or UDP header at offset `AT`. `l4_len` is the length of the IP payload.
 #[inline(always)]
-fn transport<const AT: usize, const N: usize>(head: &Head<'_, N>, packet: &mut Packet, left: u16) -> Option<()> {
+fn transport<const AT: usize, const N: usize>(head: &Head<'_, N>, packet: &mut Packet, l4_len: u16) -> Option<()> {
     match packet.tuple.protocol {
-        protocol::TCP => parse::tcp(packet, &head.get::<AT, Tcp>(), left),
-        protocol::UDP => parse::udp(packet, &head.get::<AT, Udp>(), left),
+        protocol::TCP => parse::tcp(packet, &head.get::<AT, Tcp>(), l4_len),
+        protocol::UDP => parse::udp(packet, &head.get::<AT, Udp>(), l4_len),
         _ => None,
     }
 }

@@ -113,7 +113,7 @@ pub(super) fn port<F: Frame>(
     protocol: u8,
     side: Side,
     to: u16,
-    addresses: u32,
+    address_change: u32,
 ) -> Option<u32> {
     let mut change = 0;
     frame.update(l4 + 2 * side as usize, |port: &mut u16| {
@@ -129,7 +129,7 @@ pub(super) fn port<F: Frame>(
         if is_udp && *checksum == 0 {
             return;
         }
-        let new = after_change(*checksum, addresses + change);
+        let new = after_change(*checksum, address_change + change);
         let new = if is_udp && new == 0 { 0xffff } else { new };
         change += difference(core::mem::replace(checksum, new).into(), new.into());
     })?;

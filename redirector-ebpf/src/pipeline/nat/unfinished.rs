@@ -18,31 +18,32 @@ const SUMMED_BYTES_MAX: u32 = 4096;
 #[inline(always)]
 pub(in crate::pipeline) fn is_unfinished<F: Frame>(frame: &F, packet: &Packet) -> bool {
     matches!(packet.kind, PacketKind::Unfragmented)
-        && frame.read::<u16>(field(packet)) == Some(start(packet, &packet.tuple.src, &packet.tuple.dst))
+        && frame.read::<u16>(checksum_at(packet))
+            == Some(pseudo_header_sum(packet, &packet.tuple.src, &packet.tuple.dst))
 }
 
 /// Writes the unfinished checksum for other addresses. For packets that the kernel gets.
 #[inline(always)]
 pub(super) fn restart<F: Frame>(frame: &mut F, packet: &Packet, source: &Address, destination: &Address) -> Option<()> {
-    frame.write(field(packet), start(packet, source, destination))
+    frame.write(checksum_at(packet), pseudo_header_sum(packet, source, destination))
 }
 
 /// Finishes the checksum, as a NIC would.
 #[inline(always)]
 pub(super) fn finish<F: Frame>(frame: &mut F, context: &mut PacketContext) -> Option<()> {
     let Packet { l3, l4, l3_len, .. } = context.packet;
-    context.summation = Summation::new(l4.into(), (l3_len - (l4 - l3)).into(), field(&context.packet));
+    context.summation = Summation::new(l4.into(), (l3_len - (l4 - l3)).into(), checksum_at(&context.packet));
     summation::finish::<F, SUMMED_BYTES_MAX>(frame, context)
 }
 
 #[inline(always)]
-fn field(packet: &Packet) -> usize {
+fn checksum_at(packet: &Packet) -> usize {
     usize::from(packet.l4) + checksum_offset(packet.tuple.protocol)
 }
 
 /// Returns the value of an unfinished checksum.
 #[inline(always)]
-fn start(packet: &Packet, source: &Address, destination: &Address) -> u16 {
+fn pseudo_header_sum(packet: &Packet, source: &Address, destination: &Address) -> u16 {
     let len = packet.l3_len - (packet.l4 - packet.l3);
     fold(pseudo_header(source, destination, packet.tuple.protocol, len.into()))
 }

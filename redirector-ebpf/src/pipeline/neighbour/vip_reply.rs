@@ -44,7 +44,7 @@ const ALL_NODES_MAC: Mac =
 
 /// Returns whether this node answers a request for a VIP, and follows an eviction. `mark_at` is the offset of its mark.
 #[inline(always)]
-fn answers<F: Frame, T: Tables>(
+fn should_reply<F: Frame, T: Tables>(
     frame: &mut F,
     tables: &T,
     interface: &XdpInterface,
@@ -81,7 +81,7 @@ fn has_eviction_mark<F: Frame>(frame: &F, at: usize) -> bool {
 /// Replies to an ARP request for a held VIP. A probe, with sender 0.0.0.0, also gets a reply: it shows that the address
 /// is in use. An announcement, which asks for its sender's own address, gets none.
 #[inline(always)]
-pub(super) fn request<F: Frame, T: Tables>(
+pub(super) fn reply_to_arp<F: Frame, T: Tables>(
     frame: &mut F,
     tables: &T,
     interface: &XdpInterface,
@@ -92,7 +92,7 @@ pub(super) fn request<F: Frame, T: Tables>(
     let is_supported = arp.hardware == ETHERNET && arp.protocol == ethertype::IPV4.to_be() && arp.lengths == LENGTHS;
     if !is_supported
         || join(arp.sender) == vip
-        || !answers(frame, tables, interface, &Address::v4(vip), false, l3 + TARGET_MAC)?
+        || !should_reply(frame, tables, interface, &Address::v4(vip), false, l3 + TARGET_MAC)?
     {
         return None;
     }
@@ -120,20 +120,25 @@ pub(super) fn is_solicitation<F: Frame, T: Tables>(
 ) -> Option<bool> {
     let ip: Ipv6 = frame.read(l3)?;
     let len = usize::from(u16::from_be(ip.payload_len));
-    let options = len.wrapping_sub(SOLICITATION_LEN);
+    let options_len = len.wrapping_sub(SOLICITATION_LEN);
     let version = u32::from_be(ip.version_class_label) >> 28;
-    if version != 6 || ip.next != protocol::ICMPV6 || ip.hop_limit != 255 || options > OPTIONS_MAX || options % 8 != 0 {
+    if version != 6
+        || ip.next != protocol::ICMPV6
+        || ip.hop_limit != 255
+        || options_len > OPTIONS_MAX
+        || options_len % 8 != 0
+    {
         return None;
     }
     let [kind, code] = frame.read::<u16>(l3 + MESSAGE)?.to_ne_bytes();
-    let vip = address(frame, l3 + TARGET)?;
-    if kind != SOLICITATION || code != 0 || !answers(frame, tables, interface, &vip, true, l3 + NONCE)? {
+    let vip = read_address(frame, l3 + TARGET)?;
+    if kind != SOLICITATION || code != 0 || !should_reply(frame, tables, interface, &vip, true, l3 + NONCE)? {
         return None;
     }
-    let detecting = is_detecting(frame, l3)?;
+    let is_dad = is_dad_probe(frame, l3)?;
     let is_valid = frame.read::<u8>(l3 + SOURCE)? != 0xff
-        && is_valid_destination(&address(frame, l3 + DESTINATION)?, &vip, detecting)
-        && are_options_valid(frame, l3, options, detecting);
+        && is_valid_destination(&read_address(frame, l3 + DESTINATION)?, &vip, is_dad)
+        && are_options_valid(frame, l3, options_len, is_dad);
     Some(is_valid && checksum(frame, l3, len)? == 0)
 }
 
@@ -158,17 +163,17 @@ pub(super) fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, own: Mac
     } else {
         frame.truncate(l3 + MESSAGE + ADVERTISEMENT_LEN)?;
     }
-    let detecting = is_detecting(frame, l3)?;
+    let is_dad = is_dad_probe(frame, l3)?;
     frame.update(0, |ethernet: &mut Ethernet| {
-        ethernet.dst = if detecting { ALL_NODES_MAC } else { ethernet.src };
+        ethernet.dst = if is_dad { ALL_NODES_MAC } else { ethernet.src };
         ethernet.src = own;
     })?;
     frame.write(l3 + 4, (ADVERTISEMENT_LEN as u16).to_be())?;
-    let to = if detecting { Address { words: ALL_NODES } } else { address(frame, l3 + SOURCE)? };
+    let to = if is_dad { Address { words: ALL_NODES } } else { read_address(frame, l3 + SOURCE)? };
     frame.write(l3 + DESTINATION, to.words)?;
-    let vip = address(frame, l3 + TARGET)?;
+    let vip = read_address(frame, l3 + TARGET)?;
     frame.write(l3 + SOURCE, vip.words)?;
-    let mut flags = if detecting { OVERRIDE } else { SOLICITED | OVERRIDE };
+    let mut flags = if is_dad { OVERRIDE } else { SOLICITED | OVERRIDE };
     // Without this flag, hosts drop the VIP from their default routers (RFC 4861, section 7.2.5).
     if tables.held_vip(&vip, true).is_some_and(|held| held.0 & HeldVip::ROUTER != 0) {
         flags |= ROUTER;
@@ -183,20 +188,20 @@ pub(super) fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, own: Mac
 
 /// Whether the sender has no address yet and detects duplicates (RFC 4862, section 5.4).
 #[inline(always)]
-fn is_detecting<F: Frame>(frame: &F, l3: usize) -> Option<bool> {
-    Some(address(frame, l3 + SOURCE)?.same(&Address::default()))
+fn is_dad_probe<F: Frame>(frame: &F, l3: usize) -> Option<bool> {
+    Some(read_address(frame, l3 + SOURCE)?.same(&Address::default()))
 }
 
 #[inline(always)]
-fn address<F: Frame>(frame: &F, at: usize) -> Option<Address> {
+fn read_address<F: Frame>(frame: &F, at: usize) -> Option<Address> {
     Some(Address { words: [frame.read(at)?, frame.read(at + 4)?, frame.read(at + 8)?, frame.read(at + 12)?] })
 }
 
 /// Whether a solicitation for this VIP may have this destination. A sender without an address uses the VIP's group
 /// only.
 #[inline(always)]
-fn is_valid_destination(to: &Address, vip: &Address, detecting: bool) -> bool {
-    to.same(&solicited_node(vip)) || !detecting && to.same(vip)
+fn is_valid_destination(to: &Address, vip: &Address, is_dad: bool) -> bool {
+    to.same(&solicited_node(vip)) || !is_dad && to.same(vip)
 }
 
 /// The solicited-node group of an address (RFC 4291, section 2.7.1).
@@ -208,16 +213,16 @@ fn solicited_node(address: &Address) -> Address {
 
 /// Whether the options' lengths add up. A sender without an address must not include a source address.
 #[inline(always)]
-fn are_options_valid<F: Frame>(frame: &F, l3: usize, options: usize, detecting: bool) -> bool {
+fn are_options_valid<F: Frame>(frame: &F, l3: usize, options_len: usize, is_dad: bool) -> bool {
     let mut at = 0;
     while at < OPTIONS_MAX {
-        if at >= options {
+        if at >= options_len {
             break;
         }
         let Some([kind, units]) = frame.read::<u16>(l3 + MESSAGE + SOLICITATION_LEN + at).map(u16::to_ne_bytes) else {
             return false;
         };
-        if units == 0 || at + usize::from(units) * 8 > options || detecting && kind == SOURCE_ADDRESS {
+        if units == 0 || at + usize::from(units) * 8 > options_len || is_dad && kind == SOURCE_ADDRESS {
             return false;
         }
         // An option of sixteen bytes is the last one.

@@ -182,17 +182,17 @@ fn hold_port<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &P
 
 #[inline(always)]
 fn timeout_s(node: &LocalNode, update: &Update, is_tcp: bool) -> u64 {
-    let of = |state: FlowState| u64::from(node.idle[state as usize]);
+    let timeout_of = |state: FlowState| u64::from(node.idle[state as usize]);
     if update.phase.is_finished() {
         REST_S
     } else if update.phase.is_handshake() {
-        of(FlowState::SynSent)
+        timeout_of(FlowState::SynSent)
     } else if !is_tcp {
-        if update.is_assured { of(FlowState::UdpStream) } else { of(FlowState::UdpNew) }
+        if update.is_assured { timeout_of(FlowState::UdpStream) } else { timeout_of(FlowState::UdpNew) }
     } else if update.binding.end_flags() != 0 {
-        of(FlowState::Closing)
+        timeout_of(FlowState::Closing)
     } else {
-        of(FlowState::Established)
+        timeout_of(FlowState::Established)
     }
 }
 

@@ -114,7 +114,7 @@ pub fn try_next_identification<T: Tables>(tables: &T, context: &mut PacketContex
 
     let context = barrier_ref(context);
     context.snat.place = context.snat.search.places.of(context.snat.search.port);
-    if claim(tables, barrier_ref(context)).is_some() {
+    if try_claim(tables, barrier_ref(context)).is_some() {
         context.snat.search.best = Availability::Free;
         return false;
     }
@@ -122,7 +122,7 @@ pub fn try_next_identification<T: Tables>(tables: &T, context: &mut PacketContex
 }
 
 #[inline(always)]
-fn claim<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+fn try_claim<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
     let node = tables.node()?;
     let claim = tables.port_claims(context.snat.place)?.for_member(node.id, &node.snat_sources)?;
     let now_s = tables.timestamp().seconds;

@@ -63,7 +63,7 @@ fn path_to<T: Tables>(tables: &T, backend: u16) -> Option<&Path> {
 
 /// Whether this backend is in mode `snat`.
 #[inline(always)]
-pub fn translates<T: Tables>(tables: &T, backend: u16) -> bool {
+pub fn is_snat_backend<T: Tables>(tables: &T, backend: u16) -> bool {
     path_to(tables, backend).is_some()
 }
 

@@ -113,14 +113,14 @@ impl PortSearch {
     #[inline(always)]
     fn reserve_port(&self) -> u16 {
         let PortRange { first, common, reserve } = self.range;
-        let in_network = select(self.client, self.position, reserve / SHARE_DIVISOR);
-        (first + common + select(self.network, in_network, reserve)) as u16
+        let in_network = select_in_share(self.client, self.position, reserve / SHARE_DIVISOR);
+        (first + common + select_in_share(self.network, in_network, reserve)) as u16
     }
 }
 
 /// Maps any `position` to one of the numbers below `size`, a power of two. Each `hash` reaches its own share of them.
 #[inline(always)]
-fn select(hash: u64, position: u32, size: u32) -> u32 {
+fn select_in_share(hash: u64, position: u32, size: u32) -> u32 {
     let in_share = position & (size / SHARE_DIVISOR).wrapping_sub(1);
     (hash as u32).wrapping_add(in_share.wrapping_mul((hash >> 32) as u32 | 1)) & size.wrapping_sub(1)
 }

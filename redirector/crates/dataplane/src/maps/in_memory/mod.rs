@@ -565,7 +565,7 @@ impl Subprograms for MemoryTables {
     }
 
     fn is_snat_backend(&self, backend: u16) -> bool {
-        snat::translates(self, backend)
+        snat::is_snat_backend(self, backend)
     }
 
     fn select_shared_slot(&self, context: &mut PacketContext) {
