@@ -1,7 +1,5 @@
 //! A packet as `(data, data_end)`. All arithmetic on packet pointers is here.
 
-use core::mem::size_of;
-
 use aya_ebpf::helpers::{bpf_xdp_adjust_head, bpf_xdp_adjust_tail, bpf_xdp_get_buff_len};
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::packet::{Frame, Head, HeadMut, Wire};

@@ -21,6 +21,9 @@ const USE_RESOLUTION_NS: u64 = 250_000_000;
 /// The kernel's index of the loopback, in every network namespace.
 const LOOPBACK: u32 = 1;
 
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
+
 /// Returns the kernel's route to `address`. Routing rules may select it by the `source`.
 ///
 /// Its parameters are in a map, since they need too much stack.
@@ -29,7 +32,7 @@ pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Addr
     let Some(params) = maps::FIB_LOOKUP.get_ptr_mut(0) else { return Route::NONE };
     // SAFETY: a per-CPU value that only this function uses.
     let params = unsafe { &mut *params };
-    params.family = if v6 { 10 } else { 2 };
+    params.family = if v6 { AF_INET6 } else { AF_INET };
     params.l4_protocol = 0;
     params.sport = 0;
     params.dport = 0;

@@ -11,10 +11,9 @@ use redirector_ebpf::pipeline::{
     neighbour, passive_check, path, redispatch, reroute, service, slow_path, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
-use redirector_ebpf::tables::Service;
 use redirector_ebpf::tables::passive_check::{SampleKey, SampleTarget};
 use redirector_ebpf::tables::trace::switch;
-use redirector_ebpf::tables::{ForwardedBy, Tables, XdpInterface};
+use redirector_ebpf::tables::{ForwardedBy, Service, Tables, XdpInterface};
 use redirector_ebpf::verifier::barrier_ref;
 
 use super::frame::XdpFrame;

@@ -37,10 +37,14 @@ pub mod class {
 /// The highest shed level.
 pub const LEVEL_MAX: u8 = 3;
 
+const SECOND_NS: u64 = 1_000_000_000;
+/// A rate limit lets the events of this much time pass at once.
+const BURST_NS: u64 = SECOND_NS / 10;
+
 /// Whether new flows of this priority are denied at this shed level.
 #[inline(always)]
 pub fn is_shed(class: u8, level: u8) -> bool {
-    class != class::CRITICAL && class + level > 3
+    class != class::CRITICAL && class + level > class::LOW
 }
 
 /// Returns the packet's priority: the service's, or that of the packet's DSCP if the service uses it. The class
@@ -162,8 +166,8 @@ pub fn try_acquire(limit: Option<&SharedU64>, rate: u32, now: u64) -> bool {
 /// Returns the word of a limit after one more event, or `None` if that exceeds the limit. `rate` must not be 0.
 #[inline(always)]
 pub(super) fn after_event(word: &SharedU64, rate: u32, now: u64) -> Option<u64> {
-    let cost = 1_000_000_000 / u64::from(rate);
-    let burst = if cost > 100_000_000 { cost } else { 100_000_000 };
+    let cost = SECOND_NS / u64::from(rate);
+    let burst = if cost > BURST_NS { cost } else { BURST_NS };
     // A time in the past wraps around. No burst lasts 2^32 ns.
     let ahead = word.load().wrapping_sub(now);
     let used = if ahead >> 32 == 0 { ahead + cost } else { cost };

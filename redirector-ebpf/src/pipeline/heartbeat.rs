@@ -7,13 +7,17 @@
 //! nonce of a recent request and this host's boot id. A peer's new incarnation is learnt from replies only, since they
 //! cannot be replayed.
 
+use super::reply::TTL;
 use crate::abi::HEARTBEAT_PORT;
 use crate::heartbeat::{BYTES, Heartbeat, HeartbeatKind, WORDS};
-use crate::packet::headers::{Ethernet, Ipv4, Ipv6, Udp};
+use crate::packet::headers::{Ethernet, Ipv4, Ipv6, Mac, Ports, Udp};
 use crate::packet::{Frame, Packet, checksum, protocol};
 use crate::reason::Reason;
 use crate::tables::liveness::{LinkTx, NodeStatus, REMEMBERED, link, measures_round_trip, slot};
 use crate::tables::{HeartbeatConfig, LinkRx, NodeSet, Tables};
+
+/// Length of a heartbeat with its UDP header.
+const UDP_BYTES: u16 = 8 + BYTES as u16;
 
 /// Whether a packet that is not for a VIP looks like a heartbeat.
 #[inline(always)]
@@ -36,9 +40,6 @@ pub fn receive<F: Frame, T: Tables>(frame: &mut F, tables: &T, packet: &Packet, 
         reason => reason,
     }
 }
-
-/// Length of a heartbeat with its UDP header.
-const UDP_BYTES: u16 = 8 + BYTES as u16;
 
 /// Whether the lengths in the IP and UDP headers match a heartbeat. The reply keeps both headers' lengths.
 #[inline(always)]
@@ -223,20 +224,20 @@ pub(crate) fn write_reply<F: Frame>(frame: &mut F, packet: &Packet, own_mac: u64
     let l4 = usize::from(packet.l4);
     let mut ethernet: Ethernet = frame.read(0)?;
     ethernet.dst = ethernet.src;
-    ethernet.src = crate::packet::headers::Mac::from_word(own_mac);
+    ethernet.src = Mac::from_word(own_mac);
     frame.write(0, ethernet)?;
     let mut sum;
     if packet.v6 {
         let mut ip: Ipv6 = frame.read(l3)?;
         (ip.src, ip.dst) = (ip.dst, ip.src);
-        ip.hop_limit = 64;
+        ip.hop_limit = TTL;
         frame.write(l3, ip)?;
         sum = words_sum(&ip.src) + words_sum(&ip.dst);
     } else {
         let mut ip: Ipv4 = frame.read(l3)?;
         let old = u16::from_ne_bytes([ip.ttl, ip.protocol]);
         (ip.src, ip.dst) = (ip.dst, ip.src);
-        ip.ttl = 64;
+        ip.ttl = TTL;
         ip.checksum = checksum::update(ip.checksum, old, u16::from_ne_bytes([ip.ttl, ip.protocol]));
         frame.write(l3, ip)?;
         sum = u64::from(ip.src) + u64::from(ip.dst);
@@ -251,8 +252,8 @@ pub(crate) fn write_reply<F: Frame>(frame: &mut F, packet: &Packet, own_mac: u64
         i += 1;
     }
     let len = UDP_BYTES.to_be();
-    let ports = crate::packet::headers::Ports { src: udp.ports.dst, dst: udp.ports.src };
-    sum += u64::from(ports.src) + u64::from(ports.dst) + 2 * u64::from(len) + u64::from(17u16.to_be());
+    let ports = Ports { src: udp.ports.dst, dst: udp.ports.src };
+    sum += u64::from(ports.src) + u64::from(ports.dst) + 2 * u64::from(len) + u64::from((protocol::UDP as u16).to_be());
     frame.write(l4, Udp { ports, len, checksum: udp_checksum(sum) })
 }
 
@@ -263,7 +264,7 @@ fn words_sum(words: &[u32; 4]) -> u64 {
 
 /// The checksum for a sum of 32-bit words. Zero is sent as all ones (RFC 768).
 #[inline(always)]
-pub fn udp_checksum(sum: u64) -> u16 {
+fn udp_checksum(sum: u64) -> u16 {
     let sum = (sum & 0xffff_ffff) + (sum >> 32);
     let sum = (sum & 0xffff_ffff) + (sum >> 32);
     match !checksum::fold(checksum::halves(sum as u32)) {

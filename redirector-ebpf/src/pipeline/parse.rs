@@ -7,6 +7,13 @@ use crate::packet::{Address, Frame, Packet, PacketKind, Tuple, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::XdpInterface;
 
+/// The parts of [`Ipv4::fragment`], in host order.
+pub(super) const MORE_FRAGMENTS: u16 = 0x2000;
+pub(super) const FRAGMENT_OFFSET: u16 = 0x1fff;
+
+/// Largest offset of a header: behind two tags, IPv6, and the maximum number of extension headers of maximum length.
+const OFFSET_MAX: usize = 22 + 40 + EXTENSION_HEADERS_MAX * 2048;
+
 /// Parses the link and network layer: everything but ports, TCP flags and the kind of ICMP.
 ///
 /// # Errors
@@ -73,8 +80,8 @@ pub(super) fn ipv4(ip: &Ipv4, l3: u16, source_mac: u64) -> Option<Packet> {
     if ip.version_ihl >> 4 != 4 || header < 20 || total < header {
         return None;
     }
-    let fragment_offset = u16::from_be(ip.fragment) & 0x1fff;
-    let (kind, is_fragment) = fragment_kind(fragment_offset, 0x2000u16.to_be() & ip.fragment != 0);
+    let fragment_offset = u16::from_be(ip.fragment) & FRAGMENT_OFFSET;
+    let (kind, is_fragment) = fragment_kind(fragment_offset, MORE_FRAGMENTS.to_be() & ip.fragment != 0);
     Some(Packet {
         v6: false,
         kind,
@@ -258,9 +265,6 @@ fn read_within<F: Frame, T: crate::packet::Wire>(frame: &F, at: usize, end: usiz
     frame.read(at).ok_or(Reason::MalformedTransport)
 }
 
-/// Largest offset of a header: behind two tags, IPv6, and the maximum number of extension headers of maximum length.
-const OFFSET_MAX: usize = 22 + 40 + EXTENSION_HEADERS_MAX * 2048;
-
 #[inline(always)]
 fn icmp4<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, l4_len: usize) -> StageResult<()> {
     let header: Icmp = frame.read(l4).ok_or(Reason::MalformedTransport)?;
@@ -291,7 +295,7 @@ fn quoted4<F: Frame>(frame: &F, packet: &mut Packet, at: usize, l4_len: usize) -
     let ip: Ipv4 = frame.read(at).ok_or(Reason::IcmpBadQuote)?;
     let header = usize::from(ip.version_ihl & 0xf) * 4;
     let is_from_vip = ip.src == packet.tuple.dst.words[0];
-    let is_complete = header >= 20 && header + 8 <= l4_len && u16::from_be(ip.fragment) & 0x1fff == 0;
+    let is_complete = header >= 20 && header + 8 <= l4_len && u16::from_be(ip.fragment) & FRAGMENT_OFFSET == 0;
     // An error about another host's packet must not reach a backend.
     if ip.version_ihl >> 4 != 4 || !is_complete || !is_from_vip {
         return Err(Reason::IcmpBadQuote);

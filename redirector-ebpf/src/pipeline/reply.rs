@@ -34,10 +34,14 @@ pub enum Reply {
 }
 
 /// TTL of replies.
-const TTL: u8 = 64;
+pub(super) const TTL: u8 = 64;
 
 /// Maximum length of an ICMPv6 error, so that its packet fits the least MTU (RFC 4443, section 2.4).
 const ERROR_MAX: u32 = 1280 - 40;
+
+/// The codes for "port unreachable" (RFC 792; RFC 4443, section 3.1).
+const PORT_UNREACHABLE4: u8 = 3;
+const PORT_UNREACHABLE6: u8 = 4;
 
 impl Reply {
     /// Encodes it as a number; the inverse of [`Reply::from_word`].
@@ -260,8 +264,8 @@ fn error<F: Frame>(frame: &mut F, context: &mut PacketContext, reply: Reply) -> 
         (Reply::TooBig(mtu), true) => (icmpv6::TOO_BIG, 0, mtu),
         (Reply::TimeExceeded, false) => (icmp::TIME_EXCEEDED, 0, 0),
         (Reply::TimeExceeded, true) => (icmpv6::TIME_EXCEEDED, 0, 0),
-        (_, false) => (icmp::UNREACHABLE, 3, 0),
-        (_, true) => (icmpv6::UNREACHABLE, 4, 0),
+        (_, false) => (icmp::UNREACHABLE, PORT_UNREACHABLE4, 0),
+        (_, true) => (icmpv6::UNREACHABLE, PORT_UNREACHABLE6, 0),
     };
     let sum =
         if packet.v6 { checksum::pseudo_header(&packet.tuple.dst, &packet.tuple.src, next, 8 + quote) } else { 0 };

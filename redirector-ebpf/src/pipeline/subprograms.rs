@@ -4,9 +4,8 @@
 use super::context::PacketContext;
 use crate::packet::{Frame, Packet};
 use crate::reason::Verdict;
-use crate::tables::Service;
 use crate::tables::passive_check::{SampleKey, SampleTarget};
-use crate::tables::{ForwardedBy, Tables, XdpInterface};
+use crate::tables::{ForwardedBy, Service, Tables, XdpInterface};
 
 /// A neighbour's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -105,7 +105,7 @@ impl Link {
 
 /// Returns the bytes that a frame in this VLAN has more than an untagged one.
 #[inline(always)]
-pub(super) fn tag_len(vlan: u16) -> u8 {
+fn tag_len(vlan: u16) -> u8 {
     if vlan == 0 { 0 } else { Vlan::LEN }
 }
 
@@ -245,7 +245,7 @@ fn outer4<'a, F: Frame, const N: usize>(
 ) -> Option<HeadMut<'a, N>> {
     const VERSION_IHL: u8 = 0x45;
     let mut head = tunnel_room(frame, packet, path)?;
-    let len = packet.l3_len + (N as u16 - 14);
+    let len = packet.l3_len + (N as u16 - ETHERNET);
     let src = tunnel_source(path, hash.entropy()).words[0];
     let dst = path.remote.words[0];
     let start = u16::from_ne_bytes([VERSION_IHL, packet.tos]);

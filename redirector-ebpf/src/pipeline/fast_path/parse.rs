@@ -5,7 +5,7 @@
 
 use crate::packet::headers::{Ipv4, Ipv6, Tcp, Udp, Vlan, ethertype};
 use crate::packet::{Address, Frame, Head, Packet, protocol};
-use crate::pipeline::parse;
+use crate::pipeline::parse::{self, FRAGMENT_OFFSET, MORE_FRAGMENTS};
 use crate::verifier::barrier_var;
 
 /// Ethernet, IPv4 and TCP without options.
@@ -68,7 +68,7 @@ pub(super) fn ipv4<F: Frame>(frame: &F, &Ingress { source_mac, tag, .. }: &Ingre
     let head = frame.head::<HEAD4>(tag)?;
     let ip: Ipv4 = head.get::<14, _>();
     // No options, not a fragment, and a TTL that does not expire here.
-    if ip.version_ihl != 0x45 || ip.fragment & 0x3fffu16.to_be() != 0 || ip.ttl <= 1 {
+    if ip.version_ihl != 0x45 || ip.fragment & (MORE_FRAGMENTS | FRAGMENT_OFFSET).to_be() != 0 || ip.ttl <= 1 {
         return None;
     }
     let mut packet = parse::ipv4(&ip, 14, source_mac)?;

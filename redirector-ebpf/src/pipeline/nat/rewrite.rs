@@ -1,9 +1,8 @@
 //! Replaces one address and port of a packet, and updates its checksums (RFC 3022, section 4).
 
-use crate::packet::Tuple;
 use crate::packet::checksum::{after_change, difference};
 use crate::packet::headers::Ipv4;
-use crate::packet::{Address, Frame, Packet, PacketKind, protocol, quoted_header_length};
+use crate::packet::{Address, Frame, Packet, PacketKind, Tuple, protocol, quoted_header_length};
 
 /// The end of a flow that is translated.
 #[derive(Clone, Copy)]

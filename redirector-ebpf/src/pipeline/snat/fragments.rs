@@ -7,6 +7,7 @@
 use crate::packet::headers::{Extension, Icmp, Ipv6, Udp, icmp, icmpv6};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
+use crate::pipeline::parse::MORE_FRAGMENTS;
 use crate::reason::{Reason, StageResult};
 use crate::tables::Tables;
 
@@ -124,6 +125,6 @@ pub(super) fn is_reassembly_timeout<F: Frame>(frame: &F, packet: &Packet) -> boo
 #[inline(always)]
 pub(super) fn is_last_fragment<F: Frame>(frame: &F, packet: &Packet) -> bool {
     // In IPv6, the fragment header of a later fragment is the last one before the payload.
-    let (at, more_fragments) = if packet.v6 { (packet.l4.wrapping_sub(6), 1) } else { (packet.l3 + 6, 0x2000) };
+    let (at, more_fragments) = if packet.v6 { (packet.l4.wrapping_sub(6), 1) } else { (packet.l3 + 6, MORE_FRAGMENTS) };
     frame.read::<u16>(at.into()).is_none_or(|field| u16::from_be(field) & more_fragments == 0)
 }

@@ -9,7 +9,7 @@
 //! are the position of the node.
 
 use super::fragments;
-use super::ports::{self, TRIES};
+use super::ports::{self, GOLDEN_RATIO, TRIES};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
@@ -91,7 +91,7 @@ fn allocate<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketCo
     search.range = if is_booting { PortRange::boot(tables.heartbeat_config()?.incarnation) } else { PortRange::MAIN };
     search.stride = (context.snat.fingerprint >> 32) as u32 | 1;
     let turn = context.fragment_key.0 as u32 % ROTATION;
-    search.position = (context.snat.fingerprint as u32).wrapping_add(turn.wrapping_mul(0x9e37_79b9));
+    search.position = (context.snat.fingerprint as u32).wrapping_add(turn.wrapping_mul(GOLDEN_RATIO));
     barrier_ref(context).snat.search.node_position = node.snat_sources.position_of(node.id)? as u8;
 
     tables.search_identifications(context);

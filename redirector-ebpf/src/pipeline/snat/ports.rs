@@ -32,6 +32,9 @@ const SHARE_DIVISOR: u32 = 4;
 /// A handshake that has not ended after this many seconds is probably forged.
 const HANDSHAKE_S: u64 = 2;
 
+/// 2^32 divided by the golden ratio. Its multiples spread consecutive numbers evenly (Fibonacci hashing).
+pub(super) const GOLDEN_RATIO: u32 = 0x9e37_79b9;
+
 /// Claims a port for the packet's flow, in this phase. Returns the port, and writes its place to the context. `None`: all
 /// that were tried are busy.
 ///
@@ -66,7 +69,7 @@ fn start_search<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCon
 
     // Backends may still have the connections that this node has lost with its maps. So new maps start elsewhere.
     let cursor = tables.port_claims(search.places.cursor())?.claims[0].advance_cursor();
-    search.position = cursor.wrapping_add(incarnation.wrapping_mul(0x9e37_79b9));
+    search.position = cursor.wrapping_add(incarnation.wrapping_mul(GOLDEN_RATIO));
     search.stride = context.snat.fingerprint as u32 | 1;
     Some(())
 }

@@ -14,9 +14,8 @@
 use super::bound_flow::{self, BoundFlow};
 use super::{fragments, has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
-use crate::packet::Tuple;
 use crate::packet::tcp::{FIN, SYN};
-use crate::packet::{Frame, Packet, PacketKind, protocol};
+use crate::packet::{Frame, Packet, PacketKind, Tuple, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
 use crate::pipeline::reply::Reply;
@@ -28,9 +27,8 @@ use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::liveness::{NodeStatus, link, state};
 use crate::tables::nat::REPLY_COUNTER;
 use crate::tables::service::SNAT_BACKENDS;
-use crate::tables::snat::Claim;
 use crate::tables::snat::{
-    Binding, CHECK_MAC_PREFIX, CHECK_PORTS, ClaimState, ONE_WAY_PORTS, Phase, PortRange, ReplyKey,
+    Binding, CHECK_MAC_PREFIX, CHECK_PORTS, Claim, ClaimState, ONE_WAY_PORTS, Phase, PortRange, ReplyKey,
 };
 use crate::tables::{ForwardedBy, LocalNode, Route, Tables};
 use crate::verifier::barrier_ref;
