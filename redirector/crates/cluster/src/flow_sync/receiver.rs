@@ -128,7 +128,7 @@ impl FlowReceiver {
         let id = |kind, name: &String| names.id(kind, name).map(|id| id as u16);
         let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
         let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
-        let mut verdict = BatchStatus::Taken;
+        let mut status = BatchStatus::Stored;
         let mut missed = Vec::new();
         let mut decided = Vec::new();
         let refuses_extra_replicas = self.refuses_extra_replicas(&header, flows);
@@ -145,7 +145,7 @@ impl FlowReceiver {
                 }
                 _ => {
                     self.counters.unknown_names += 1;
-                    verdict = BatchStatus::UnknownNames;
+                    status = BatchStatus::UnknownNames;
                     FlowOutcome::Missed
                 }
             };
@@ -157,9 +157,10 @@ impl FlowReceiver {
         }
         self.counters.batches += 1;
         // After a restart of this agent, the sender's "in sync" may still refer to the previous incarnation.
-        let complete = (header.complete && header.receiver == self.own.incarnation).then_some(header.as_of);
+        let complete = (header.is_in_sync && header.receiver_incarnation == self.own.incarnation)
+            .then_some(header.slot_table_version);
         self.senders.insert(from, SenderState { incarnation: header.incarnation, sequence: header.sequence, complete });
-        BatchOutcome { response: self.response(verdict, header.sequence, missed), decided, rejected: None }
+        BatchOutcome { response: self.response(status, header.sequence, missed), decided, rejected: None }
     }
 
     /// Returns whether this node must save the rest of its flow table for its own slots. It refuses nothing while its
@@ -168,7 +169,7 @@ impl FlowReceiver {
         !self.view.extra_replica_services.is_empty()
             && !self.view.is_returning
             && self.replicas.len() as u64 > flows.places() / 4
-            && header.as_of == self.view.version()
+            && header.slot_table_version == self.view.version()
     }
 
     fn is_new_extra_replica(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
@@ -182,19 +183,19 @@ impl FlowReceiver {
     }
 
     fn reject(&mut self, rejected: BatchError) -> BatchOutcome {
-        let verdict = if rejected == BatchError::Frame(FrameError::Damaged) {
+        let status = if rejected == BatchError::Frame(FrameError::Damaged) {
             self.counters.damaged += 1;
             BatchStatus::Damaged
         } else {
             self.counters.rejected += 1;
             BatchStatus::Rejected
         };
-        BatchOutcome { response: self.response(verdict, 0, Vec::new()), decided: Vec::new(), rejected: Some(rejected) }
+        BatchOutcome { response: self.response(status, 0, Vec::new()), decided: Vec::new(), rejected: Some(rejected) }
     }
 
-    fn response(&self, verdict: BatchStatus, sequence: u64, missed: Vec<u16>) -> Vec<u8> {
+    fn response(&self, status: BatchStatus, sequence: u64, missed: Vec<u16>) -> Vec<u8> {
         let Identity { node, cluster, incarnation, .. } = self.own;
-        Response { verdict, node, cluster, incarnation, sequence, missed }.write()
+        Response { status, node, cluster, incarnation, sequence, missed }.write()
     }
 
     /// As [`Self::apply_flow`], for a flow with source NAT. Afterwards replies find it by its port.
@@ -265,19 +266,19 @@ impl FlowReceiver {
     ) -> FlowOutcome {
         // Both clocks are truncated to seconds. Adding one second keeps a flow from looking younger each time it is
         // sent on.
-        let idle = u64::from(copy.idle) + 1;
+        let idle = u64::from(copy.idle_s) + 1;
         if idle > u64::from(longest_timeouts(flows.idle())[copy.state as usize & 7]) {
             self.counters.kept += 1;
             return FlowOutcome::Accepted;
         }
-        let since = now.as_nanos().saturating_sub(u64::from(copy.age) * SECOND);
+        let since = now.as_nanos().saturating_sub(u64::from(copy.age_s) * SECOND);
         let record =
             FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.source.binding };
         let last = last_packet_ns(idle, now);
         let entry = |tag| replica_entry(tag, backend, copy.state, idle, flows.idle(), now);
         let theirs = FlowClaim {
             backend,
-            idle: u64::from(copy.idle),
+            idle: u64::from(copy.idle_s),
             version: copy.version,
             node: from,
             origin: copy.origin,
@@ -405,8 +406,8 @@ fn peer_binding(peer: NodeId, copy: &FlowCopy) -> BindingClaim {
     BindingClaim {
         node: peer,
         binding: copy.source.binding,
-        age: copy.age.into(),
-        idle: copy.idle.into(),
+        age: copy.age_s.into(),
+        idle: copy.idle_s.into(),
         is_closed: copy.state == FlowState::Closing,
         is_opening: false,
     }

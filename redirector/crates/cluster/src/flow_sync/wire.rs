@@ -21,9 +21,9 @@ pub(crate) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Longest name in bytes, limited by the map of names.
 pub(crate) const NAME_BYTES_MAX: usize = 135;
 /// Most bytes of a batch without names and flows.
-const BATCH_OVERHEAD: usize = 80;
+const BATCH_OVERHEAD_BYTES: usize = 80;
 /// Longest idle time in seconds. Packet times in flow entries wrap here.
-const IDLE_MAX: u32 = COARSE_RANGE_S as u32 - 1;
+const IDLE_MAX_S: u32 = COARSE_RANGE_S as u32 - 1;
 
 /// Why a batch or a response was rejected. A rejected message has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,12 +47,12 @@ pub struct Header {
     pub incarnation: u64,
     /// Sequence number, counted per receiver.
     pub sequence: u64,
-    /// Receiver's incarnation, 0 if unknown.
-    pub receiver: u64,
-    /// Whether the receiver has all flows that it needs from the sender, for the slot table version `as_of`.
-    pub complete: bool,
+    /// 0 if the sender does not know it yet.
+    pub receiver_incarnation: u64,
+    /// Whether the receiver has all flows that it needs from the sender, for `slot_table_version`.
+    pub is_in_sync: bool,
     /// Version of the sender's slot table.
-    pub as_of: u64,
+    pub slot_table_version: u64,
 }
 
 /// A flow in a batch. Ids of services and backends differ between nodes, so a batch contains their names.
@@ -68,9 +68,9 @@ pub struct FlowCopy {
     /// Index into [`Batch::backends`].
     pub backend: u16,
     /// Seconds since the last packet.
-    pub idle: u32,
+    pub idle_s: u32,
     /// Seconds since the flow was recorded.
-    pub age: u32,
+    pub age_s: u32,
     /// Version of its slot at that time.
     pub version: u32,
     /// Node that chose the backend.
@@ -124,14 +124,14 @@ pub struct Batch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BatchStatus {
     /// It stored the flows, except those listed in the response.
-    Taken,
+    Stored,
     /// The batch was damaged: send it again.
     Damaged,
     /// A later batch arrived first: send the flows again, with their current state.
     Stale,
     /// The batch is invalid, or of another version or cluster. Sending it again does not help.
     Rejected,
-    /// As `Taken`, but some flows were missed because the receiver does not know their service or backend yet.
+    /// As `Stored`, but some flows were missed because the receiver does not know their service or backend yet.
     UnknownNames,
 }
 
@@ -139,7 +139,7 @@ pub enum BatchStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Response {
     /// What the receiver did with the batch.
-    pub verdict: BatchStatus,
+    pub status: BatchStatus,
     /// Node id of the receiver.
     pub node: NodeId,
     /// The cluster id. It is sent as the key of the frame.
@@ -162,7 +162,7 @@ fn read_state<'a, D: Deserializer<'a>>(deserializer: D) -> Result<FlowState, D::
     Ok(if bits == FlowState::Reset as u8 { FlowState::Reset } else { FlowState::from_bits(bits) })
 }
 
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains('\0')
 }
 
@@ -205,11 +205,11 @@ impl Batch {
         let mut flows = batch.flows.iter();
         for (is_valid, what) in [
             (batch.header.sender.is_valid(), "node id"),
-            (batch.services.iter().chain(&batch.backends).all(|name| is_name(name)), "name"),
+            (batch.services.iter().chain(&batch.backends).all(|name| is_valid_name(name)), "name"),
             (flows.clone().all(FlowCopy::has_valid_state), "state"),
             (flows.clone().all(|flow| usize::from(flow.service) < services), "service"),
             (flows.clone().all(|flow| usize::from(flow.backend) < backends), "backend"),
-            (flows.clone().all(|flow| flow.idle <= IDLE_MAX), "idle time"),
+            (flows.clone().all(|flow| flow.idle_s <= IDLE_MAX_S), "idle time"),
             (flows.clone().all(FlowCopy::has_valid_binding), "binding"),
             (flows.all(|flow| flow.origin.is_valid()), "origin"),
         ] {
@@ -274,37 +274,37 @@ impl Names {
 
 /// Why a flow was not added to a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotWritten {
+pub enum PushError {
     /// The batch is full.
     Full,
     /// A name is empty or too long.
-    Name,
+    InvalidName,
     /// The state does not fit the protocol. The receiver would reject the whole batch.
-    State,
+    InvalidState,
 }
 
 impl BatchWriter {
     /// Creates an empty batch of at most `limit` bytes.
     pub fn new(header: Header, limit: usize) -> Self {
         let (services, backends, flows) = Default::default();
-        Self { header, services, backends, flows, size: BATCH_OVERHEAD, limit: limit.min(BATCH_BYTES_MAX) }
+        Self { header, services, backends, flows, size: BATCH_OVERHEAD_BYTES, limit: limit.min(BATCH_BYTES_MAX) }
     }
 
     /// Sets whether the receiver is in sync.
-    pub(crate) fn complete(&mut self, complete: bool) {
-        self.header.complete = complete;
+    pub(crate) fn set_in_sync(&mut self, is_in_sync: bool) {
+        self.header.is_in_sync = is_in_sync;
     }
 
     /// Adds a flow. `flow.service` and `flow.backend` are ids on this node; `service` and `backend` are their names.
     ///
     /// # Errors
     /// Fails if a name or the flow's state is invalid, or if the batch is full. The batch is then unchanged.
-    pub fn push(&mut self, flow: &FlowCopy, service: &str, backend: &str) -> Result<(), NotWritten> {
-        if !is_name(service) || !is_name(backend) {
-            return Err(NotWritten::Name);
+    pub fn push(&mut self, flow: &FlowCopy, service: &str, backend: &str) -> Result<(), PushError> {
+        if !is_valid_name(service) || !is_valid_name(backend) {
+            return Err(PushError::InvalidName);
         }
         if !flow.has_valid_state() {
-            return Err(NotWritten::State);
+            return Err(PushError::InvalidState);
         }
         let (service_index, service_size) = self.services.index_of(flow.service, service);
         let (backend_index, backend_size) = self.backends.index_of(flow.backend, backend);
@@ -312,7 +312,7 @@ impl BatchWriter {
         let flow_size = postcard::serialize_with_flavor(&copy, Size::default()).expect("flows have a known length");
         let size = self.size + flow_size + service_size + backend_size;
         if size > self.limit {
-            return Err(NotWritten::Full);
+            return Err(PushError::Full);
         }
         self.services.add(flow.service, service);
         self.backends.add(flow.backend, backend);

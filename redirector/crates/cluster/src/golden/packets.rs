@@ -46,9 +46,9 @@ fn flow_batches_keep_their_format() {
         sender: NodeId(1),
         incarnation: 2,
         sequence: 3,
-        receiver: 4,
-        complete: true,
-        as_of: 5,
+        receiver_incarnation: 4,
+        is_in_sync: true,
+        slot_table_version: 5,
     };
     let mut writer = BatchWriter::new(header, BATCH_BYTES_MAX);
     let flows = FLOWS.map(tuple).map(|(tuple, v6)| {
@@ -59,8 +59,8 @@ fn flow_batches_keep_their_format() {
             state,
             service: 0,
             backend: 0,
-            idle: 6,
-            age: 700,
+            idle_s: 6,
+            age_s: 700,
             version: 8,
             origin: NodeId(9),
             source: Source { binding: Binding::new(9, 2, 11_000), place: 120_000 },
@@ -71,10 +71,14 @@ fn flow_batches_keep_their_format() {
     assert_eq!(Batch::read(&frame, CLUSTER).unwrap().flows, flows);
     let mut golden = Golden::default();
     golden.frame("Flows", &frame);
-    for verdict in
-        [BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected, BatchStatus::UnknownNames]
-    {
-        let response = Response { verdict, node: NodeId(2), cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
+    for status in [
+        BatchStatus::Stored,
+        BatchStatus::Damaged,
+        BatchStatus::Stale,
+        BatchStatus::Rejected,
+        BatchStatus::UnknownNames,
+    ] {
+        let response = Response { status, node: NodeId(2), cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
         golden.message(Kind::FlowsResponse, &response);
     }
     golden.check("flow-batches.txt");

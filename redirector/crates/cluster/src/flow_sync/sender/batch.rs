@@ -14,7 +14,7 @@ use crate::flow_sync::key::FlowKey;
 use crate::flow_sync::peer::{InFlightBatch, Peer, Pending, SyncStatus};
 use crate::flow_sync::replicated_flows::{Origin, PeerCopy};
 use crate::flow_sync::store::Flows;
-use crate::flow_sync::wire::{BatchWriter, FlowCopy, Header, NotWritten, Source};
+use crate::flow_sync::wire::{BatchWriter, FlowCopy, Header, PushError, Source};
 
 /// Approximate size of an IPv4 flow in a batch.
 const IPV4_FLOW_BYTES: usize = 24;
@@ -38,10 +38,16 @@ impl FlowSender {
         // The sequence number may come from a peer's response, so it must not overflow.
         peer.sequence = peer.sequence.saturating_add(1);
         let sequence = peer.sequence;
-        let receiver = peer.incarnation;
         let Identity { cluster, node: sender, incarnation, .. } = self.own;
-        let header =
-            Header { cluster, sender, incarnation, sequence, receiver, complete: false, as_of: self.view_version };
+        let header = Header {
+            cluster,
+            sender,
+            incarnation,
+            sequence,
+            receiver_incarnation: peer.incarnation,
+            is_in_sync: false,
+            slot_table_version: self.view_version,
+        };
         let mut writer = BatchWriter::new(header, self.limits.batch_bytes);
         let sent = self.fill(to, peer, &mut writer, flows, names, now);
         peer.is_urgent &= !peer.pending.is_empty();
@@ -50,7 +56,7 @@ impl FlowSender {
         if sent.is_empty() && !peer.needs_status(sync_status, self.keepalive, now) {
             return None;
         }
-        writer.complete(sync_status.is_in_sync);
+        writer.set_in_sync(sync_status.is_in_sync);
         let bytes = writer.finish();
         peer.counters.sent += sent.len() as u64;
         peer.counters.batches += 1;
@@ -99,8 +105,8 @@ impl FlowSender {
             let backend = names.name(kind::BACKEND, u32::from(flow.entry.backend())).unwrap_or_default();
             match writer.push(&copy_of(key, &flow, origin, port_place, now), service, backend) {
                 Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, flow.binding(), now))),
-                Err(NotWritten::Name | NotWritten::State) => peer.handle_miss(waiting, now),
-                Err(NotWritten::Full) => {
+                Err(PushError::InvalidName | PushError::InvalidState) => peer.handle_miss(waiting, now),
+                Err(PushError::Full) => {
                     peer.pending.push_front(waiting);
                     break;
                 }
@@ -121,8 +127,8 @@ fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, port_place: u32, now: Time
         state: if is_reset { FlowState::Reset } else { flow.state() },
         service: flow.record.service,
         backend: flow.entry.backend(),
-        idle: flow.entry.idle(now.as_nanos()) as u32,
-        age: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
+        idle_s: flow.entry.idle(now.as_nanos()) as u32,
+        age_s: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
         version: origin.version(flow.record.version),
         origin: origin.node,
         source: Source { binding: flow.binding(), place: port_place },

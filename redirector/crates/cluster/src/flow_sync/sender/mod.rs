@@ -220,15 +220,15 @@ impl FlowSender {
         self.replicas.note_incarnation(from, response.incarnation);
         self.restart_outdated_syncs();
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        if response.verdict == BatchStatus::UnknownNames {
+        if response.status == BatchStatus::UnknownNames {
             peer.handle_unknown_names(now);
         }
-        if matches!(response.verdict, BatchStatus::Taken | BatchStatus::UnknownNames) && response.sequence == sequence {
+        if matches!(response.status, BatchStatus::Stored | BatchStatus::UnknownNames) && response.sequence == sequence {
             return self.handle_delivery(from, &flight, response.missed.into_iter().collect(), now);
         }
         peer.put_back(flight);
-        match response.verdict {
-            BatchStatus::Taken | BatchStatus::UnknownNames => {}
+        match response.status {
+            BatchStatus::Stored | BatchStatus::UnknownNames => {}
             BatchStatus::Damaged => peer.counters.damaged += 1,
             BatchStatus::Stale => peer.sequence = peer.sequence.max(response.sequence),
             BatchStatus::Rejected => return peer.pause(now),

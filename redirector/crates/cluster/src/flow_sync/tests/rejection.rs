@@ -11,8 +11,15 @@ use crate::flow_sync::counters::SyncState;
 use crate::flow_sync::receiver::BatchOutcome;
 use crate::flow_sync::wire::{BatchError, BatchStatus, BatchWriter, FlowCopy, Header, Response, Source};
 
-const HEADER: Header =
-    Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 9, sequence: 5, receiver: 2, complete: true, as_of: 1 };
+const HEADER: Header = Header {
+    cluster: CLUSTER,
+    sender: NodeId(1),
+    incarnation: 9,
+    sequence: 5,
+    receiver_incarnation: 2,
+    is_in_sync: true,
+    slot_table_version: 1,
+};
 
 fn flow(port: u16) -> FlowCopy {
     FlowCopy {
@@ -20,8 +27,8 @@ fn flow(port: u16) -> FlowCopy {
         state: FlowState::Established,
         service: 0,
         backend: 0,
-        idle: 3,
-        age: 60,
+        idle_s: 3,
+        age_s: 60,
         version: 4,
         origin: NodeId(1),
         source: Source::NONE,
@@ -41,9 +48,9 @@ fn receive(world: &mut World, from: NodeId, bytes: &[u8]) -> BatchOutcome {
     receiver.handle_batch(from, bytes, flows, names, Time::from_nanos(now))
 }
 
-fn verdict(outcome: &BatchOutcome) -> (BatchStatus, u64) {
+fn status(outcome: &BatchOutcome) -> (BatchStatus, u64) {
     let response = Response::read(&outcome.response, CLUSTER).expect("a valid answer");
-    (response.verdict, response.sequence)
+    (response.status, response.sequence)
 }
 
 #[test]
@@ -65,12 +72,12 @@ fn rejected_batch_has_no_effect() {
         (vec![0; 300 << 10], 1, BatchError::Invalid("length"), BatchStatus::Rejected),
     ] {
         let outcome = receive(&mut world, NodeId(from), &bytes);
-        assert_eq!((outcome.rejected, verdict(&outcome).0), (Some(rejected), answered));
+        assert_eq!((outcome.rejected, status(&outcome).0), (Some(rejected), answered));
     }
     let node = world.node(NodeId(2));
     assert!(node.flows.is_empty() && node.replicas.len() == 0 && world.complete(NodeId(2)).is_empty());
     assert_eq!(node.receiver.counters, Received { damaged: 2, rejected: 3, ..Received::default() });
-    assert_eq!(verdict(&receive(&mut world, NodeId(1), &valid)), (BatchStatus::Taken, 5));
+    assert_eq!(status(&receive(&mut world, NodeId(1), &valid)), (BatchStatus::Stored, 5));
     assert_eq!(world.node(NodeId(2)).flows.len(), 1);
     assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
 }
@@ -81,20 +88,20 @@ fn overtaken_batch_has_no_effect() {
     let closing = FlowCopy { state: FlowState::Closing, ..flow(1) };
     receive(&mut world, NodeId(1), &batch(Header { sequence: 6, ..HEADER }, &[closing], "pool/b1"));
     let late = batch(HEADER, &[flow(1), flow(2)], "pool/b1");
-    assert_eq!(verdict(&receive(&mut world, NodeId(1), &late)), (BatchStatus::Stale, 6));
+    assert_eq!(status(&receive(&mut world, NodeId(1), &late)), (BatchStatus::Stale, 6));
     assert_eq!(world.node(NodeId(2)).flow(1).map(|flow| flow.state()), Some(FlowState::Closing));
     assert!(world.node(NodeId(2)).flow(2).is_none());
     // A new incarnation of the sender starts its sequence again.
     let restarted = batch(Header { incarnation: 10, ..HEADER }, &[flow(2)], "pool/b1");
-    assert_eq!(verdict(&receive(&mut world, NodeId(1), &restarted)), (BatchStatus::Taken, 5));
+    assert_eq!(status(&receive(&mut world, NodeId(1), &restarted)), (BatchStatus::Stored, 5));
 }
 
 #[test]
 fn batch_for_an_earlier_incarnation_does_not_complete_the_sync() {
     let mut world = World::new(2);
-    receive(&mut world, NodeId(1), &batch(Header { receiver: 3, ..HEADER }, &[], ""));
+    receive(&mut world, NodeId(1), &batch(Header { receiver_incarnation: 3, ..HEADER }, &[], ""));
     assert!(world.complete(NodeId(2)).is_empty());
-    receive(&mut world, NodeId(1), &batch(Header { sequence: 6, as_of: 0, ..HEADER }, &[], ""));
+    receive(&mut world, NodeId(1), &batch(Header { sequence: 6, slot_table_version: 0, ..HEADER }, &[], ""));
     assert!(world.complete(NodeId(2)).is_empty(), "the slot table is older");
     receive(&mut world, NodeId(1), &batch(Header { sequence: 7, ..HEADER }, &[], ""));
     assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
@@ -105,8 +112,8 @@ fn expired_flows_and_unknown_names_are_not_stored() {
     let mut world = World::new(2);
     let unknown = receive(&mut world, NodeId(1), &batch(HEADER, &[flow(1), flow(2)], "pool/nobody"));
     assert_eq!(Response::read(&unknown.response, CLUSTER).unwrap().missed, [0, 1]);
-    assert_eq!(verdict(&unknown), (BatchStatus::UnknownNames, 5));
-    let over = FlowCopy { state: FlowState::Closing, idle: 8000, ..flow(3) };
+    assert_eq!(status(&unknown), (BatchStatus::UnknownNames, 5));
+    let over = FlowCopy { state: FlowState::Closing, idle_s: 8000, ..flow(3) };
     let outcome = receive(&mut world, NodeId(1), &batch(Header { sequence: 6, ..HEADER }, &[over], "pool/b1"));
     assert!(Response::read(&outcome.response, CLUSTER).unwrap().missed.is_empty());
     assert!(world.node(NodeId(2)).flows.is_empty());
@@ -121,8 +128,8 @@ fn returned_peer_is_not_in_sync_until_it_knows_the_names_of_the_flows() {
     let mut now = world.now;
     let Node { machine, flows, names, .. } = world.node_mut(NodeId(1));
     machine.handle_connected(&[NodeId(2)]);
-    for (verdict, missed, expected) in
-        [(BatchStatus::UnknownNames, vec![0], SyncState::Syncing), (BatchStatus::Taken, vec![], SyncState::InSync)]
+    for (status, missed, expected) in
+        [(BatchStatus::UnknownNames, vec![0], SyncState::Syncing), (BatchStatus::Stored, vec![], SyncState::InSync)]
     {
         for _ in 0..20 {
             now += SECOND / 10;
@@ -131,7 +138,7 @@ fn returned_peer_is_not_in_sync_until_it_knows_the_names_of_the_flows() {
             for batch in machine.poll_batches(flows, names, time) {
                 let sequence = batch.sequence;
                 let response = Response {
-                    verdict,
+                    status,
                     node: NodeId(2),
                     cluster: CLUSTER,
                     incarnation: 7,
@@ -157,7 +164,7 @@ fn false_responses_acknowledge_nothing() {
     machine.handle_tick(flows, Time::from_nanos(now + SECOND));
     let mut at = now + SECOND;
     let valid = Response {
-        verdict: BatchStatus::Taken,
+        status: BatchStatus::Stored,
         node: NodeId(2),
         cluster: CLUSTER,
         incarnation: 7,
@@ -167,9 +174,9 @@ fn false_responses_acknowledge_nothing() {
     for false_response in [
         Response { sequence: 4_711, ..valid.clone() },
         Response { node: NodeId(3), ..valid.clone() },
-        Response { verdict: BatchStatus::Stale, sequence: u64::MAX, ..valid.clone() },
-        Response { verdict: BatchStatus::Stale, sequence: 0, ..valid.clone() },
-        Response { verdict: BatchStatus::Rejected, ..valid.clone() },
+        Response { status: BatchStatus::Stale, sequence: u64::MAX, ..valid.clone() },
+        Response { status: BatchStatus::Stale, sequence: 0, ..valid.clone() },
+        Response { status: BatchStatus::Rejected, ..valid.clone() },
         Response { incarnation: 8, missed: (0..=u16::MAX).collect(), ..valid },
     ] {
         at += 10 * SECOND;

@@ -8,14 +8,14 @@ const CLUSTER: u32 = 7;
 
 fn header() -> impl Strategy<Value = Header> {
     (1..=254u8, any::<u64>(), any::<u64>(), any::<u64>(), any::<bool>(), any::<u64>()).prop_map(
-        |(sender, incarnation, sequence, receiver, complete, as_of)| Header {
+        |(sender, incarnation, sequence, receiver_incarnation, is_in_sync, slot_table_version)| Header {
             cluster: CLUSTER,
             sender: NodeId(sender),
             incarnation,
             sequence,
-            receiver,
-            complete,
-            as_of,
+            receiver_incarnation,
+            is_in_sync,
+            slot_table_version,
         },
     )
 }
@@ -29,15 +29,15 @@ fn flow() -> impl Strategy<Value = FlowCopy> {
         (FlowState::Other, protocol::ICMP),
     ]);
     let addresses = (any::<bool>(), any::<[u32; 4]>(), any::<[u32; 4]>(), any::<u16>(), any::<u16>());
-    let numbers = (0..5u16, 0..5u16, 0..=super::IDLE_MAX, any::<u32>(), any::<u32>(), (1..=254u8).prop_map(NodeId));
+    let numbers = (0..5u16, 0..5u16, 0..=super::IDLE_MAX_S, any::<u32>(), any::<u32>(), (1..=254u8).prop_map(NodeId));
     (kinds, addresses, numbers).prop_map(
-        |((state, protocol), (v6, src, dst, sport, dport), (service, backend, idle, age, version, origin))| {
+        |((state, protocol), (v6, src, dst, sport, dport), (service, backend, idle_s, age_s, version, origin))| {
             let address = |words: [u32; 4]| if v6 { Address { words } } else { Address::v4(words[0]) };
             let tuple = Tuple { src: address(src), dst: address(dst), sport, dport, protocol };
             let binding =
                 if sport < CHECK_PORTS.end { Binding::NONE } else { Binding::new(origin.0, dport as u8, sport) };
             let source = Source { binding, place: binding.port().into() };
-            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle, age, version, origin, source }
+            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle_s, age_s, version, origin, source }
         },
     )
 }
@@ -118,7 +118,7 @@ proptest! {
             for flow in &batch.flows {
                 let service = usize::from(flow.service);
                 let backend = usize::from(flow.backend);
-                prop_assert!(flow.origin.is_valid() && flow.idle <= super::IDLE_MAX);
+                prop_assert!(flow.origin.is_valid() && flow.idle_s <= super::IDLE_MAX_S);
                 writer.push(flow, &batch.services[service], &batch.backends[backend]).unwrap();
             }
         }
@@ -126,14 +126,14 @@ proptest! {
 
     #[test]
     fn response_survives_encoding_and_changes_are_detected(
-        verdict in prop::sample::select(vec![BatchStatus::Taken, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected, BatchStatus::UnknownNames]),
+        status in prop::sample::select(vec![BatchStatus::Stored, BatchStatus::Damaged, BatchStatus::Stale, BatchStatus::Rejected, BatchStatus::UnknownNames]),
         numbers: (u64, u64),
         missed in prop::collection::vec(any::<u16>(), 0..30),
         at: prop::sample::Index,
         flip in 1..=255u8,
     ) {
         let (incarnation, sequence) = numbers;
-        let response = Response { verdict, node: NodeId(3), cluster: CLUSTER, incarnation, sequence, missed };
+        let response = Response { status, node: NodeId(3), cluster: CLUSTER, incarnation, sequence, missed };
         let mut bytes = response.write();
         prop_assert_eq!(Response::read(&bytes, CLUSTER), Ok(response));
         prop_assert_eq!(Response::read(&bytes, CLUSTER + 1), Err(FOREIGN));
@@ -157,16 +157,23 @@ fn sample_flow() -> FlowCopy {
         state: FlowState::Established,
         service: 3,
         backend: 9,
-        idle: 1,
-        age: 2,
+        idle_s: 1,
+        age_s: 2,
         version: 5,
         origin: NodeId(1),
         source: Source::NONE,
     }
 }
 
-const HEAD: Header =
-    Header { cluster: CLUSTER, sender: NodeId(1), incarnation: 2, sequence: 3, receiver: 5, complete: true, as_of: 4 };
+const HEAD: Header = Header {
+    cluster: CLUSTER,
+    sender: NodeId(1),
+    incarnation: 2,
+    sequence: 3,
+    receiver_incarnation: 5,
+    is_in_sync: true,
+    slot_table_version: 4,
+};
 
 #[test]
 fn other_versions_clusters_and_invalid_fields_are_rejected() {
@@ -192,7 +199,7 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
         ("state", |batch, udp| batch.flows[0].key = udp),
         ("service", |batch, _| batch.flows[0].service = 1),
         ("backend", |batch, _| batch.flows[0].backend = 1),
-        ("idle time", |batch, _| batch.flows[0].idle = super::IDLE_MAX + 1),
+        ("idle time", |batch, _| batch.flows[0].idle_s = super::IDLE_MAX_S + 1),
         ("origin", |batch, _| batch.flows[0].origin = NodeId::NONE),
         ("origin", |batch, _| batch.flows[0].origin = NodeId(255)),
     ];
@@ -209,10 +216,10 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
 fn batch_keeps_its_size_limit_and_rejects_invalid_flows() {
     let mut writer = BatchWriter::new(HEAD, 1_000);
     while writer.push(&sample_flow(), "web", "pool/a") == Ok(()) {}
-    assert_eq!(writer.push(&sample_flow(), "", "pool/a"), Err(NotWritten::Name));
-    assert_eq!(writer.push(&sample_flow(), "web", &"a".repeat(136)), Err(NotWritten::Name));
+    assert_eq!(writer.push(&sample_flow(), "", "pool/a"), Err(PushError::InvalidName));
+    assert_eq!(writer.push(&sample_flow(), "web", &"a".repeat(136)), Err(PushError::InvalidName));
     let absurd = FlowCopy { state: FlowState::UdpStream, ..sample_flow() };
-    assert_eq!(writer.push(&absurd, "web", "pool/a"), Err(NotWritten::State));
+    assert_eq!(writer.push(&absurd, "web", "pool/a"), Err(PushError::InvalidState));
     let count = writer.flows.len();
     let bytes = writer.finish();
     assert!(bytes.len() <= 1_000 && count > 40, "{count} flows in {} bytes", bytes.len());
