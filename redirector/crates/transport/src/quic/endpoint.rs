@@ -87,18 +87,43 @@ pub fn start(
     }
     identity.log_validity();
     let configs = tls::configs(&identity, REQUEST_STREAMS, SupportedVersions::OWN)?;
+
     let failed = |source| StartError::Socket { port, source };
     let socket = bind(port).map_err(failed)?;
     let port = socket.local_addr().map_err(failed)?.port();
+
     let runtime = worker::runtime().map_err(StartError::Thread)?;
     let handle = runtime.handle().clone();
     // The endpoint starts its tasks in the current runtime.
     let entered = handle.enter();
+    let (shared, inboxes) = create_endpoint(&identity, configs, socket, port, handle.clone()).map_err(failed)?;
+    drop(shared.runtime.spawn(accept::accept(shared.clone())));
+
+    let (_thread, ended) = oneshot::channel();
+    let endpoint = shared.endpoint.clone();
+    let transport = Transport { _shutdown: Arc::new(ShutdownGuard { shared: shared.clone(), _thread }), shared };
+    // The thread starts after this. Otherwise it could tell a peer that is already dialling that it is not a member.
+    transport.set_members(members);
+
+    let run = move || runtime.block_on(wait_until_closed(ended, &endpoint));
+    worker::spawn("transport", run).map_err(StartError::Thread)?;
+    drop(entered);
+    Ok((transport, inboxes))
+}
+
+/// Creates the QUIC endpoint and the state that its tasks share. The caller must have entered `runtime`.
+fn create_endpoint(
+    identity: &Identity,
+    configs: tls::Configs,
+    socket: UdpSocket,
+    port: u16,
+    runtime: Handle,
+) -> io::Result<(Arc<Shared>, Inboxes)> {
     let quic = EndpointConfig::default();
-    let socket = Arc::new(DrillSocket::new(TokioRuntime.wrap_udp_socket(socket).map_err(failed)?));
+    let socket = Arc::new(DrillSocket::new(TokioRuntime.wrap_udp_socket(socket)?));
     let endpoint =
-        Endpoint::new_with_abstract_socket(quic, Some(configs.server), socket.clone(), Arc::new(TokioRuntime))
-            .map_err(failed)?;
+        Endpoint::new_with_abstract_socket(quic, Some(configs.server), socket.clone(), Arc::new(TokioRuntime))?;
+
     let consensus = mpsc::channel(INBOX_CAPACITY);
     let flows = mpsc::channel(INBOX_CAPACITY);
     let control = mpsc::channel(INBOX_CAPACITY);
@@ -108,7 +133,7 @@ pub fn start(
         keys: AcceptedKeys::new(identity.member_keys.clone()),
         endpoint,
         socket,
-        runtime: handle.clone(),
+        runtime,
         port,
         client: RwLock::new(configs.client),
         validity: Mutex::new(identity.validity()),
@@ -122,23 +147,14 @@ pub fn start(
         unlisted: Mutex::default(),
         log_limiter: LogLimiter::default(),
     });
-    drop(shared.runtime.spawn(accept::accept(shared.clone())));
-    let (_thread, ended) = oneshot::channel();
-    let endpoint = shared.endpoint.clone();
-    let transport = Transport { _shutdown: Arc::new(ShutdownGuard { shared: shared.clone(), _thread }), shared };
-    // The thread starts after this. Otherwise it could tell a peer that is already dialling that it is not a member.
-    transport.set_members(members);
+    Ok((shared, Inboxes { consensus: consensus.1, flows: flows.1, control: control.1 }))
+}
 
-    let run = move || {
-        runtime.block_on(async {
-            // Fails when the sender is dropped. Then the peers learn that the connections close.
-            let _ = ended.await;
-            let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
-        });
-    };
-    worker::spawn("transport", run).map_err(StartError::Thread)?;
-    drop(entered);
-    Ok((transport, Inboxes { consensus: consensus.1, flows: flows.1, control: control.1 }))
+/// Waits until the last [`Transport`] is dropped, and the peers have learnt that the connections close.
+async fn wait_until_closed(ended: oneshot::Receiver<()>, endpoint: &Endpoint) {
+    // The sender never sends, so this ends with an error when it is dropped.
+    let _ = ended.await;
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }
 
 /// Opens a socket on all addresses of the host. So peers can still reach an agent whose address was changed while it
