@@ -18,9 +18,9 @@ use redirector_transport::pki;
 use redirector_transport::pki::{Authority, MemberRole, NodeName};
 use redirector_types::net::interface::Interface;
 use redirector_types::node::NodeId;
-use toml_edit::DocumentMut;
+use toml_edit::{DocumentMut, Item};
 
-use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY, field};
+use super::files::{CA, CA_KEY, NodeFiles, PRIVATE_KEY, field, tables};
 use super::network::Network;
 use super::token::{self, Validity};
 use super::{live_cluster, restore, service};
@@ -60,27 +60,41 @@ impl Init {
             }
             self.write_files(files, backup.as_ref())?;
         } else if !files.cluster_has("ca_key") {
-            let config = self.node.config()?;
-            // The unit of a node would start beside that of the witness at each boot.
-            ensure!(!config.is_witness(), "{} is a witness, which only votes: run this on a node", config.node.name);
-            // The operator has written the files of all members.
-            service::start(&self.node, MemberRole::Node)?;
-            let agent = self.node.agent()?;
-            return match backup {
-                Some(backup) => restore::create_cluster(&agent, backup),
-                None => bootstrap_once(&agent),
-            };
+            return self.start_without_ca(backup);
         }
-        let mut config = self.node.config()?;
-        if !config.accepts_joins() {
-            // The node has served alone, and only its new file lists it.
-            config = redirector_config::load(self.node.path())?;
-            if config.accepts_joins() && !service::is_running(&self.node.agent()?) {
-                adopt_first_member(self.node.path(), &config.node.data_dir)?;
-            }
-        }
+
+        let config = self.load_config()?;
         self.start(&config, backup.as_ref())?;
         token::print_commands(&config, self.validity)
+    }
+
+    /// Creates the cluster from files that the operator has written for all members. No host can join by a token.
+    fn start_without_ca(&self, backup: Option<Backup>) -> Result<()> {
+        let config = self.node.config()?;
+        // The unit of a node would start beside that of the witness at each boot.
+        ensure!(!config.is_witness(), "{} is a witness, which only votes: run this on a node", config.node.name);
+
+        service::start(&self.node, MemberRole::Node)?;
+        let agent = self.node.agent()?;
+        match backup {
+            Some(backup) => restore::create_cluster(&agent, backup),
+            None => bootstrap_once(&agent),
+        }
+    }
+
+    /// Returns the configuration that lists this node as a member.
+    fn load_config(&self) -> Result<Config> {
+        let config = self.node.config()?;
+        if config.accepts_joins() {
+            return Ok(config);
+        }
+
+        // The node has served alone, and only its new file lists it.
+        let config = redirector_config::load(self.node.path())?;
+        if config.accepts_joins() && !service::is_running(&self.node.agent()?) {
+            adopt_first_member(self.node.path(), &config.node.data_dir)?;
+        }
+        Ok(config)
     }
 
     fn write_files(&self, mut files: NodeFiles, backup: Option<&Backup>) -> Result<()> {
@@ -94,6 +108,7 @@ impl Init {
             _ => shared_tables(&files, &node)?,
         };
         let shared = self.add_member(&mut files, &node, &interfaces, shared)?;
+
         files.create_directory()?;
         if !files.cluster_has("key") && !files.cluster_has("key_file") {
             // The flow hash derives from this key. With another one, open connections would get other backends.
@@ -105,6 +120,7 @@ impl Init {
         if let Some(lifetime) = &self.certificate_lifetime {
             files.set("cluster", "certificate_lifetime", lifetime.as_str())?;
         }
+
         create_certificates(&files, &files.check(&shared)?)?;
         files.write_secret(CLUSTER_FILE, &shared)?;
         files.write("")
@@ -121,10 +137,8 @@ impl Init {
             (Some(address), _) => Network { interface: None, address: Some(address) },
             (None, Some(first)) => self.network.clone().or(Network { interface: Some(first), address: None }),
             (None, None) => {
-                let routes = runtime()?.block_on(netlink::routes())?.default;
-                let index = routes.iter().min_by_key(|route| route.v6).map(|route| route.interface);
-                let interface = interfaces.iter().find(|interface| Some(interface.index) == index);
-                self.network.clone().or(Network { interface: interface.map(|one| one.name.clone()), address: None })
+                let interface = default_route_interface(interfaces)?;
+                self.network.clone().or(Network { interface, address: None })
             }
         };
         network.find(interfaces, false)
@@ -155,6 +169,7 @@ impl Init {
         let listed = listed_member(&shared, interfaces)?;
         let (interface, address) =
             self.find_network(files, interfaces, listed.as_ref().map(|listed| listed.address))?;
+
         let name = listed.as_ref().map_or(&node.name, |listed| &listed.name);
         // Its maps, its Raft log and its control socket have its present id and name.
         let has_served = store::peek(&node.data_dir).is_ok();
@@ -167,6 +182,7 @@ impl Init {
         files.set_member(name, if has_served { node.id } else { id })?;
         files.default_interfaces(std::slice::from_ref(&interface));
         println!("{name} uses {address} on {interface}");
+
         let source = source_field(&self.sources);
         let action = if listed.is_some() {
             let Some(source) = source else { return Ok(shared) };
@@ -189,11 +205,8 @@ impl Init {
             }
             return Ok(());
         }
-        if !service::wait("the agent does not respond", || has_certificate(&agent))? {
-            service::restart(&agent)?;
-            reload(&agent)?;
-            service::wait("the agent does not use its certificate", || has_certificate(&agent)?.then_some(()))?;
-        }
+
+        ensure_certificate_in_use(&agent)?;
         if agent.consensus()?.version == ConfigVersion::NONE {
             match backup.filter(|_| !is_alone(config)) {
                 Some(backup) => {
@@ -202,17 +215,41 @@ impl Init {
                 None => bootstrap_once(&agent)?,
             }
         }
-        service::wait("the cluster cannot commit changes", || {
-            let running_version = agent.configuration().ok()?.0;
-            let consensus = agent.consensus().ok()?;
-            (consensus.quorum && consensus.version >= running_version).then_some(())
-        })?;
+        wait_until_committed(&agent)?;
+
         if let Some(backup) = backup {
             restore::apply_if_blank(&agent, config, backup)?;
         }
         println!("{} is ready", config.node.name);
         Ok(())
     }
+}
+
+/// Returns the name of the interface with a default route. IPv4 is preferred.
+fn default_route_interface(interfaces: &[Interface]) -> Result<Option<String>> {
+    let routes = runtime()?.block_on(netlink::routes())?.default;
+    let index = routes.iter().min_by_key(|route| route.v6).map(|route| route.interface);
+    let interface = interfaces.iter().find(|interface| Some(interface.index) == index);
+    Ok(interface.map(|interface| interface.name.clone()))
+}
+
+/// Restarts an agent that was started before its certificate existed.
+fn ensure_certificate_in_use(agent: &NodeAgent) -> Result<()> {
+    if service::wait("the agent does not respond", || has_certificate(agent))? {
+        return Ok(());
+    }
+    service::restart(agent)?;
+    reload(agent)?;
+    service::wait("the agent does not use its certificate", || has_certificate(agent)?.then_some(()))
+}
+
+/// Waits until the cluster has a quorum, and has committed the running configuration.
+fn wait_until_committed(agent: &NodeAgent) -> Result<()> {
+    service::wait("the cluster cannot commit changes", || {
+        let running_version = agent.configuration().ok()?.0;
+        let consensus = agent.consensus().ok()?;
+        (consensus.quorum && consensus.version >= running_version).then_some(())
+    })
 }
 
 /// Commits the members in the new file, as soon as a restarted agent responds.
@@ -264,17 +301,28 @@ struct ListedMember {
     address: IpAddr,
 }
 
+impl ListedMember {
+    /// Returns `None` if the table lacks a name or a valid address.
+    fn read(table: &Item) -> Option<Self> {
+        let address: IpAddr = field(table, "address")?.parse().ok()?;
+        let name = field(table, "name")?.to_owned();
+        let id = table.get("id").and_then(|id| id.as_integer()?.try_into().ok()).map(NodeId);
+        Some(Self { name, id, address })
+    }
+
+    fn is_on(&self, interfaces: &[Interface]) -> bool {
+        interfaces.iter().flat_map(|interface| &interface.addresses).any(|(address, _)| *address == self.address)
+    }
+}
+
 /// Returns the `[[member]]` that has an address of this host. `None` if there are no members.
 fn listed_member(shared: &str, interfaces: &[Interface]) -> Result<Option<ListedMember>> {
     let shared: DocumentMut = shared.parse().context("the configuration is not TOML")?;
-    let Some(members) = shared.get("member") else { return Ok(None) };
-    let is_own = |address| interfaces.iter().flat_map(|interface| &interface.addresses).any(|(own, _)| *own == address);
-    let own = (0..).map_while(|index: usize| members.get(index)).find_map(|member| {
-        let address: IpAddr = field(member, "address")?.parse().ok()?;
-        let name = field(member, "name")?.to_owned();
-        let id = member.get("id").and_then(|id| id.as_integer()?.try_into().ok()).map(NodeId);
-        is_own(address).then_some(ListedMember { name, id, address })
-    });
+    if !shared.contains_key("member") {
+        return Ok(None);
+    }
+
+    let own = tables(&shared, "member").filter_map(ListedMember::read).find(|member| member.is_on(interfaces));
     own.map(Some).context("no [[member]] has a name and an address of this host: add one, or remove them all")
 }
 
@@ -288,9 +336,11 @@ fn create_certificates(files: &NodeFiles, config: &Config) -> Result<()> {
         (true, true) => println!("using the CA in {}", ca.display()),
         _ => bail!("only one of {} and {} exists: add the other one, or remove it", ca.display(), ca_key.display()),
     }
+
     pki::create_key(&key)?;
     // This host may have been in another cluster.
     files.write_member_keys(&Default::default())?;
+
     let name = NodeName { node: config.node.id, cluster: config.cluster.id };
     let lifetime = config.cluster.certificate_lifetime.context("[cluster] has no `ca_key`")?;
     files.write_certificate(&Authority::read(&ca, &ca_key)?.sign(&pki::signing_request(&key)?, name, lifetime)?)
