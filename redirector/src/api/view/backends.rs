@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use redirector_agent::BackendStatus;
-use redirector_agent::request::BackendsStatus;
+use redirector_agent::request::{BackendsStatus, ConfiguredBackend};
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{BackendState, Traffic};
 use redirector_policy::backend::record::BackendPhase;
@@ -68,7 +68,7 @@ pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     Ok(backends?
         .into_iter()
         .map(|(id, backend)| {
-            let (address, weight) = configured.get(&id).copied().unzip();
+            let (address, weight) = configured.get(&id).map(|values| (values.address, values.weight)).unzip();
             let health = statuses.remove(&id);
             let state = health.as_ref().map_or(backend_state::without_checks(backend.state), |health| health.state);
             Backend { state, address, weight, health, ..backend }
@@ -82,7 +82,7 @@ pub(in crate::api) fn backend_statuses(source: &dyn Source) -> HashMap<u16, Back
 }
 
 /// As [`backend_statuses`], and returns their addresses and weights too.
-fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, (IpAddr, u32)>) {
+fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, ConfiguredBackend>) {
     let BackendsStatus { backends, configured } = source.status_soon::<BackendsStatus>().unwrap_or_default();
     (backends.into_iter().map(|status| (status.backend, status)).collect(), configured.into_iter().collect())
 }

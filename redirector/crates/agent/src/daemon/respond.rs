@@ -1,7 +1,5 @@
 //! Responds to requests from the control socket, and from other agents.
 
-use std::net::IpAddr;
-
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
@@ -22,8 +20,8 @@ use crate::member::outcome::{Change, PendingChange};
 use crate::request::applied::Applied;
 use crate::request::peer::{Caller, PeerRequest};
 use crate::request::{
-    BackendsStatus, Changed, Configuration, Handle, Message, NodesStatus, Operation, RatesStatus, Rejection, Reply,
-    ServicesStatus, Status, StatusResponse, Version, send,
+    BackendsStatus, Changed, Configuration, ConfiguredBackend, Handle, Message, NodesStatus, Operation, RatesStatus,
+    Rejection, Reply, ServicesStatus, Status, StatusResponse, Version, send,
 };
 use crate::upgrade::Ending;
 use crate::{credentials, moment};
@@ -74,11 +72,17 @@ fn status(agent: &Agent, status: Status) -> StatusResponse {
 }
 
 /// Returns address and weight of the configured backends, by id.
-fn configured_backends(agent: &Agent) -> Vec<(u16, (IpAddr, u32))> {
+fn configured_backends(agent: &Agent) -> Vec<(u16, ConfiguredBackend)> {
     let config = agent.config.with_resolved();
-    let backends = config.pools.iter().flat_map(|pool| pool.backends.iter().map(move |one| (pool, one)));
-    let id = |pool: &str, backend: &str| agent.data_plane.desired.backend_id(pool, backend);
-    backends.filter_map(|(pool, one)| Some((id(&pool.name, &one.name)?, (one.address, one.weight)))).collect()
+    let mut configured = Vec::new();
+    for pool in &config.pools {
+        for backend in &pool.backends {
+            if let Some(id) = agent.data_plane.desired.backend_id(&pool.name, &backend.name) {
+                configured.push((id, ConfiguredBackend { address: backend.address, weight: backend.weight }));
+            }
+        }
+    }
+    configured
 }
 
 /// Stores the agent's state, for clients that ask while the agent is busy. Returns when to do that again.

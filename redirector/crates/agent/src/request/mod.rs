@@ -20,8 +20,8 @@ pub use operation::Operation;
 pub(crate) use reply::send;
 pub use reply::{Changed, Rejection, Reply};
 pub use status::{
-    BackendsStatus, Configuration, HealthStatus, NodesStatus, RatesStatus, ServicesStatus, Status, StatusCache,
-    StatusPart, StatusReply, StatusResponse, Version,
+    BackendsStatus, Configuration, ConfiguredBackend, HealthStatus, NodesStatus, RatesStatus, ServicesStatus, Status,
+    StatusCache, StatusPart, StatusReply, StatusResponse, Version,
 };
 pub use survey::PeerResponse;
 pub(crate) use survey::ask_all;

@@ -197,8 +197,30 @@ pub struct NodesStatus {
 pub struct BackendsStatus {
     /// All backends.
     pub backends: Vec<BackendStatus>,
-    /// Address and weight of the configured ones, by id.
-    pub configured: Vec<(u16, (IpAddr, u32))>,
+    /// The configured ones, each with its id.
+    pub configured: Vec<(u16, ConfiguredBackend)>,
+}
+
+/// The configured values of a backend. They are sent as a pair, which agents and clients of other versions expect.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(from = "(IpAddr, u32)", into = "(IpAddr, u32)")]
+pub struct ConfiguredBackend {
+    /// Its address, from the configuration or from DNS.
+    pub address: IpAddr,
+    /// Its weight, before slow start or health checks change it.
+    pub weight: u32,
+}
+
+impl From<(IpAddr, u32)> for ConfiguredBackend {
+    fn from((address, weight): (IpAddr, u32)) -> Self {
+        Self { address, weight }
+    }
+}
+
+impl From<ConfiguredBackend> for (IpAddr, u32) {
+    fn from(backend: ConfiguredBackend) -> Self {
+        (backend.address, backend.weight)
+    }
 }
 
 /// A node's view of the services.
@@ -219,21 +241,23 @@ pub struct RatesStatus {
     pub served: ServedRates,
 }
 
-/// A response, and when it was true.
-type Stored = (Time, Arc<StatusResponse>);
+struct CachedResponse {
+    response: Arc<StatusResponse>,
+    stored_at: Time,
+}
 
 /// The last known responses to status requests.
 #[derive(Clone, Default)]
-pub struct StatusCache(Arc<Mutex<HashMap<Status, Stored>>>);
+pub struct StatusCache(Arc<Mutex<HashMap<Status, CachedResponse>>>);
 
 impl StatusCache {
     /// Stores the response to a status request.
     pub(crate) fn store(&self, status: Status, response: StatusResponse) {
-        self.0.lock().insert(status, (Time::now(), Arc::new(response)));
+        self.0.lock().insert(status, CachedResponse { response: Arc::new(response), stored_at: Time::now() });
     }
 
     /// Returns the last response, and its age.
     pub(super) fn last(&self, status: Status) -> Option<(Arc<StatusResponse>, Duration)> {
-        self.0.lock().get(&status).map(|(at, response)| (response.clone(), at.elapsed()))
+        self.0.lock().get(&status).map(|cached| (cached.response.clone(), cached.stored_at.elapsed()))
     }
 }
