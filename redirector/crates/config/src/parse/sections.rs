@@ -27,6 +27,7 @@ const DOWN_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::
 /// Reads the whole file. Relative paths start at `directory`.
 pub(crate) fn config(root: &mut Reader<'_>, directory: Option<&Path>, running: Option<&Config>) -> Config {
     let directory = directory.unwrap_or(Path::new(""));
+    // The error for an unknown table lists the valid ones in the order in which they are read here.
     let interfaces = root.tables("interface", interface);
     let mut config = Config {
         node: node(root),
