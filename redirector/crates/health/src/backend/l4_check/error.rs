@@ -11,6 +11,6 @@ pub(crate) enum StartError {
     #[error(transparent)]
     Maps(#[from] MapsError),
     /// A socket or the thread cannot be created.
-    #[error("cannot check services through their paths: {0}")]
+    #[error("cannot check services through their paths")]
     Io(#[from] io::Error),
 }
