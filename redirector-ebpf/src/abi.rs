@@ -46,9 +46,6 @@ pub const RANKS: usize = 4;
 /// Maximum number of paths to one backend.
 pub const PATHS: usize = 3;
 
-/// Maximum number of slots. The slot takes 16 bits of the hash.
-pub const SLOTS_MAX: usize = 1 << 16;
-
 /// Maximum backend id. Ids start at 1, and flow entries and Maglev entries store them in 16 bits. 0 means none, and a
 /// Maglev entry uses the greatest number for itself.
 pub const BACKENDS_MAX: u32 = u16::MAX as u32 - 1;

@@ -45,11 +45,6 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Creates an empty bucket.
-    pub const fn empty() -> Self {
-        Self { entries: [const { SharedU64::new(0) }; WAYS] }
-    }
-
     /// The word of an entry. `way` counts modulo [`WAYS`], which avoids a bounds check.
     #[inline(always)]
     pub fn word(&self, way: usize) -> &SharedU64 {

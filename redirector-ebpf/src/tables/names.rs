@@ -20,8 +20,6 @@ pub mod kind {
     pub const NODE: u32 = 7;
     /// An interface; its name is the kernel's.
     pub const INTERFACE: u32 = 8;
-    /// A pool's Maglev table; its name is the pool's.
-    pub const TABLE: u32 = 9;
 }
 
 /// Key of a name.

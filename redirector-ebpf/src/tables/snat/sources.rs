@@ -2,7 +2,7 @@
 
 use super::binding::{ADDRESSES, Binding};
 use crate::packet::Address;
-use crate::tables::{NodeSet, no_padding};
+use crate::tables::no_padding;
 use crate::verifier::barrier_var;
 
 /// Greatest number of members with a source address.
@@ -77,13 +77,6 @@ impl SnatSources {
     /// Whether no member has a source address.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|source| source.member == 0)
-    }
-
-    /// Returns the members that have a source address.
-    pub fn members(&self) -> NodeSet {
-        let mut members = NodeSet::default();
-        self.0.iter().for_each(|source| members.set(source.member, source.member != 0));
-        members
     }
 
     /// Returns the position of a member.
