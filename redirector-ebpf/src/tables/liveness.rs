@@ -404,14 +404,10 @@ impl TimerState {
     }
 }
 
-macro_rules! words {
-    ($($name:ty = $count:expr),* $(,)?) => {$(
-        const _: () = assert!(core::mem::size_of::<$name>() == $count * 8);
-    )*};
-}
-
-words! {
-    LocalStatus = 24, LinkTx = 4 + REMEMBERED, LinkRx = 17 + REMEMBERED, TrackedPeerCell = 2, SuspectLatch = 3,
-    TimerState = 36,
-}
+const _: () = assert!(size_of::<LocalStatus>() == 24 * 8);
+const _: () = assert!(size_of::<LinkTx>() == (4 + REMEMBERED) * 8);
+const _: () = assert!(size_of::<LinkRx>() == (17 + REMEMBERED) * 8);
+const _: () = assert!(size_of::<TrackedPeerCell>() == 2 * 8);
+const _: () = assert!(size_of::<SuspectLatch>() == 3 * 8);
+const _: () = assert!(size_of::<TimerState>() == 36 * 8);
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }
