@@ -63,7 +63,7 @@ impl DestinationHash {
 
     #[inline(always)]
     fn new(key: &HashKey, dst: &Address, v6: bool, dport: u16, protocol: u8) -> Self {
-        let address = key[11].wrapping_add(words(key, dst, 4, v6));
+        let address = key[11].wrapping_add(address_sum(key, dst, 4, v6));
         let service =
             address.wrapping_add(term(key, u32::from(dport), 9)).wrapping_add(term(key, u32::from(protocol), 10));
         Self { address, service }
@@ -97,7 +97,7 @@ fn prefix(address: &Address, length: u8) -> Address {
 }
 
 #[inline(always)]
-fn words(key: &HashKey, address: &Address, first: usize, v6: bool) -> u64 {
+fn address_sum(key: &HashKey, address: &Address, first: usize, v6: bool) -> u64 {
     let rest =
         if v6 {
             term(key, address.words[1], first + 1)
@@ -127,7 +127,7 @@ impl FlowHash {
     /// Hashes the flow from this source to this destination.
     #[inline(always)]
     pub fn from(key: &HashKey, destination: DestinationHash, src: &Address, sport: u16, v6: bool) -> Self {
-        Self::of_sum(destination.service.wrapping_add(words(key, src, 0, v6)).wrapping_add(term(
+        Self::of_sum(destination.service.wrapping_add(address_sum(key, src, 0, v6)).wrapping_add(term(
             key,
             u32::from(sport),
             8,
@@ -139,9 +139,11 @@ impl FlowHash {
     pub fn of_parts(key: &HashKey, tuple: &Tuple, v6: bool, by: u8) -> Self {
         let parts = match by {
             hash_by::SERVICE_PORT => term(key, u32::from(tuple.dport), 9),
-            hash_by::CLIENT_PORT => words(key, &tuple.src, 0, v6).wrapping_add(term(key, u32::from(tuple.sport), 8)),
-            _ if !v6 => words(key, &tuple.src, 0, false),
-            length => words(key, &prefix(&tuple.src, length), 0, true),
+            hash_by::CLIENT_PORT => {
+                address_sum(key, &tuple.src, 0, v6).wrapping_add(term(key, u32::from(tuple.sport), 8))
+            }
+            _ if !v6 => address_sum(key, &tuple.src, 0, false),
+            length => address_sum(key, &prefix(&tuple.src, length), 0, true),
         };
         Self::of_sum(key[11].wrapping_add(parts))
     }

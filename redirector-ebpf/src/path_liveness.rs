@@ -54,32 +54,32 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
         return Some(());
     }
     let latch = tables.path_latch(path)?;
-    let bit = tables.path_alive_word(path)?;
-    let mut on = alive_epoch != 0 && latch.alive_epoch.load() != u64::from(alive_epoch);
-    if on && can_suspect {
-        let fails = has_no_carrier
+    let alive_word = tables.path_alive_word(path)?;
+    let mut is_alive = alive_epoch != 0 && latch.alive_epoch.load() != u64::from(alive_epoch);
+    if is_alive && can_suspect {
+        let has_failed = has_no_carrier
             || monitor != NO_MONITOR && is_timed_out(tables.monitor_tx(monitor)?, tables.monitor_rx(monitor)?, now);
-        if fails {
+        if has_failed {
             latch.at.store(now);
             // The agent reads the time after it has seen the epoch.
             latch.alive_epoch.fence();
             latch.alive_epoch.store(u64::from(alive_epoch));
-            on = false;
+            is_alive = false;
         }
     }
-    let before = bit.load();
-    if !on && before == alive::ON {
+    let before = alive_word.load();
+    if !is_alive && before == alive::ON {
         latch.at.store(now);
     }
     let next = match before {
-        _ if on => alive::ON,
+        _ if is_alive => alive::ON,
         _ if has_no_carrier => alive::UNPLUGGED,
         alive::ON | alive::JUST_FAILED if now < latch.at.load() + REPLICA_DELAY_NS => alive::JUST_FAILED,
         _ => alive::OFF,
     };
     // Does not write an unchanged value, since packets read the same cache line.
     if before != next {
-        bit.store(next);
+        alive_word.store(next);
     }
     Some(())
 }

@@ -41,7 +41,7 @@ pub const IDLE_ROUND: u64 = 10_000_000;
 pub const LATE: u64 = 4 * ROUND;
 
 /// A service manager restarts an agent within this time, nanoseconds.
-const AGENT_RESTART_TIME: u64 = 2_000_000_000;
+const AGENT_RESTART_NS: u64 = 2_000_000_000;
 
 /// Headless forwarding uses a peer only while its agent's last update is younger than this, milliseconds.
 const HEADLESS_AGENT_AGE_MS: u32 = 500;
@@ -136,12 +136,12 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
         let until = now + (2 * gap).min(config.interval);
         timer.hold_until.store(until.max(timer.hold_until.load()));
     }
-    let stalled = is_overdue(config, &status.sender, now);
-    timer.is_agent_stalled.store(u64::from(stalled));
-    if stalled {
+    let is_agent_stalled = is_overdue(config, &status.sender, now);
+    timer.is_agent_stalled.store(u64::from(is_agent_stalled));
+    if is_agent_stalled {
         timer.frozen.store(timer.frozen.load() + 1);
     }
-    let can_suspect = !stalled && now >= timer.hold_until.load();
+    let can_suspect = !is_agent_stalled && now >= timer.hold_until.load();
     timer.can_suspect.store(u64::from(can_suspect));
     Some(can_suspect)
 }
@@ -160,19 +160,19 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     check_links(tables, tracked, node, ports)?;
     let links = timer.links.load();
     let replying = links & INTERFACE_BITS;
-    let has_carrier = links >> CARRIER & INTERFACE_BITS != 0;
+    let has_carrier = links >> CARRIER_SHIFT & INTERFACE_BITS != 0;
     let has_restarted = links & RESTARTED != 0;
-    let unreachable = replying == 0;
+    let is_unreachable = replying == 0;
     if has_carrier {
         timer.alive.store(timer.alive.load() + 1);
-        if unreachable {
+        if is_unreachable {
             timer.unreachable.store(timer.unreachable.load() + 1);
         }
     }
     if timer.is_agent_stalled.load() != 0 {
         collect_view_of(tables, tracked, node);
     }
-    if unreachable || has_restarted {
+    if is_unreachable || has_restarted {
         set(&timer.newly_unreachable, node);
     }
     let current = tables.egress_interface(node)?;
@@ -182,7 +182,7 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
         u64::from(replying.trailing_zeros())
     };
     // Does not write an unchanged value, since packets read the same cache line.
-    if !unreachable && current.load() != egress {
+    if !is_unreachable && current.load() != egress {
         current.store(egress);
     }
     Some(())
@@ -261,9 +261,9 @@ fn is_suspect_for_peers(timer: &TimerState, node: u8) -> bool {
 
 /// Bits of [`TimerState::links`]. From bit 0 on: interfaces on which the peer replies. From this bit on: interfaces
 /// with a carrier.
-const CARRIER: u32 = 16;
+const CARRIER_SHIFT: u32 = 16;
 const INTERFACE_BITS: u64 = (1 << INTERFACES_MAX) - 1;
-const _: () = assert!(INTERFACES_MAX <= CARRIER as usize);
+const _: () = assert!(INTERFACES_MAX <= CARRIER_SHIFT as usize);
 
 /// Bit of [`TimerState::links`]: the peer's incarnation has changed.
 const RESTARTED: u64 = 1 << 32;
@@ -287,7 +287,7 @@ fn check_links<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, nod
                 timer.links.store(timer.links.load() | 1 << interface);
             }
             if tx.down.load() == 0 {
-                timer.links.store(timer.links.load() | 1 << CARRIER << interface);
+                timer.links.store(timer.links.load() | 1 << CARRIER_SHIFT << interface);
             }
             let incarnation = rx.incarnation.load();
             if incarnation != 0 && incarnation != tracked.incarnation.load() {
@@ -309,7 +309,7 @@ pub fn decide_round<W: PeerLivenessTables>(tables: &W, can_suspect: bool) -> Opt
     let now = timer.now.load();
     let timeout = u64::from(config.multiplier) * config.interval;
     let most_unreachable = alive >= 2 && unreachable * 2 > alive;
-    let mut verdict = can_suspect;
+    let mut may_suspect = can_suspect;
     if !most_unreachable {
         timer.most_unreachable_since.store(0);
     } else {
@@ -318,10 +318,10 @@ pub fn decide_round<W: PeerLivenessTables>(tables: &W, can_suspect: bool) -> Opt
         }
         if now.saturating_sub(timer.most_unreachable_since.load()) < timeout {
             timer.frozen.store(timer.frozen.load() + 1);
-            verdict = false;
+            may_suspect = false;
         }
     }
-    timer.verdict.store(u64::from(verdict));
+    timer.verdict.store(u64::from(may_suspect));
     Some(())
 }
 
@@ -400,7 +400,7 @@ fn is_unheard_without_agent<W: PeerLivenessTables>(tables: &W, node: u8) -> Opti
         return Some(false);
     }
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
-    let timeout_began = timer.now.load().saturating_sub(AGENT_RESTART_TIME);
+    let timeout_began = timer.now.load().saturating_sub(AGENT_RESTART_NS);
     // Agents that stop together were stopped by an operator, or this whole host has been paused.
     let has_outlived_own_agent = is_overdue(tables.heartbeat_config()?, &tables.local_status()?.sender, rx.at.load());
     Some(has_outlived_own_agent && is_overdue(tables.heartbeat_config()?, &rx.at, timeout_began))
@@ -420,12 +420,12 @@ pub fn round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<[u64; 4]> {
 }
 
 #[inline(always)]
-fn set(words: &[crate::atomic::SharedU64; 4], node: u8) {
+fn set(words: &[SharedU64; 4], node: u8) {
     let word = &words[usize::from(node >> 6)];
     word.store(word.load() | 1 << (node & 63));
 }
 
 #[inline(always)]
-fn is_set(words: &[crate::atomic::SharedU64; 4], node: u8) -> bool {
+fn is_set(words: &[SharedU64; 4], node: u8) -> bool {
     words[usize::from(node >> 6)].load() >> (node & 63) & 1 == 1
 }

@@ -111,7 +111,7 @@ impl FlowLayout {
 
     /// Returns the generation that follows those with these sizes. Its size is 0 if there is none.
     #[inline(always)]
-    const fn after(self, sizes: u32) -> Generation {
+    const fn generation_after(self, sizes: u32) -> Generation {
         let rest = self.sizes() & !sizes;
         Generation { first: all_buckets(sizes), size: rest & rest.wrapping_neg() }
     }
@@ -126,7 +126,7 @@ impl FlowLayout {
     pub fn generations(self) -> impl Iterator<Item = Generation> {
         let mut sizes = 0;
         core::iter::from_fn(move || {
-            let generation = self.after(sizes);
+            let generation = self.generation_after(sizes);
             sizes |= generation.size;
             (generation.size != 0).then_some(generation)
         })
@@ -181,30 +181,30 @@ impl SharedLayout {
         flow_bits: u64,
         bucket: impl Fn(u32) -> Option<&'a Bucket>,
     ) -> Option<u32> {
-        let bits = |noise: u32| barrier_var(noise.into(), flow_bits);
+        let hidden_bits = |noise: u32| barrier_var(noise.into(), flow_bits);
         let older_sizes = shared()?.load().older_sizes();
         let (word, bit) = filter_bit(tag_of(flow_bits));
-        let mut searched = if shared()?.absent[word].load() & bit == 0 { 0 } else { older_sizes };
+        let mut searched_sizes = if shared()?.absent[word].load() & bit == 0 { 0 } else { older_sizes };
         for _ in 1..GENERATIONS {
-            let now = shared()?.load();
-            if searched == now.older_sizes() {
+            let layout = shared()?.load();
+            if searched_sizes == layout.older_sizes() {
                 break;
             }
-            let main = now.after(searched).main_bucket(bits(searched));
-            if has_tag(bucket(main)?, bits(main)) {
+            let main = layout.generation_after(searched_sizes).main_bucket(hidden_bits(searched_sizes));
+            if has_tag(bucket(main)?, hidden_bits(main)) {
                 return Some(main);
             }
-            let generation = shared()?.load().after(searched);
-            searched |= generation.size;
-            let spare = generation.spare_bucket(bits(generation.size));
-            if has_tag(bucket(spare)?, bits(spare)) {
+            let generation = shared()?.load().generation_after(searched_sizes);
+            searched_sizes |= generation.size;
+            let spare = generation.spare_bucket(hidden_bits(generation.size));
+            if has_tag(bucket(spare)?, hidden_bits(spare)) {
                 return Some(spare);
             }
         }
         // If the table has just grown, this is still the generation that was the newest one above.
-        let [main, spare] = shared()?.load().after(searched).buckets_of(bits(searched));
-        let is_spare = has_tag(bucket(spare)?, bits(spare)) || bucket(main)?.overflows();
-        Some(if is_spare { spare } else { main })
+        let [main, spare] = shared()?.load().generation_after(searched_sizes).buckets_of(hidden_bits(searched_sizes));
+        let uses_spare = has_tag(bucket(spare)?, hidden_bits(spare)) || bucket(main)?.overflows();
+        Some(if uses_spare { spare } else { main })
     }
 }
 

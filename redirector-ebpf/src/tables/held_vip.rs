@@ -9,7 +9,7 @@ use super::liveness::AGENT_TIMEOUT;
 pub const EVICTION_MARK: [u8; 6] = *b"\x02evict";
 
 /// How long the agent may be inactive if a new one starts, in ns. Loading the programs takes long on a busy host.
-const RESTART_TIMEOUT: u64 = 30_000_000_000;
+const RESTART_TIMEOUT_NS: u64 = 30_000_000_000;
 
 /// The index of the interface on which this node holds a VIP, and flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +32,6 @@ impl HeldVip {
     /// Whether an eviction succeeds when the agent has been inactive for this long.
     #[inline(always)]
     pub fn can_be_evicted(self, agent_age_ns: u64) -> bool {
-        agent_age_ns > if self.0 & Self::RESTARTING == 0 { AGENT_TIMEOUT } else { RESTART_TIMEOUT }
+        agent_age_ns > if self.0 & Self::RESTARTING == 0 { AGENT_TIMEOUT } else { RESTART_TIMEOUT_NS }
     }
 }

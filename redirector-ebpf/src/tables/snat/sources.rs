@@ -12,7 +12,7 @@ pub const SOURCES: usize = 4;
 #[inline(always)]
 pub(super) fn find<T>(elements: &[T; SOURCES], matches: impl Fn(&T) -> bool) -> Option<&T> {
     match elements {
-        [it, _, _, _] | [_, it, _, _] | [_, _, it, _] | [_, _, _, it] if matches(it) => Some(it),
+        [found, _, _, _] | [_, found, _, _] | [_, _, found, _] | [_, _, _, found] if matches(found) => Some(found),
         _ => None,
     }
 }
