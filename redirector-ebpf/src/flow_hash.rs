@@ -11,11 +11,18 @@
 use crate::packet::{Address, Tuple};
 use crate::verifier::computed_here;
 
-/// The secret words: one for each word of the addresses, one for each port, one for the protocol, and the initial value
-/// of all sums. They are the same on every node of a cluster, so that the nodes' tables agree.
+/// The secret words. They are the same on every node of a cluster, so that the nodes' tables agree.
 pub type HashKey = [u64; 12];
 
-/// Mixes a sum, so that each bit of the result depends on all of it. The constants are from SplitMix64 and MurmurHash3.
+// Indices in the key: the multiplier of each field, and the initial value of all sums. An address has four words.
+const SRC: usize = 0;
+const DST: usize = 4;
+const SPORT: usize = 8;
+const DPORT: usize = 9;
+const PROTOCOL: usize = 10;
+const SEED: usize = 11;
+
+/// Mixes a sum, so that each bit of the result depends on all of it. `first` and `second` are odd multipliers.
 #[inline(always)]
 pub fn mix(sum: u64, first: u64, second: u64) -> u64 {
     let x = (sum ^ sum >> 32).wrapping_mul(first);
@@ -35,11 +42,11 @@ pub struct FlowHash {
 }
 
 /// The parts of a flow by which a service chooses backends, as in [`Service::hash_by`](crate::tables::Service::hash_by).
-/// Numbers from 1 to 64 select the client's address; of an IPv6 address only so many bits.
+/// Numbers from 1 to 64 select the client's address; for IPv6, the number is the prefix length.
 pub mod hash_by {
     /// All of the flow.
     pub const FLOW: u8 = 0;
-    /// The client's address. Of IPv6, this many bits count, since a host may use many addresses of its /64.
+    /// The client's address. For IPv6 only its /64, since a host may use many addresses of it.
     pub const CLIENT: u8 = 64;
     /// Address and port of the client.
     pub const CLIENT_PORT: u8 = 128;
@@ -63,13 +70,16 @@ impl DestinationHash {
 
     #[inline(always)]
     fn new(key: &HashKey, dst: &Address, v6: bool, dport: u16, protocol: u8) -> Self {
-        let address = key[11].wrapping_add(address_sum(key, dst, 4, v6));
-        let service =
-            address.wrapping_add(term(key, u32::from(dport), 9)).wrapping_add(term(key, u32::from(protocol), 10));
+        let address = key[SEED].wrapping_add(address_sum(key, dst, DST, v6));
+        let service = address.wrapping_add(term(key, u32::from(dport), DPORT)).wrapping_add(term(
+            key,
+            u32::from(protocol),
+            PROTOCOL,
+        ));
         Self { address, service }
     }
 
-    /// The service's upper bits, which are mixed best, as an index into `size` elements; a power of two.
+    /// Returns an index below `size`, which is a power of two. It uses the upper bits, since they are mixed best.
     #[inline(always)]
     pub fn service_index(self, size: usize) -> u32 {
         (self.service >> (64 - size.trailing_zeros())) as u32
@@ -96,6 +106,7 @@ fn prefix(address: &Address, length: u8) -> Address {
     Address { words: [((kept >> 32) as u32).to_be(), (kept as u32).to_be(), 0, 0] }
 }
 
+/// Returns the sum of an address's terms. Its multipliers start at index `first` of the key.
 #[inline(always)]
 fn address_sum(key: &HashKey, address: &Address, first: usize, v6: bool) -> u64 {
     let rest =
@@ -127,10 +138,10 @@ impl FlowHash {
     /// Hashes the flow from this source to this destination.
     #[inline(always)]
     pub fn from(key: &HashKey, destination: DestinationHash, src: &Address, sport: u16, v6: bool) -> Self {
-        Self::of_sum(destination.service.wrapping_add(address_sum(key, src, 0, v6)).wrapping_add(term(
+        Self::of_sum(destination.service.wrapping_add(address_sum(key, src, SRC, v6)).wrapping_add(term(
             key,
             u32::from(sport),
-            8,
+            SPORT,
         )))
     }
 
@@ -138,14 +149,14 @@ impl FlowHash {
     #[inline(always)]
     pub fn of_parts(key: &HashKey, tuple: &Tuple, v6: bool, by: u8) -> Self {
         let parts = match by {
-            hash_by::SERVICE_PORT => term(key, u32::from(tuple.dport), 9),
+            hash_by::SERVICE_PORT => term(key, u32::from(tuple.dport), DPORT),
             hash_by::CLIENT_PORT => {
-                address_sum(key, &tuple.src, 0, v6).wrapping_add(term(key, u32::from(tuple.sport), 8))
+                address_sum(key, &tuple.src, SRC, v6).wrapping_add(term(key, u32::from(tuple.sport), SPORT))
             }
-            _ if !v6 => address_sum(key, &tuple.src, 0, false),
-            length => address_sum(key, &prefix(&tuple.src, length), 0, true),
+            _ if !v6 => address_sum(key, &tuple.src, SRC, false),
+            length => address_sum(key, &prefix(&tuple.src, length), SRC, true),
         };
-        Self::of_sum(key[11].wrapping_add(parts))
+        Self::of_sum(key[SEED].wrapping_add(parts))
     }
 
     /// The same hash, with the slot that all flows of this tuple's client share.
