@@ -94,7 +94,8 @@ impl Generation {
 
 /// The generations of a flow table, in one word; 0: the table does not exist.
 ///
-/// The lower half is the size of the newest one. The upper half has one bit for the size of each older one.
+/// Their sizes are ascending powers of two. So a sum of sizes is also a set of generations, with one bit for each. The
+/// lower half of the word is the size of the newest generation, and the upper half is the set of the older ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowLayout(pub u64);
 
@@ -113,6 +114,7 @@ impl FlowLayout {
     #[inline(always)]
     const fn generation_after(self, sizes: u32) -> Generation {
         let rest = self.sizes() & !sizes;
+        // The lowest set bit is the smallest size, and so the oldest generation.
         Generation { first: all_buckets(sizes), size: rest & rest.wrapping_neg() }
     }
 
@@ -171,29 +173,40 @@ impl SharedLayout {
         FlowLayout(self.word.load())
     }
 
-    /// Returns the bucket of a flow whose tag is not in its newest main bucket: one that has the tag, or else the one for a
-    /// new entry. `None` if a bucket is missing.
+    /// Returns the bucket of a flow whose tag is not in its newest main bucket. `None` if a bucket is missing.
     ///
-    /// The stack has no room to keep values. So each step looks the layout up again, and hides the bits from the compiler.
+    /// It is the first of these:
+    /// 1. A bucket of an older generation that has the tag.
+    /// 2. The newest spare bucket, if it has the tag or the newest main bucket [overflows](Bucket::overflows).
+    /// 3. The newest main bucket, for a new entry.
+    ///
+    /// The BPF stack has no room for intermediate values. So each step calls `shared` again instead of keeping the layout.
     #[inline(always)]
     pub fn search<'a>(
         shared: impl Fn() -> Option<&'a Self>,
         flow_bits: u64,
         bucket: impl Fn(u32) -> Option<&'a Bucket>,
     ) -> Option<u32> {
+        // Returns `flow_bits`, whatever the noise. The compiler cannot know that, so it keeps no tag on the stack.
         let hidden_bits = |noise: u32| barrier_var(noise.into(), flow_bits);
+
+        // If the filter rules the tag out, all older generations count as searched.
         let older_sizes = shared()?.load().older_sizes();
         let (word, bit) = filter_bit(tag_of(flow_bits));
         let mut searched_sizes = if shared()?.absent[word].load() & bit == 0 { 0 } else { older_sizes };
+
+        // Searches the older generations, the oldest first.
         for _ in 1..GENERATIONS {
             let layout = shared()?.load();
             if searched_sizes == layout.older_sizes() {
                 break;
             }
+
             let main = layout.generation_after(searched_sizes).main_bucket(hidden_bits(searched_sizes));
             if has_tag(bucket(main)?, hidden_bits(main)) {
                 return Some(main);
             }
+
             let generation = shared()?.load().generation_after(searched_sizes);
             searched_sizes |= generation.size;
             let spare = generation.spare_bucket(hidden_bits(generation.size));
@@ -201,7 +214,8 @@ impl SharedLayout {
                 return Some(spare);
             }
         }
-        // If the table has just grown, this is still the generation that was the newest one above.
+
+        // This is the newest generation that the loop has seen, even if the table has grown since.
         let [main, spare] = shared()?.load().generation_after(searched_sizes).buckets_of(hidden_bits(searched_sizes));
         let uses_spare = has_tag(bucket(spare)?, hidden_bits(spare)) || bucket(main)?.overflows();
         Some(if uses_spare { spare } else { main })
