@@ -46,8 +46,8 @@ pub const RANKS: usize = 4;
 /// Maximum number of paths to one backend.
 pub const PATHS: usize = 3;
 
-/// Maximum backend id. Ids start at 1, and flow entries and Maglev entries store them in 16 bits. 0 means none, and a
-/// Maglev entry uses the greatest number for itself.
+/// Maximum backend id. Ids start at 1, and flow entries and Maglev entries store them in 16 bits. 0 means none, and
+/// [`u16::MAX`] marks a migrating Maglev entry.
 pub const BACKENDS_MAX: u32 = u16::MAX as u32 - 1;
 
 /// Maximum number of allowed client prefixes of all services.

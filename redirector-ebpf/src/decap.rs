@@ -66,12 +66,14 @@ enum Found {
     Heartbeat { v6: bool },
 }
 
+/// Reads the outer headers, and removes the tunnel if the packet is for this program.
 #[inline(always)]
 fn unwrap<F: Frame, S: DecapTables>(frame: &mut F, tables: &S, config: &DecapParams) -> StageResult<Found> {
     let ethernet: Ethernet = frame.read(0).ok_or(Reason::NotIp)?;
     if ethernet.dst.word() != config.mac {
         return Err(Reason::OtherHost);
     }
+
     if ethernet.ethertype == ethertype::IPV4.to_be() {
         let ip: Ipv4 = frame.read(14).ok_or(Reason::NotVip)?;
         let header = usize::from(ip.version_ihl & 0xf) * 4;
@@ -113,6 +115,7 @@ impl Outer {
     }
 }
 
+/// Continues [`unwrap`] behind the outer IP header, where protocol `next` starts at offset `at`.
 #[inline(always)]
 fn payload<F: Frame, S: DecapTables>(
     frame: &mut F,
@@ -138,6 +141,7 @@ fn payload<F: Frame, S: DecapTables>(
         }
         _ => return Err(Reason::NotVip),
     };
+
     let v6 = inner_protocol == protocol::IPV6;
     let (destination, udp) = read_inner(frame, inner, inner_protocol).ok_or(Reason::OtherTunnel)?;
     let found = if tables.is_vip(&destination, v6) {
@@ -150,6 +154,7 @@ fn payload<F: Frame, S: DecapTables>(
     } else {
         return Err(Reason::OtherTunnel);
     };
+
     unwrap_to(frame, inner, v6).ok_or(Reason::ResizeFailed)?;
     Ok(found)
 }
@@ -202,12 +207,14 @@ fn send_reply<F: Frame>(frame: &mut F, config: &DecapParams, now: u64, heartbeat
         (34, u16::from_be(ip.total_len))
     };
     let packet = Packet { v6, l3: 14, l4, l3_len, ..Packet::default() };
+
     if !heartbeat::has_valid_length(frame, &packet) || !heartbeat::read(frame, usize::from(l4) + 8, heartbeat) {
         return Reason::HeartbeatMalformed;
     }
     if let Err(reason) = heartbeat.check_path(&config.key, config.key_id, config.cluster, HeartbeatKind::PathRequest) {
         return reason;
     }
+
     heartbeat.make_path_reply(config.boot_id, now);
     heartbeat.seal_with(&config.key);
     match heartbeat::write_reply(frame, &packet, config.mac, heartbeat) {

@@ -128,6 +128,7 @@ pub fn unwrap<F: Frame, T: Tables>(
     if start & 0xff_ffff != MAGIC | VERSION << 16 || start >> 48 != 0 || (middle >> 32) as u32 != node.cluster {
         return Err(Reason::ForwardMalformed);
     }
+
     let known = match tables.peer(sender) {
         // Neighbour numbers start at 1: 0 means that the node is not a member.
         Some(path) => path.neighbour != 0 && path.remote.same(&packet.tuple.src) && sender != node.id && sender != 0,
@@ -136,6 +137,7 @@ pub fn unwrap<F: Frame, T: Tables>(
     if !known {
         return Err(Reason::ForwardUnknownNode);
     }
+
     let inner = at + core::mem::size_of::<ForwardHeader>();
     // Only the version is needed, which IPv4 and IPv6 have in the same place.
     let first: Ipv4 = frame.read(inner).ok_or(Reason::ForwardMalformed)?;

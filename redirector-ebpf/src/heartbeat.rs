@@ -6,7 +6,7 @@
 //! |---|---|
 //! | 0..2 | magic `RB` |
 //! | 2 | version, 1 |
-//! | 3 | kind: 1 request, 2 reply; 3 and 4 the same between a node and the far end of a path, see below |
+//! | 3 | kind: 1 request, 2 reply; 3 and 4 the same between a node and the far end of a path, see below; 5 and 6 link echo |
 //! | 4 | id of the sender |
 //! | 5 | id of the receiver |
 //! | 6 | id of the key, 1 to 255 |
@@ -97,6 +97,7 @@ impl Heartbeat {
         if self.cluster() != cluster || self.target() != me {
             return Err(Reason::HeartbeatUnknownSender);
         }
+
         let id = (self.words[0] >> 48) as u8;
         let key = if id != 0 && id == config.key_ids[0] {
             &config.keys[0]
@@ -108,7 +109,9 @@ impl Heartbeat {
         if self.words[TAG] != self.tag(key) {
             return Err(Reason::HeartbeatBadAuth);
         }
+
         let node_status = self.node_status();
+        // A request must have a number (word 3), and no requester's boot id (word 5).
         let is_valid = self.source() != 0
             && self.source() != me
             && self.source() != 255
@@ -212,7 +215,7 @@ impl Heartbeat {
         self.words[2]
     }
 
-    /// Number of the request. For a reply, see the table above.
+    /// Number of the request. In a peer's reply: number of that peer's own last request.
     #[inline(always)]
     pub fn sequence(&self) -> u64 {
         self.words[3]
@@ -263,7 +266,7 @@ impl Heartbeat {
         [self.words[11], self.words[12], self.words[13], self.words[14]]
     }
 
-    /// Writes kind, sender and receiver.
+    /// Writes bytes 0..24, which name kind, sender and receiver. It clears the state, so call it before [`Self::set_status`].
     #[inline(always)]
     pub fn set_head(&mut self, config: &HeartbeatConfig, cluster: u32, kind: HeartbeatKind, source: u8, target: u8) {
         self.words[0] = MAGIC as u64

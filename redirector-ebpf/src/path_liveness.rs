@@ -35,6 +35,7 @@ pub fn is_timed_out(tx: &PathMonitorTx, rx: &PathMonitorRx, now: u64) -> bool {
     if answered == 0 || multiplier == 0 || sequence < answered || sequence - answered < multiplier {
         return false;
     }
+
     // Without the fence, this CPU could see a new request's number with an old request's time, and time it out.
     tx.sequence.fence();
     let first = tx.time(answered + 1);
@@ -53,6 +54,7 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
     if path == 0 {
         return Some(());
     }
+
     let latch = tables.path_latch(path)?;
     let alive_word = tables.path_alive_word(path)?;
     let mut is_alive = alive_epoch != 0 && latch.alive_epoch.load() != u64::from(alive_epoch);
@@ -67,10 +69,12 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
             is_alive = false;
         }
     }
+
     let before = alive_word.load();
     if !is_alive && before == alive::ON {
         latch.at.store(now);
     }
+
     let next = match before {
         _ if is_alive => alive::ON,
         _ if has_no_carrier => alive::UNPLUGGED,

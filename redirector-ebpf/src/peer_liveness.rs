@@ -37,7 +37,7 @@ pub const ROUND: u64 = 1_000_000;
 /// The longest time between two rounds otherwise: see [`HeartbeatConfig::idle_round_ms`].
 pub const IDLE_ROUND: u64 = 10_000_000;
 
-/// A round is late if it starts this long after the last one and its pause, nanoseconds.
+/// A round is late if the time since the last one, without the planned pause, exceeds this many nanoseconds.
 pub const LATE: u64 = 4 * ROUND;
 
 /// A service manager restarts an agent within this time, nanoseconds.
@@ -93,6 +93,7 @@ pub fn is_timed_out(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64
     if sequence < answered || sequence - answered < multiplier || multiplier == 0 {
         return false;
     }
+
     // Without the fence, this CPU could see a new request's number with an old request's time, and time it out.
     tx.sequence.fence();
     let first = tx.time(answered + 1);
@@ -111,11 +112,13 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
     let last = timer.last.load();
     let gap = now.saturating_sub(last + timer.pause.load());
     timer.pause.store((u64::from(config.idle_round_ms) * 1_000_000).saturating_sub(ROUND));
+
     timer.last_reports.store(timer.reports.load());
     timer.reports.store(0);
     timer.last.store(now);
     timer.tick(now);
     timer.rounds.store(timer.rounds.load() + 1);
+
     timer.alive.store(0);
     timer.unreachable.store(0);
     timer.is_headless_requested.store(0);
@@ -127,6 +130,7 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
         timer.next_alive[word].store(0);
         word += 1;
     }
+
     if last != 0 && gap > timer.gap_max.load() {
         timer.gap_max.store(gap);
     }
@@ -136,17 +140,19 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
         let until = now + (2 * gap).min(config.interval);
         timer.hold_until.store(until.max(timer.hold_until.load()));
     }
+
     let is_agent_stalled = is_overdue(config, &status.sender, now);
     timer.is_agent_stalled.store(u64::from(is_agent_stalled));
     if is_agent_stalled {
         timer.frozen.store(timer.frozen.load() + 1);
     }
+
     let can_suspect = !is_agent_stalled && now >= timer.hold_until.load();
     timer.can_suspect.store(u64::from(can_suspect));
     Some(can_suspect)
 }
 
-/// Checks a peer.
+/// Adds the state of a peer's links to this round, and chooses the peer's outgoing interface. Skips a suspect peer.
 #[inline(always)]
 pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     let timer = tables.timer_state()?;
@@ -155,14 +161,17 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     if node == 0 || alive_epoch == 0 || tables.peer_latch(node)?.alive_epoch.load() == u64::from(alive_epoch) {
         return Some(());
     }
+
     // With its new epoch and its old incarnation, a peer that has just returned would be suspected again.
     tracked.word.fence();
     check_links(tables, tracked, node, ports)?;
+
     let links = timer.links.load();
     let replying = links & INTERFACE_BITS;
     let has_carrier = links >> CARRIER_SHIFT & INTERFACE_BITS != 0;
     let has_restarted = links & RESTARTED != 0;
     let is_unreachable = replying == 0;
+
     if has_carrier {
         timer.alive.store(timer.alive.load() + 1);
         if is_unreachable {
@@ -175,6 +184,7 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     if is_unreachable || has_restarted {
         set(&timer.newly_unreachable, node);
     }
+
     let current = tables.egress_interface(node)?;
     let egress = if replying >> preferred_interface & 1 == 1 {
         u64::from(preferred_interface)
@@ -215,12 +225,14 @@ pub fn update_headless<W: PeerLivenessTables>(tables: &W) -> Option<()> {
     let config = tables.heartbeat_config()?;
     let timer = tables.timer_state()?;
     let status = tables.local_status()?;
+
     let noticed_ns = u64::from(HEADLESS_AGENT_AGE_MS) * 1_000_000 + 2 * u64::from(config.multiplier) * config.interval;
     let is_agent_away = timer.now.load().saturating_sub(status.agent.load()) > noticed_ns;
     let is_agent_missing = timer.is_agent_missing.load() != 0;
     let may_be_headless = timer.is_headless.load() != 0 || is_agent_away;
     let is_headless = may_be_headless && timer.is_headless_requested.load() != 0 && !is_agent_missing;
     timer.is_headless.store(u64::from(is_headless));
+
     if is_headless || timer.was_headless() && (is_agent_away || is_agent_missing) {
         timer.headless_flows_until.store(timer.now.load() + AFTER_HEADLESS);
     }
@@ -243,6 +255,7 @@ fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell,
     if is_overdue(config, &rx.at, timer.now.load()) || rx.incarnation.load() != tracked.incarnation.load() {
         return None;
     }
+
     set(&timer.alive_for_peers, node);
     let mut word = 0;
     while word < 4 {
@@ -259,7 +272,7 @@ fn is_suspect_for_peers(timer: &TimerState, node: u8) -> bool {
     a.load() | b.load() | c.load() | d.load() != 0 && !is_set(&timer.alive_for_peers, node)
 }
 
-/// Bits of [`TimerState::links`]. From bit 0 on: interfaces on which the peer replies. From this bit on: interfaces
+/// [`TimerState::links`] has two masks of interfaces: at bit 0 those on which the peer replies, and at this bit those
 /// with a carrier.
 const CARRIER_SHIFT: u32 = 16;
 const INTERFACE_BITS: u64 = (1 << INTERFACES_MAX) - 1;
@@ -278,6 +291,7 @@ fn check_links<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, nod
     let config = tables.heartbeat_config()?;
     let timer = tables.timer_state()?;
     timer.links.store(0);
+
     let mut interface = 0;
     while interface < INTERFACES_MAX as u8 {
         if ports >> interface & 1 == 1 {
@@ -309,6 +323,7 @@ pub fn decide_round<W: PeerLivenessTables>(tables: &W, can_suspect: bool) -> Opt
     let now = timer.now.load();
     let timeout = u64::from(config.multiplier) * config.interval;
     let most_unreachable = alive >= 2 && unreachable * 2 > alive;
+
     let mut may_suspect = can_suspect;
     if !most_unreachable {
         timer.most_unreachable_since.store(0);
@@ -337,6 +352,7 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
     if latch.alive_epoch.load() == u64::from(alive_epoch) {
         return Some(());
     }
+
     let is_timed_out = timer.verdict.load() != 0 && is_set(&timer.newly_unreachable, node);
     // After a late round, heartbeats may still wait in the receive queue.
     if is_timed_out || timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node) {
@@ -346,10 +362,12 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
         latch.alive_epoch.store(u64::from(alive_epoch));
         return Some(());
     }
+
     if is_unheard_without_agent(tables, node)? {
         timer.is_agent_missing.store(1);
         return Some(());
     }
+
     set(&timer.next_alive, node);
     add_report(timer, node.into());
     skip_pause_if_overdue(tables, node)?;
@@ -384,6 +402,7 @@ pub fn collect_reports<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<
     Some(())
 }
 
+/// Mixes a word into the hash by which the timer notices a change.
 #[inline(always)]
 fn add_report(timer: &TimerState, word: u64) {
     timer.reports.store(timer.reports.load().rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word);
@@ -399,6 +418,7 @@ fn is_unheard_without_agent<W: PeerLivenessTables>(tables: &W, node: u8) -> Opti
     if timer.is_agent_stalled.load() == 0 || is_set(&timer.alive_for_peers, node) {
         return Some(false);
     }
+
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     let timeout_began = timer.now.load().saturating_sub(AGENT_RESTART_NS);
     // Agents that stop together were stopped by an operator, or this whole host has been paused.

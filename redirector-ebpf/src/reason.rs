@@ -121,6 +121,8 @@ reasons! {
     LinkEchoReplied "link-echo-replied" Transmit "Sent a peer's link echo back.";
     Drill "drill" Drop "This node is unreachable for a drill.";
     Decapsulated "decapsulated" Pass "A tunnel packet, decapsulated for this host.";
+
+    // Notes: `is_note` counts every reason from here on as one.
     FlowInsertLimit "flow-insert-limit" Pass "A flow was served but not inserted, because of the insert limit.";
     FlowBucketFull "flow-bucket-full" Pass "A flow was served but not inserted: both its buckets are full.";
     FlowEvicted "flow-evicted" Pass "A new flow replaced an unassured or expired one, or one of a service that fills the table.";
@@ -138,7 +140,7 @@ reasons! {
 }
 
 impl Reason {
-    /// Whether it counts an event besides the packet's verdict.
+    /// Whether it is a note: an event that is counted in addition to the packet's verdict.
     pub fn is_note(self) -> bool {
         self as u32 >= Self::FlowInsertLimit as u32
     }

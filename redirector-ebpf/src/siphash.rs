@@ -23,6 +23,7 @@ pub fn tag<const N: usize>(key: &[u64; 2], words: &[u64; N]) -> u64 {
         key[0] ^ 0x6c79_6765_6e65_7261,
         key[1] ^ 0x7465_6462_7974_6573,
     ];
+
     let mut i = 0;
     while i < N {
         v[3] ^= words[i];
@@ -31,11 +32,13 @@ pub fn tag<const N: usize>(key: &[u64; 2], words: &[u64; N]) -> u64 {
         v[0] ^= words[i];
         i += 1;
     }
+
     let last = ((N as u64 * 8) & 0xff) << 56;
     v[3] ^= last;
     round(&mut v);
     round(&mut v);
     v[0] ^= last;
+
     v[2] ^= 0xff;
     round(&mut v);
     round(&mut v);

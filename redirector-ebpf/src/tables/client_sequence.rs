@@ -1,7 +1,7 @@
 //! The sequence numbers of clients whose backend drains or has failed. Flow entries have no room for them.
 //!
-//! They tell a connection's real end from a forged one, and let the agent reset a fenced backend exactly. Connections may
-//! share a cell. The last one wins, and the others only lack these two benefits.
+//! They distinguish a connection's real end from a forged one, and let the agent reset a fenced backend exactly. Connections
+//! may share a cell. The last one wins, and the others only lack these two benefits.
 
 use crate::atomic::SharedU64;
 use crate::flow_hash::FlowHash;
@@ -28,6 +28,7 @@ pub struct ClientSequence {
 pub struct SequenceCell {
     /// Tag (32 bits), time (31), end (1).
     head: SharedU64,
+    /// `last_data` in the upper half, `next` in the lower half.
     numbers: SharedU64,
 }
 

@@ -105,7 +105,7 @@ pub struct Eviction {
 #[derive(Default)]
 struct Way {
     service: u16,
-    /// From 0, which is in use, to [`EXPIRED`].
+    /// Its [`priority`].
     priority: u16,
     /// Its idle time, and in the lowest bits its way.
     order: u32,
@@ -162,6 +162,7 @@ impl Eviction {
         Some(barrier_ref(this))
     }
 
+    /// Copies what the ranking needs from the entry in this way, and counts it if it is of the new flow's service.
     #[inline(always)]
     fn read(&mut self, table: &impl FlowTable, way: usize) -> Option<&mut Self> {
         self.ways[way].service = table.records(self.index)?(way)?.service;
@@ -177,6 +178,7 @@ impl Eviction {
         Some(this)
     }
 
+    /// Makes the entry in this way the candidate in `of_largest` and `evictable`, if it ranks higher.
     #[inline(always)]
     fn rank(&mut self, way: usize) -> Option<&mut Self> {
         let Way { service, priority, .. } = self.ways[way];
@@ -221,6 +223,7 @@ impl Eviction {
         Some(this)
     }
 
+    /// Counts the entries of the new flow's service and of the largest one in one bucket of the sample.
     #[inline(always)]
     fn sample(&mut self, table: &impl FlowTable, offset: u32) -> Option<&mut Self> {
         let index = self.index / SAMPLE_BUCKETS * SAMPLE_BUCKETS + offset;
@@ -237,6 +240,7 @@ impl Eviction {
     }
 }
 
+/// Returns how readily an entry is evicted: from 0, which is in use, to [`EXPIRED`].
 #[inline(always)]
 fn priority(entry: FlowEntry, timeouts: &[u32; 8], now: Timestamp) -> u64 {
     if entry.expired_by_fine_stamp(timeouts, now) {

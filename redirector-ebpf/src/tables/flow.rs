@@ -20,9 +20,6 @@ pub const WAYS: usize = 8;
 /// A real client sends its request within this time after its handshake, in seconds.
 pub const REQUEST_DELAY_S: u64 = 3;
 
-// `FlowEntry::needs_minimum_age` recognises both states by these two bits.
-const _: () = assert!(FlowState::Midstream as u8 & 0b11 == 0b11 && FlowState::Closing as u8 & 0b11 == 0b11);
-
 /// Maximum tag: 29 bits.
 pub const TAG_MAX: u32 = 0x1fff_ffff;
 
@@ -57,6 +54,7 @@ impl Bucket {
         let mut borrows = 0;
         let mut way = 0;
         while way < WAYS {
+            // Only 0 minus 1 sets the highest bit, and the difference is 0 only for an equal tag.
             borrows |= ((self.word(way).load() ^ u64::from(tag)) & u64::from(TAG_MAX)).wrapping_sub(1);
             way += 1;
         }
@@ -126,6 +124,9 @@ pub enum FlowState {
     Midstream = 7,
 }
 
+// `FlowEntry::needs_minimum_age` recognises both states by these two bits.
+const _: () = assert!(FlowState::Midstream as u8 & 0b11 == 0b11 && FlowState::Closing as u8 & 0b11 == 0b11);
+
 impl FlowState {
     /// TCP, between the end of the handshake and the next packet. An entry has only three bits for its state, so this
     /// one shares its number with [`Self::Midstream`]. The assured bit distinguishes them.
@@ -163,8 +164,7 @@ pub const MIDSTREAM_MIN_AGE_MS: u64 = 4096;
 /// Maximum lead of a stamp over the current time, in the stamp's unit. Another CPU may have read the clock later.
 const MAX_STAMP_LEAD: u64 = 64;
 
-/// Seconds from one time to `now_s`, modulo [`COARSE_RANGE_S`]. Returns 0 if that time is at most [`MAX_STAMP_LEAD`]
-/// later.
+/// Seconds from `time_s` to `now_s`, modulo [`COARSE_RANGE_S`]; 0 if `time_s` is up to [`MAX_STAMP_LEAD`] ahead.
 pub const fn seconds_between(time_s: u64, now_s: u64) -> u64 {
     let passed = now_s.wrapping_sub(time_s) % COARSE_RANGE_S;
     if passed >= COARSE_RANGE_S - MAX_STAMP_LEAD { 0 } else { passed }
@@ -262,7 +262,7 @@ impl FlowEntry {
     #[inline(always)]
     pub fn can_assure(self, now: impl Into<Timestamp>) -> bool {
         let least = 1 + u64::from(self.needs_minimum_age()) * (MIDSTREAM_MIN_AGE_MS - 1);
-        // One comparison for both limits, as in `expired`: another CPU's stamp may be slightly ahead.
+        // One comparison for both limits, as in `expired_by_fine_stamp`: another CPU's stamp may be slightly ahead.
         self.idle_wrapping(now).wrapping_sub(least) <= STAMP_MASK - MAX_STAMP_LEAD - least
     }
 
@@ -270,6 +270,7 @@ impl FlowEntry {
     /// two states differ in one bit, so one comparison is enough.
     #[inline(always)]
     pub const fn needs_minimum_age(self) -> bool {
+        // The two low bits of the state are set, and the assured bit below them is clear.
         self.0 >> Self::ASSURED & 0b111 == 0b110
     }
 
@@ -401,6 +402,7 @@ impl FlowEntry {
     /// half-closed and need its entry, so a SYN flood must not evict it.
     #[inline(always)]
     pub const fn expired_priority(self) -> u64 {
+        // Two bits for each state, as in `eviction_priority`.
         const BY_STATE: u64 = 0xffff ^ 2 << (2 * FlowState::Closing as u8);
         BY_STATE >> (2 * self.state_bits()) & 3
     }

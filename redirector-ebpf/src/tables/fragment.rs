@@ -102,6 +102,7 @@ impl FragmentSet {
             let stamp = cell.stamp.load();
             owned = barrier_var(stamp, owned + u64::from(stamp != 0 && stamp as u16 == owner));
         }
+
         // Age and number of the best candidate are one word, so that the verifier sees one state in each round.
         let mut oldest = u64::MAX;
         for (number, cell) in self.cells.iter().enumerate() {
@@ -111,6 +112,7 @@ impl FragmentSet {
             }
             oldest = barrier_var(stamp, oldest);
         }
+
         let cell = &self.cells[oldest as usize % CELLS];
         cell.stamp.store((self.clock.increment() + 1) << u16::BITS | u64::from(owner));
         cell

@@ -49,7 +49,7 @@ pub struct HeartbeatConfig {
     pub multiplier: u32,
     /// Ids of the keys; 0: no key.
     pub key_ids: [u8; 2],
-    /// Milliseconds between two rounds of the timer while no response is overdue; 0: the same as otherwise.
+    /// Milliseconds between two rounds of the timer while no response is overdue; 0: one millisecond.
     pub idle_round_ms: u16,
     /// Number of tracked peers, which are the first elements in the list of [`TrackedPeerCell`].
     pub peers: u32,

@@ -1,8 +1,8 @@
 //! What schedulers know about backends: open connections, handshakes, and whose turn it is.
 //!
-//! Beside each flow entry is the backend for which it is counted. Whoever finds that the two differ corrects the counts
-//! by [`recount`]: XDP after a packet, the agent after a replica and in each scan. So a change that XDP does not count,
-//! such as an eviction, is never lost or counted twice.
+//! Beside each flow entry is the backend for which it is counted. If the two differ, [`recount`] corrects the counts.
+//! XDP calls it after a packet, the agent after a replica and in each scan. So a change that XDP does not count, such as
+//! an eviction, is never lost or counted twice.
 
 use super::flow::{FlowEntry, Timestamp};
 use crate::atomic::SharedU64;
@@ -163,6 +163,7 @@ pub fn recount<'a>(entry: &SharedU64, counted: &SharedU64, index: u32, load: imp
     if old == new || !counted.compare_exchange(word, word ^ u64::from(old ^ new) << shift) {
         return;
     }
+
     if old != 0
         && let Some(load) = load(old)
     {

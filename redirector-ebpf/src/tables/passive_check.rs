@@ -11,7 +11,7 @@ use crate::packet::Tuple;
 /// Number of cells; a power of two.
 pub const SAMPLE_CELLS: usize = 1 << 15;
 
-/// Clients form so many groups, by their IPv4 address or their /64. A client can only hide the flows of its own group.
+/// Clients form this many groups, by their IPv4 address or their /64. A client can only hide the flows of its own group.
 const CLIENT_GROUPS: u64 = 4;
 
 /// Cells for one group at one port of a backend.

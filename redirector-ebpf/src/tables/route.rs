@@ -89,7 +89,7 @@ impl RouteRange {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouteRanges {
-    /// They are valid until this monotonic time. Without an agent, nobody would notice a new route.
+    /// They are valid until this monotonic time. They must expire, since only the agent notices a new route.
     pub until_ns: u64,
     /// The widest first.
     pub ranges: [RouteRange; 16],

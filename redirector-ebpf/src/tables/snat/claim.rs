@@ -366,6 +366,7 @@ impl ClaimState {
     pub fn is_reserved(self, status: &LocalStatus, now_s: u64) -> bool {
         let is_reserved_by = |position: usize| {
             let since_s = status.peers_synced_s[position].load().saturating_sub(REPLICA_SKEW_S);
+            // If the deadline is before `since_s`, the difference wraps and exceeds the limit below.
             let ahead_s = (self.0 >> Self::DEADLINE).wrapping_sub(since_s) & Self::TIME_MASK;
             self.has_replica(position) && ahead_s <= now_s.saturating_sub(since_s) + HOLD_MAX_S
         };

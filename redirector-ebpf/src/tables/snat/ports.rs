@@ -185,6 +185,7 @@ impl PortShare {
     /// Returns the ports that its service uses together with all others.
     #[inline(always)]
     pub const fn of_all_services(self) -> Self {
+        // A share in the second half of a block gives the first half. The default gives the whole block.
         Self { before: 0, behind: self.before & (BLOCK as u16 / 2) }
     }
 
@@ -194,7 +195,7 @@ impl PortShare {
         BLOCK.wrapping_sub(self.before as u32 + self.behind as u32)
     }
 
-    /// Maps any `position` to one of its ports in so many blocks, in a circle. Returns the distance from the first block.
+    /// Maps any `position` to one of its ports in `blocks` blocks, wrapping around. Returns the distance from the first block.
     #[inline(always)]
     pub fn offset(self, position: u32, blocks: u32) -> u32 {
         let block = position.checked_div(self.count()).and_then(|block| block.checked_rem(blocks)).unwrap_or(0);
@@ -250,13 +251,16 @@ impl Places {
     #[inline(always)]
     pub const fn of(&self, port: u16) -> u32 {
         let port = port as u32;
+        // Only the block is scattered. The offset within it stays, since `PortShare` relies on it.
         let scattered = self.offset.wrapping_add(port.wrapping_mul(self.stride)) / BLOCK * BLOCK + port % BLOCK;
+
         if port < BOOT_FIRST - MAIN_RESERVE {
             return self.region + scattered % COMMON_PLACES;
         }
         if port < BOOT_FIRST {
             return self.region + COMMON_PLACES + scattered % RESERVE_PLACES;
         }
+
         let first = self.region + MAIN_PLACES + (port - BOOT_FIRST) / BOOT_PORTS * BOOT_PLACES;
         if port % BOOT_PORTS < BOOT_PORTS - BOOT_RESERVE {
             first + scattered % BOOT_COMMON_PLACES
