@@ -14,44 +14,42 @@ use super::{case, only, ranks};
 #[test]
 fn echo_request_is_handled_as_configured() {
     let input = echo("192.0.2.7", "198.51.100.1", 77).options(8).tags(&[3]).ttl(1);
-    case("replied", &input).leaves(Reason::IcmpEchoReplySent, 0, &[], |out| {
-        assert_eq!((out.to, out.from, &out.tags[..]), (ROUTER, mac(1, 0), &[3][..]));
-        assert_eq!((out.outer().src, out.outer().dst, out.outer().ttl), (input.dst, input.src, 64));
-        let Body::Icmp4(icmp, payload) = &out.outer().body else { panic!() };
-        let Icmpv4Type::EchoReply(header) = &icmp.icmp_type else { panic!() };
-        assert_eq!((header.id, header.seq, payload), (77, 1, &input.payload));
-    });
+    let out = case("replied", &input).leaves(Reason::IcmpEchoReplySent, 0);
+    assert_eq!((out.to, out.from, &out.tags[..]), (ROUTER, mac(1, 0), &[3][..]));
+    assert_eq!((out.outer().src, out.outer().dst, out.outer().ttl), (input.dst, input.src, 64));
+    let Body::Icmp4(icmp, payload) = &out.outer().body else { panic!() };
+    let Icmpv4Type::EchoReply(header) = &icmp.icmp_type else { panic!() };
+    assert_eq!((header.id, header.seq, payload), (77, 1, &input.payload));
+
     // The standard cluster has an ICMP service on this IPv6 address. Remove it.
     let bare = |tables: &mut MemoryTables| tables.desired.services.retain(|key, _| key.protocol != 1);
     let input6 = echo("2001:db8:7::7", "2001:db8:100::1", 77);
-    case("replied, IPv6", &input6).with(bare).leaves(Reason::IcmpEchoReplySent, 0, &[], |out| {
-        let Body::Icmp6(icmp, _) = &out.outer().body else { panic!() };
-        assert!(matches!(icmp.icmp_type, Icmpv6Type::EchoReply(_)));
-        assert_eq!((out.outer().src, out.outer().dst, out.outer().ttl), (input6.dst, input6.src, 64));
-    });
-    case("dropped", &echo("192.0.2.7", "198.51.100.2", 7)).ends(Reason::IcmpEchoDrop, &[]);
-    case("passed", &echo("192.0.2.7", "198.51.100.4", 7)).ends(Reason::IcmpEchoPass, &[]);
+    let out = case("replied, IPv6", &input6).with(bare).leaves(Reason::IcmpEchoReplySent, 0);
+    let Body::Icmp6(icmp, _) = &out.outer().body else { panic!() };
+    assert!(matches!(icmp.icmp_type, Icmpv6Type::EchoReply(_)));
+    assert_eq!((out.outer().src, out.outer().dst, out.outer().ttl), (input6.dst, input6.src, 64));
+
+    case("dropped", &echo("192.0.2.7", "198.51.100.2", 7)).ends(Reason::IcmpEchoDrop);
+    case("passed", &echo("192.0.2.7", "198.51.100.4", 7)).ends(Reason::IcmpEchoPass);
     for input in [echo("192.0.2.7", "198.51.100.3", 7), input6] {
-        case("served by the ICMP service", &input).with(only("l2/a")).leaves(Reason::Served, 0, &[], |out| {
-            assert_eq!((out.to, out.outer().dst), (mac_of("10.0.1.1".parse().unwrap()), input.dst));
-        });
+        let out = case("served by the ICMP service", &input).with(only("l2/a")).leaves(Reason::Served, 0);
+        assert_eq!((out.to, out.outer().dst), (mac_of("10.0.1.1".parse().unwrap()), input.dst));
     }
     let reply = echo("192.0.2.7", "198.51.100.1", 7).reversed();
     let reply = Packet { src: reply.dst, dst: reply.src, ..reply };
-    case("echo reply sent to a VIP", &reply).ends(Reason::IcmpUnsupported, &[]);
+    case("echo reply sent to a VIP", &reply).ends(Reason::IcmpUnsupported);
     let drop = |tables: &mut MemoryTables| {
         tables.desired.vips.values_mut().for_each(|vip| vip.echo = service::echo::DROP);
     };
-    case("policy changed to drop", &echo("192.0.2.7", "198.51.100.1", 7)).with(drop).ends(Reason::IcmpEchoDrop, &[]);
+    case("policy changed to drop", &echo("192.0.2.7", "198.51.100.1", 7)).with(drop).ends(Reason::IcmpEchoDrop);
 }
 
 #[test]
 fn reply_to_an_echo_request_of_zeros_has_a_valid_checksum() {
     let layer = Layer::Icmp4(Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 0, seq: 0 }));
     let input = Packet { layer, payload: vec![0; 16], ..echo("192.0.2.7", "198.51.100.1", 0) };
-    case("all words are zero", &input).leaves(Reason::IcmpEchoReplySent, 0, &[], |out| {
-        assert!(matches!(&out.outer().body, Body::Icmp4(icmp, _) if icmp.checksum == 0xffff));
-    });
+    let out = case("all words are zero", &input).leaves(Reason::IcmpEchoReplySent, 0);
+    assert!(matches!(&out.outer().body, Body::Icmp4(icmp, _) if icmp.checksum == 0xffff));
 }
 
 /// Any router may send an ICMP error about a backend's packet. It must reach the backend of the quoted flow.
@@ -69,10 +67,9 @@ fn icmp_error_reaches_backend_of_quoted_flow() {
         let served = node::send(&tables, &flow.bytes());
         assert_eq!(served.verdict.reason, Reason::Served, "{label}");
         let error = too_big(router, &flow.reversed());
-        case(label, &error).leaves(Reason::Served, served.verdict.interface, &[], |out| {
-            assert_eq!(out.to, node::backend_mac(&tables, served.context.backend), "{label}");
-            assert_eq!((out.outer().src, out.outer().dst), (error.src, error.dst));
-        });
+        let out = case(label, &error).leaves(Reason::Served, served.verdict.interface);
+        assert_eq!(out.to, node::backend_mac(&tables, served.context.backend), "{label}");
+        assert_eq!((out.outer().src, out.outer().dst), (error.src, error.dst));
     }
 }
 
@@ -136,22 +133,22 @@ fn icmp_error_without_valid_quote_is_dropped() {
     let response = tcp("192.0.2.7:40000", "198.51.100.1:80").reversed();
     let error = too_big("203.0.113.200", &response);
     let no_vip = too_big("203.0.113.200", &Packet { src: "198.51.100.9".parse().unwrap(), ..response.clone() });
-    case("quoted source is no VIP", &Packet { dst: error.dst, ..no_vip }).ends(Reason::IcmpBadQuote, &[]);
+    case("quoted source is no VIP", &Packet { dst: error.dst, ..no_vip }).ends(Reason::IcmpBadQuote);
     let mut short = error.clone();
     short.payload.truncate(27);
-    case("truncated quote", &short).ends(Reason::IcmpBadQuote, &[]);
+    case("truncated quote", &short).ends(Reason::IcmpBadQuote);
     let optioned = too_big("203.0.113.200", &response.clone().options(40));
     let cut = Packet { payload: optioned.payload[..40].to_vec(), ..optioned };
-    case("quote truncated within its IPv4 options", &cut).ends(Reason::IcmpBadQuote, &[]);
+    case("quote truncated within its IPv4 options", &cut).ends(Reason::IcmpBadQuote);
     let mut later = error.clone();
     later.payload[7] = 9;
-    case("quote of a later fragment", &later).ends(Reason::IcmpBadQuote, &[]);
+    case("quote of a later fragment", &later).ends(Reason::IcmpBadQuote);
     let mut gre = error.clone();
     gre.payload[9] = 47;
-    case("quote of GRE", &gre).ends(Reason::IcmpBadQuote, &[]);
+    case("quote of GRE", &gre).ends(Reason::IcmpBadQuote);
     let layer = Layer::Icmp4(Icmpv4Type::Unknown { type_u8: 13, code_u8: 0, bytes5to8: [0; 4] });
-    case("ICMP timestamp request", &Packet { layer, ..error }).ends(Reason::IcmpUnsupported, &[]);
+    case("ICMP timestamp request", &Packet { layer, ..error }).ends(Reason::IcmpUnsupported);
     let v6 = too_big("2001:db8:66::1", &tcp("[2001:db8:7::7]:40000", "[2001:db8:100::1]:80").reversed());
     let other_vip = Packet { dst: "2001:db8:100::10".parse().unwrap(), ..v6 };
-    case("quoted source is another VIP, IPv6", &other_vip).ends(Reason::IcmpBadQuote, &[]);
+    case("quoted source is another VIP, IPv6", &other_vip).ends(Reason::IcmpBadQuote);
 }

@@ -35,6 +35,7 @@ struct Case {
     label: &'static str,
     input: Vec<u8>,
     tables: MemoryTables,
+    notes: &'static [Reason],
 }
 
 fn case(label: &'static str, input: &Packet) -> Case {
@@ -42,7 +43,7 @@ fn case(label: &'static str, input: &Packet) -> Case {
 }
 
 fn case_of(label: &'static str, input: Vec<u8>) -> Case {
-    Case { label, input, tables: node::node(1) }
+    Case { label, input, tables: node::node(1), notes: &[] }
 }
 
 impl Case {
@@ -52,9 +53,14 @@ impl Case {
         self
     }
 
-    /// Asserts that the node passes or drops the packet with this reason, and also counts `notes`.
-    fn ends(self, reason: Reason, notes: &[Reason]) {
-        let done = self.done(reason, notes);
+    /// Expects these counters besides the verdict.
+    fn counting(self, notes: &'static [Reason]) -> Self {
+        Self { notes, ..self }
+    }
+
+    /// Asserts that the node passes or drops the packet with this reason.
+    fn ends(self, reason: Reason) {
+        let done = self.done(reason);
         match reason.action() {
             XdpAction::Pass => assert_eq!(done.bytes, self.input, "{}: passed, but changed", self.label),
             XdpAction::Drop => {}
@@ -62,19 +68,19 @@ impl Case {
         }
     }
 
-    /// Asserts that the node sends the packet with this reason through interface `interface`, and also counts `notes`.
-    /// `check` checks the decoded output.
-    fn leaves(self, reason: Reason, interface: u8, notes: &[Reason], check: impl FnOnce(&Seen)) {
-        let done = self.done(reason, notes);
+    /// Asserts that the node sends the packet with this reason through this interface. Returns the decoded frame.
+    fn leaves(self, reason: Reason, interface: u8) -> Seen {
+        let done = self.done(reason);
         assert_eq!(done.verdict.interface, interface, "{}: the interface", self.label);
+        // Names the case if one of the caller's assertions fails.
         println!("{}", self.label);
-        check(&decode(&done.bytes));
+        decode(&done.bytes)
     }
 
-    fn done(&self, reason: Reason, notes: &[Reason]) -> Done {
+    fn done(&self, reason: Reason) -> Done {
         let done = node::send(&self.tables, &self.input);
         assert_eq!(done.verdict.reason, reason, "{}: {:#?}", self.label, done.context);
-        assert_eq!(done.notes, notes, "{}: counters besides the verdict", self.label);
+        assert_eq!(done.notes, self.notes, "{}: counters besides the verdict", self.label);
         done
     }
 }

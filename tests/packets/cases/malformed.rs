@@ -76,7 +76,7 @@ fn malformed_packet_is_dropped_with_its_reason() {
         ("UDP longer than the packet", changed(&udp, 39, 0xff), Reason::MalformedTransport),
         ("UDP shorter than its header", changed(&udp, 39, 7), Reason::MalformedTransport),
     ] {
-        case_of(label, bytes).ends(reason, &[]);
+        case_of(label, bytes).ends(reason);
     }
 }
 
@@ -84,5 +84,6 @@ fn malformed_packet_is_dropped_with_its_reason() {
 fn padding_after_ip_packet_is_ignored() {
     let mut bytes = tcp("192.0.2.7:40000", "198.51.100.1:80").syn().bytes();
     bytes.resize(60, 0xee);
-    case_of("frame with padding", bytes).leaves(Reason::Served, 0, &[], |out| assert_eq!(out.outer().len, 40));
+    let out = case_of("frame with padding", bytes).leaves(Reason::Served, 0);
+    assert_eq!(out.outer().len, 40);
 }

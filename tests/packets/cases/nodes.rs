@@ -40,10 +40,9 @@ fn first_alive_owner_serves() {
     };
     let recorded = &[Reason::FlowInserted];
     let to_peer = |label, order, off| {
-        case(label, &https()).with(ranks(order)).with(with_down(off)).leaves(Reason::Forwarded, 0, &[], |out| {
-            assert_eq!((out.to, out.from), (mac(2, 0), mac(1, 0)));
-            assert_eq!((out.ips.len(), out.outer().ttl), (1, 62));
-        });
+        let out = case(label, &https()).with(ranks(order)).with(with_down(off)).leaves(Reason::Forwarded, 0);
+        assert_eq!((out.to, out.from), (mac(2, 0), mac(1, 0)));
+        assert_eq!((out.ips.len(), out.outer().ttl), (1, 62));
     };
     to_peer("primary owner is another node", [2, 1, 0, 0], &[]);
     to_peer("primary down, secondary serves", [3, 2, 1, 0], &[3]);
@@ -54,14 +53,14 @@ fn first_alive_owner_serves() {
         ("no owner alive", [2, 3, 0, 0], &[2, 3]),
         ("slot without owners", [0; 4], &[]),
     ] {
-        case(label, &https()).with(ranks(order)).with(with_down(off)).leaves(Reason::Served, 0, recorded, |_| {});
+        case(label, &https()).with(ranks(order)).with(with_down(off)).counting(recorded).leaves(Reason::Served, 0);
     }
     case("owner without a next hop", &super::sip(40_000))
         .with(ranks([200, 0, 0, 0]))
         .with(|tables| {
             tables.desired.alive.set(200, true);
         })
-        .ends(Reason::NextHopUnresolved, &[]);
+        .ends(Reason::NextHopUnresolved);
 }
 
 #[test]
@@ -71,20 +70,17 @@ fn packet_across_router_gets_forward_header() {
         (Family::V6, "2001:db8::fffe", ("2001:db8::1", "2001:db8:3::3")),
     ] {
         let in_family = |tables: &mut MemoryTables| *tables = node::node_in(family, 1);
-        case("owner across a router", &https()).with(in_family).with(ranks([3, 0, 0, 0])).leaves(
-            Reason::Forwarded,
-            0,
-            &[],
-            |out| {
-                assert_eq!(out.to, mac_of(next.parse().unwrap()));
-                let [outer, inner] = &out.ips[..] else { panic!("{out:?}") };
-                assert_eq!((outer.src, outer.dst), (local.parse().unwrap(), remote.parse().unwrap()));
-                assert!(outer.dont_fragment);
-                let Body::Tunnel(Some(udp)) = &outer.body else { panic!() };
-                assert_eq!((udp.destination_port, udp.checksum), (4199, 0));
-                assert_eq!((inner.dst, inner.ttl), ("198.51.100.1".parse().unwrap(), 62));
-            },
-        );
+        let out = case("owner across a router", &https())
+            .with(in_family)
+            .with(ranks([3, 0, 0, 0]))
+            .leaves(Reason::Forwarded, 0);
+        assert_eq!(out.to, mac_of(next.parse().unwrap()));
+        let [outer, inner] = &out.ips[..] else { panic!("{out:?}") };
+        assert_eq!((outer.src, outer.dst), (local.parse().unwrap(), remote.parse().unwrap()));
+        assert!(outer.dont_fragment);
+        let Body::Tunnel(Some(udp)) = &outer.body else { panic!() };
+        assert_eq!((udp.destination_port, udp.checksum), (4199, 0));
+        assert_eq!((inner.dst, inner.ttl), ("198.51.100.1".parse().unwrap(), 62));
     }
 }
 
@@ -220,17 +216,17 @@ fn invalid_forward_header_is_dropped() {
         ("inner flow changed after authentication", changed(87, 0x01), Reason::ForwardBadAuth),
         ("inner destination is no VIP", service_elsewhere, Reason::TunnelNotVip),
     ] {
-        case_of(label, frame).with(|tables| *tables = at(3, [3, 0, 0, 0], 0)).ends(reason, &[]);
+        case_of(label, frame).with(|tables| *tables = at(3, [3, 0, 0, 0], 0)).ends(reason);
     }
     let mut without_service = changed(60, 0xff);
     without_service[88] = 0xfe;
     case_of("wrong authentication tag, port without a service", without_service)
         .with(|tables| *tables = at(3, [3, 0, 0, 0], 0))
-        .ends(Reason::ForwardBadAuth, &[]);
+        .ends(Reason::ForwardBadAuth);
     let other_port = udp("10.0.0.77:5000", "10.3.0.3:4200").to(mac(3, 0));
     case("UDP to another port of this host", &other_port)
         .with(|tables| *tables = at(3, [3, 0, 0, 0], 0))
-        .ends(Reason::NotVip, &[]);
+        .ends(Reason::NotVip);
 }
 
 #[test]

@@ -13,15 +13,14 @@ const V6: (&str, &str) = ("[2001:db8:7::7]:40000", "[2001:db8:100::1]:80");
 
 /// Asserts that the first backend gets the packet, unchanged except for its TTL.
 fn served(label: &'static str, input: &Packet) {
-    case(label, input).with(only("l2/a")).leaves(Reason::Served, 0, &[], |out| {
-        assert_eq!((out.to, out.from), (mac_of("10.0.1.1".parse().unwrap()), mac(1, 0)));
-        assert!(out.tags.is_empty(), "the node kept the VLAN tags of the received frame");
-        let ip = out.outer();
-        assert_eq!((ip.src, ip.dst, ip.ttl, ip.tos), (input.src, input.dst, input.ttl - 1, input.tos));
-        assert_eq!(ip.len, input.ip_bytes().len());
-        let (Body::Tcp(_, payload) | Body::Other(_, payload)) = &ip.body else { panic!("{:?}", ip.body) };
-        assert!(payload.ends_with(&input.payload));
-    });
+    let out = case(label, input).with(only("l2/a")).leaves(Reason::Served, 0);
+    assert_eq!((out.to, out.from), (mac_of("10.0.1.1".parse().unwrap()), mac(1, 0)));
+    assert!(out.tags.is_empty(), "the node kept the VLAN tags of the received frame");
+    let ip = out.outer();
+    assert_eq!((ip.src, ip.dst, ip.ttl, ip.tos), (input.src, input.dst, input.ttl - 1, input.tos));
+    assert_eq!(ip.len, input.ip_bytes().len());
+    let (Body::Tcp(_, payload) | Body::Other(_, payload)) = &ip.body else { panic!("{:?}", ip.body) };
+    assert!(payload.ends_with(&input.payload));
 }
 
 #[test]
@@ -52,30 +51,29 @@ fn up_to_six_extension_headers_are_parsed() {
     assert_eq!(done.verdict.reason, Reason::Served, "six extension headers");
     assert_eq!((&done.bytes[14..21], &done.bytes[22..]), (&input[14..21], &input[22..]));
 
-    case("seven extension headers", &packet.clone().extensions(&[Destination(0); 7]))
-        .ends(Reason::TooManyExtHeaders, &[]);
-    case("a routing header with segments left", &packet.extensions(&[Routing(1)])).ends(Reason::RoutingHeader, &[]);
+    case("seven extension headers", &packet.clone().extensions(&[Destination(0); 7])).ends(Reason::TooManyExtHeaders);
+    case("a routing header with segments left", &packet.extensions(&[Routing(1)])).ends(Reason::RoutingHeader);
 }
 
 #[test]
 fn traffic_to_other_hosts_passes_unchanged() {
     let ours = tcp(V4.0, V4.1);
-    case("MAC address of another host", &ours.clone().to([2, 9, 9, 9, 9, 9])).ends(Reason::OtherHost, &[]);
-    case("broadcast", &ours.clone().to([0xff; 6])).ends(Reason::OtherHost, &[]);
-    case("multicast", &ours.clone().to([0x33, 0x33, 0, 0, 0, 1])).ends(Reason::OtherHost, &[]);
-    case("no VIP", &tcp(V4.0, "198.51.100.77:80")).ends(Reason::NotVip, &[]);
-    case("no VIP, IPv6", &tcp(V6.0, "[2001:db8:100::77]:80")).ends(Reason::NotVip, &[]);
+    case("MAC address of another host", &ours.clone().to([2, 9, 9, 9, 9, 9])).ends(Reason::OtherHost);
+    case("broadcast", &ours.clone().to([0xff; 6])).ends(Reason::OtherHost);
+    case("multicast", &ours.clone().to([0x33, 0x33, 0, 0, 0, 1])).ends(Reason::OtherHost);
+    case("no VIP", &tcp(V4.0, "198.51.100.77:80")).ends(Reason::NotVip);
+    case("no VIP, IPv6", &tcp(V6.0, "[2001:db8:100::77]:80")).ends(Reason::NotVip);
     case("no VIP, VLAN tags and IPv4 options", &udp(V4.0, "198.51.100.77:80").tags(&[1, 2]).options(8))
-        .ends(Reason::NotVip, &[]);
+        .ends(Reason::NotVip);
     case("no VIP, extension headers", &tcp(V6.0, "[2001:db8:100::77]:80").extensions(&[Routing(3)]))
-        .ends(Reason::NotVip, &[]);
+        .ends(Reason::NotVip);
     let src = "10.0.0.9".parse().unwrap();
     let dst = "10.0.0.1".parse().unwrap();
-    case("OSPF to this host", &raw(src, dst, 89, vec![7; 40])).ends(Reason::NotVip, &[]);
+    case("OSPF to this host", &raw(src, dst, 89, vec![7; 40])).ends(Reason::NotVip);
     let mut arp = ours.bytes();
     arp[12..14].copy_from_slice(&[0x08, 0x06]);
-    case_of("ARP", arp).ends(Reason::NotIp, &[]);
+    case_of("ARP", arp).ends(Reason::NotIp);
     let mut three_tags = ours.tags(&[1, 2]).bytes();
     three_tags[20..22].copy_from_slice(&[0x81, 0x00]);
-    case_of("three VLAN tags", three_tags).ends(Reason::NotIp, &[]);
+    case_of("three VLAN tags", three_tags).ends(Reason::NotIp);
 }

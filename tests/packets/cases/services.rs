@@ -17,41 +17,38 @@ const CLIENT6: &str = "[2001:db8:7::7]:40000";
 
 #[test]
 fn service_matches_exact_port_range_or_all_ports() {
-    let web = |label, port: u16| {
-        case(label, &tcp(CLIENT, &format!("198.51.100.1:{port}"))).with(only("l2/a")).leaves(
-            Reason::Served,
-            0,
-            &[],
-            |_| {},
-        );
-    };
-    web("exact port", 80);
-    web("first port of a range", 8_000);
-    web("middle of a range", 8_005);
-    web("last port of a range", 8_010);
+    for (label, port) in [
+        ("exact port", 80),
+        ("first port of a range", 8_000),
+        ("middle of a range", 8_005),
+        ("last port of a range", 8_010),
+    ] {
+        case(label, &tcp(CLIENT, &format!("198.51.100.1:{port}"))).with(only("l2/a")).leaves(Reason::Served, 0);
+    }
     for (label, port) in [("port before a range", 7_999), ("port after a range", 8_011), ("port without a service", 81)]
     {
-        case(label, &tcp(CLIENT, &format!("198.51.100.1:{port}"))).ends(Reason::NoServiceDrop, &[]);
+        case(label, &tcp(CLIENT, &format!("198.51.100.1:{port}"))).ends(Reason::NoServiceDrop);
     }
-    case("port of a TCP service, but UDP", &udp(CLIENT, "198.51.100.1:80")).ends(Reason::NoServiceDrop, &[]);
+    case("port of a TCP service, but UDP", &udp(CLIENT, "198.51.100.1:80")).ends(Reason::NoServiceDrop);
     for port in [0, 1, 53, 65_535] {
         let input = udp(CLIENT, &format!("198.51.100.4:{port}"));
-        case("service for all ports", &input).leaves(Reason::Served, 0, &[], |out| assert_eq!(out.ips.len(), 2));
+        let out = case("service for all ports", &input).leaves(Reason::Served, 0);
+        assert_eq!(out.ips.len(), 2);
     }
 }
 
 #[test]
 fn most_specific_vip_prefix_wins() {
-    let input = tcp(CLIENT, "203.0.113.9:80");
-    case("address in a VIP prefix", &input)
-        .with(only("l2/a"))
-        .leaves(Reason::Served, 0, &[], |out| assert_eq!(out.ips.len(), 1));
-    let input = tcp(CLIENT, "203.0.113.5:80");
-    case("single VIP inside the prefix", &input).leaves(Reason::Served, 0, &[], |out| assert_eq!(out.ips.len(), 2));
-    case("first address after the prefix", &tcp(CLIENT, "203.0.113.16:80")).ends(Reason::NotVip, &[]);
-    let input = tcp(CLIENT6, "[2001:db8:200::abcd]:1");
-    case("address in an IPv6 VIP prefix", &input).leaves(Reason::Served, 0, &[], |out| assert_eq!(out.ips.len(), 2));
-    case("address outside the IPv6 prefix", &tcp(CLIENT6, "[2001:db8:201::]:1")).ends(Reason::NotVip, &[]);
+    // A packet for a pool with tunnels leaves with two IP headers.
+    for (label, input, ip_headers) in [
+        ("address in a VIP prefix", tcp(CLIENT, "203.0.113.9:80"), 1),
+        ("single VIP inside the prefix", tcp(CLIENT, "203.0.113.5:80"), 2),
+        ("address in an IPv6 VIP prefix", tcp(CLIENT6, "[2001:db8:200::abcd]:1"), 2),
+    ] {
+        assert_eq!(case(label, &input).with(only("l2/a")).leaves(Reason::Served, 0).ips.len(), ip_headers);
+    }
+    case("first address after the prefix", &tcp(CLIENT, "203.0.113.16:80")).ends(Reason::NotVip);
+    case("address outside the IPv6 prefix", &tcp(CLIENT6, "[2001:db8:201::]:1")).ends(Reason::NotVip);
 }
 
 #[test]
@@ -66,25 +63,25 @@ fn nodes_own_address_is_served_by_the_kernel_although_a_vip_covers_it() {
     for (to, reason) in
         [("10.0.0.1:22", Reason::NotVip), ("10.0.0.2:22", Reason::NoServiceDrop), ("10.50.0.1:22", Reason::NotVip)]
     {
-        case(to, &tcp(CLIENT, to)).with(|tables| *tables = node::tables(&config)).ends(reason, &[]);
+        case(to, &tcp(CLIENT, to)).with(|tables| *tables = node::tables(&config)).ends(reason);
     }
 }
 
 #[test]
 fn packet_without_service_gets_default_action_of_vip() {
-    case("drop", &tcp(CLIENT, "198.51.100.1:22")).ends(Reason::NoServiceDrop, &[]);
-    case("pass", &tcp(CLIENT, "198.51.100.3:22")).ends(Reason::NoServicePass, &[]);
+    case("drop", &tcp(CLIENT, "198.51.100.1:22")).ends(Reason::NoServiceDrop);
+    case("pass", &tcp(CLIENT, "198.51.100.3:22")).ends(Reason::NoServicePass);
     let src = "192.0.2.7".parse().unwrap();
     let dst = "198.51.100.2".parse().unwrap();
-    case("GRE gets no reply", &raw(src, dst, 47, vec![0; 20])).ends(Reason::NoServiceDrop, &[]);
+    case("GRE gets no reply", &raw(src, dst, 47, vec![0; 20])).ends(Reason::NoServiceDrop);
     let reset = tcp(CLIENT, "198.51.100.2:22").flags(|tcp| tcp.rst = true);
-    case("reset gets no reset", &reset).ends(Reason::NoServiceDrop, &[]);
+    case("reset gets no reset", &reset).ends(Reason::NoServiceDrop);
     let limit_reached = |tables: &mut MemoryTables| {
         tables.desired.node.replies = 1;
         let first = node::send(tables, &tcp(CLIENT, "198.51.100.2:22").bytes());
         assert_eq!(first.verdict.reason, Reason::TcpResetSent);
     };
-    case("reply limit reached", &tcp(CLIENT, "198.51.100.2:22")).with(limit_reached).ends(Reason::ReplyLimit, &[]);
+    case("reply limit reached", &tcp(CLIENT, "198.51.100.2:22")).with(limit_reached).ends(Reason::ReplyLimit);
 }
 
 /// Asserts that the reply returns to the router with the same VLAN tags, and gives its IP packet.
@@ -98,12 +95,11 @@ fn assert_returned<'a>(out: &'a Seen, dst: &str, tags: &[u16]) -> &'a Ip {
 fn reset_has_numbers_of_rfc_9293() {
     for (client, vip) in [(CLIENT, "198.51.100.2:22"), (CLIENT6, "[2001:db8:100::1]:22")] {
         let check_reset = |label, input: &fixtures::packet::Packet, seq, ack, with_ack| {
-            case(label, input).leaves(Reason::TcpResetSent, 0, &[], |out| {
-                let Body::Tcp(tcp, rest) = &assert_returned(out, client, &input.tags).body else { panic!() };
-                assert_eq!((tcp.rst, tcp.ack, tcp.syn), (true, with_ack, false));
-                assert_eq!((tcp.sequence_number, tcp.acknowledgment_number), (seq, ack));
-                assert_eq!((tcp.source_port, tcp.destination_port, rest.len()), (22, 40_000, 0));
-            });
+            let out = case(label, input).leaves(Reason::TcpResetSent, 0);
+            let Body::Tcp(tcp, rest) = &assert_returned(&out, client, &input.tags).body else { panic!() };
+            assert_eq!((tcp.rst, tcp.ack, tcp.syn), (true, with_ack, false));
+            assert_eq!((tcp.sequence_number, tcp.acknowledgment_number), (seq, ack));
+            assert_eq!((tcp.source_port, tcp.destination_port, rest.len()), (22, 40_000, 0));
         };
         check_reset("SYN: the reset acknowledges sequence + 1", &tcp(client, vip).syn(), 0, 1_001, true);
         check_reset("ACK: the reset takes the acknowledgment number as sequence", &tcp(client, vip), 2_000, 0, false);
@@ -111,19 +107,18 @@ fn reset_has_numbers_of_rfc_9293() {
         check_reset("data and FIN without ACK", &data, 0, 1_000 + 15 + 1, true);
     }
     let input = tcp(CLIENT, "198.51.100.2:22").options(8).syn();
-    case("the reset has no IPv4 options", &input)
-        .leaves(Reason::TcpResetSent, 0, &[], |out| assert_eq!(out.outer().len, 40));
+    let out = case("the reset has no IPv4 options", &input).leaves(Reason::TcpResetSent, 0);
+    assert_eq!(out.outer().len, 40);
 }
 
 #[test]
 fn port_unreachable_quotes_the_packet() {
     let input = udp(CLIENT, "198.51.100.2:53").sized(400).options(8).tags(&[9]);
-    case("UDP over IPv4", &input).leaves(Reason::IcmpUnreachableSent, 0, &[], |out| {
-        let Body::Icmp4(icmp, quote) = &assert_returned(out, CLIENT, &[9]).body else { panic!() };
-        use etherparse::icmpv4::DestUnreachableHeader::Port;
-        assert_eq!(icmp.icmp_type, Icmpv4Type::DestinationUnreachable(Port));
-        assert_eq!(quote[..], input.ip_bytes()[..28 + 8]);
-    });
+    let out = case("UDP over IPv4", &input).leaves(Reason::IcmpUnreachableSent, 0);
+    let Body::Icmp4(icmp, quote) = &assert_returned(&out, CLIENT, &[9]).body else { panic!() };
+    use etherparse::icmpv4::DestUnreachableHeader::Port;
+    assert_eq!(icmp.icmp_type, Icmpv4Type::DestinationUnreachable(Port));
+    assert_eq!(quote[..], input.ip_bytes()[..28 + 8]);
 }
 
 /// RFC 4443, section 2.4: as much of the packet as fits into 1,280 bytes.
@@ -160,10 +155,9 @@ fn reply_goes_to_the_next_hop_and_vlan_of_its_route() {
         for (arrived, vlan, leaves) in [(&[][..], 0, &[][..]), (&[], 12, &[12]), (&[5], 12, &[12]), (&[5, 6], 0, &[])] {
             let route = Route::new(1, vlan, mac_word(VIRTUAL));
             let routed = |tables: &mut MemoryTables| _ = tables.routes.insert(address(input.src), route);
-            case(reason.name(), &input.clone().tags(arrived)).with(routed).leaves(reason, 1, &[], |out| {
-                assert_eq!((out.to, out.from, &out.tags[..]), (VIRTUAL, mac(1, 1), leaves));
-                assert_eq!((out.outer().src, out.outer().dst), (input.dst, input.src));
-            });
+            let out = case(reason.name(), &input.clone().tags(arrived)).with(routed).leaves(reason, 1);
+            assert_eq!((out.to, out.from, &out.tags[..]), (VIRTUAL, mac(1, 1), leaves));
+            assert_eq!((out.outer().src, out.outer().dst), (input.dst, input.src));
         }
     }
 }
@@ -173,18 +167,16 @@ fn packet_is_dropped_without_backend_of_its_pool() {
     let input = tcp(CLIENT, "198.51.100.1:80");
     case("pool without backends", &input)
         .with(|tables| node::set_maglev_entries(tables, "l2", MaglevEntry::default()))
-        .ends(Reason::NoBackend, &[]);
+        .ends(Reason::NoBackend);
     let other_pool = |tables: &mut MemoryTables| {
         let id = node::backend(tables, "in4/a");
         node::set_maglev_entries(tables, "l2", MaglevEntry::new(id, id, false));
     };
-    case("backend of another pool", &input).with(other_pool).ends(Reason::NoBackend, &[]);
+    case("backend of another pool", &input).with(other_pool).ends(Reason::NoBackend);
     let dropping = |tables: &mut MemoryTables| {
         tables.desired.vips.values_mut().for_each(|vip| vip.unmatched = service::unmatched::DROP);
     };
-    case("default action changed to drop", &tcp(CLIENT, "198.51.100.3:22"))
-        .with(dropping)
-        .ends(Reason::NoServiceDrop, &[]);
+    case("default action changed to drop", &tcp(CLIENT, "198.51.100.3:22")).with(dropping).ends(Reason::NoServiceDrop);
 }
 
 #[test]
@@ -198,7 +190,7 @@ fn clients_of_one_prefix_share_a_rate_limit() {
     let neighbour = tcp("192.0.2.200:1", "198.51.100.1:80").syn();
     case("new-flow limit of the source prefix reached", &neighbour)
         .with(source_limit_reached)
-        .ends(Reason::SourceLimit, &[]);
+        .ends(Reason::SourceLimit);
     let other = tcp("192.0.3.200:1", "198.51.100.1:80").syn();
-    case("source in another prefix", &other).with(source_limit_reached).leaves(Reason::Served, 0, &[], |_| {});
+    case("source in another prefix", &other).with(source_limit_reached).leaves(Reason::Served, 0);
 }

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded;
 use etherparse::{Icmpv4Type, Icmpv6Type};
 use fixtures::decode::{Body, decode};
 use fixtures::node;
@@ -13,7 +14,6 @@ use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::packet::Frame as _;
 use redirector_ebpf::pipeline::{PacketContext, process_packet};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::path::alive;
 
 use super::case;
 
@@ -61,26 +61,25 @@ fn packet_is_encapsulated_for_each_tunnel_and_family() {
         ("two VLAN tags received", v4(1).tags(&[1, 2]), router4, far4, &[], false),
         ("IPv4 options in the inner packet", v4(3).options(40), router4, gue4, &[], true),
     ] {
-        case(label, &input).leaves(Reason::Served, interface, &[], |out| {
-            assert_eq!((out.to, out.from, &out.tags[..]), (next, mac(1, interface), tags));
-            let [outer, inner] = &out.ips[..] else { panic!("{out:?}") };
-            assert_eq!((outer.src, outer.dst, outer.ttl), (ip(local), ip(remote), 64));
-            assert_eq!(
-                (outer.tos, outer.dont_fragment),
-                (0xb9, true),
-                "the outer header copies DSCP and ECN, and forbids fragments"
-            );
-            let Body::Tunnel(udp) = &outer.body else { panic!("{outer:?}") };
-            assert_eq!(udp.is_some(), over_udp);
-            if let Some(udp) = udp {
-                assert_eq!((udp.destination_port, udp.checksum), (6080, 0));
-                assert!(udp.source_port >= 49_152, "source port outside the dynamic range (RFC 6335)");
-            }
-            assert_eq!((inner.src, inner.dst, inner.ttl, inner.tos), (input.src, input.dst, 62, 0xb9));
-            assert_eq!(inner.len, input.ip_bytes().len());
-            let Body::Tcp(_, payload) = &inner.body else { panic!("{inner:?}") };
-            assert_eq!(payload, &input.payload);
-        });
+        let out = case(label, &input).leaves(Reason::Served, interface);
+        assert_eq!((out.to, out.from, &out.tags[..]), (next, mac(1, interface), tags));
+        let [outer, inner] = &out.ips[..] else { panic!("{out:?}") };
+        assert_eq!((outer.src, outer.dst, outer.ttl), (ip(local), ip(remote), 64));
+        assert_eq!(
+            (outer.tos, outer.dont_fragment),
+            (0xb9, true),
+            "the outer header copies DSCP and ECN, and forbids fragments"
+        );
+        let Body::Tunnel(udp) = &outer.body else { panic!("{outer:?}") };
+        assert_eq!(udp.is_some(), over_udp);
+        if let Some(udp) = udp {
+            assert_eq!((udp.destination_port, udp.checksum), (6080, 0));
+            assert!(udp.source_port >= 49_152, "source port outside the dynamic range (RFC 6335)");
+        }
+        assert_eq!((inner.src, inner.dst, inner.ttl, inner.tos), (input.src, input.dst, 62, 0xb9));
+        assert_eq!(inner.len, input.ip_bytes().len());
+        let Body::Tcp(_, payload) = &inner.body else { panic!("{inner:?}") };
+        assert_eq!(payload, &input.payload);
     }
 }
 
@@ -114,8 +113,8 @@ fn outer_headers_are_constant_within_flow_and_differ_between_flows() {
 
 #[test]
 fn first_alive_path_is_used_or_best_fallback() {
-    const OFF: u64 = alive::OFF;
-    const UNPLUGGED: u64 = alive::UNPLUGGED;
+    use redirector_ebpf::tables::path::alive::{OFF, UNPLUGGED};
+
     let with_down = |ranks: &'static [(usize, u64)]| {
         move |tables: &mut MemoryTables| {
             let paths = tables.desired.backends[&node::backend(tables, "ranked/a")].paths;
@@ -123,56 +122,34 @@ fn first_alive_path_is_used_or_best_fallback() {
         }
     };
     let [first, second, third] = ["10.0.2.1", "10.0.2.252", "10.0.2.253"].map(|hop| mac_of(ip(hop)));
+    let none_alive = &[Reason::NoPathAlive][..];
     for (label, ranks, interface, to, tags, notes) in [
         ("all paths alive", &[][..], 0, first, &[][..], &[][..]),
         ("first path down", &[(0, OFF)], 1, second, &[12], &[]),
         ("second path down", &[(1, OFF)], 0, first, &[], &[]),
         ("first two paths down", &[(0, UNPLUGGED), (1, OFF)], 1, third, &[], &[]),
-        ("all paths down", &[(0, OFF), (1, OFF), (2, OFF)], 0, first, &[], &[Reason::NoPathAlive]),
-        (
-            "all paths down, the first without carrier",
-            &[(0, UNPLUGGED), (1, OFF), (2, OFF)],
-            1,
-            second,
-            &[12],
-            &[Reason::NoPathAlive],
-        ),
-        (
-            "all paths down, only the last has carrier",
-            &[(0, UNPLUGGED), (1, UNPLUGGED), (2, OFF)],
-            1,
-            third,
-            &[],
-            &[Reason::NoPathAlive],
-        ),
-        (
-            "all paths down and without carrier",
-            &[(0, UNPLUGGED), (1, UNPLUGGED), (2, UNPLUGGED)],
-            0,
-            first,
-            &[],
-            &[Reason::NoPathAlive],
-        ),
+        ("all paths down", &[(0, OFF), (1, OFF), (2, OFF)], 0, first, &[], none_alive),
+        ("all down, the first without carrier", &[(0, UNPLUGGED), (1, OFF), (2, OFF)], 1, second, &[12], none_alive),
+        ("all down, only the last has carrier", &[(0, UNPLUGGED), (1, UNPLUGGED), (2, OFF)], 1, third, &[], none_alive),
+        ("all without carrier", &[(0, UNPLUGGED), (1, UNPLUGGED), (2, UNPLUGGED)], 0, first, &[], none_alive),
     ] {
         // Another owner would get the packet by rerouting.
-        case(label, &v4(6)).with(super::ranks([1, 0, 0, 0])).with(with_down(ranks)).leaves(
-            Reason::Served,
-            interface,
-            notes,
-            |out| {
-                assert_eq!((out.to, out.from, &out.tags[..]), (to, mac(1, interface), tags));
-            },
-        );
+        let out = case(label, &v4(6))
+            .with(super::ranks([1, 0, 0, 0]))
+            .with(with_down(ranks))
+            .counting(notes)
+            .leaves(Reason::Served, interface);
+        assert_eq!((out.to, out.from, &out.tags[..]), (to, mac(1, interface), tags));
     }
     let unresolved = |tables: &mut MemoryTables| tables.neighbours.borrow_mut().clear();
-    case("next hop unresolved", &v4(6)).with(unresolved).ends(Reason::NextHopUnresolved, &[]);
+    case("next hop unresolved", &v4(6)).with(unresolved).ends(Reason::NextHopUnresolved);
     let detached = |tables: &mut MemoryTables| tables.desired.interfaces[0].ifindex = 0;
-    case("interface not attached", &v4(6)).with(detached).ends(Reason::NoInterface, &[]);
+    case("interface not attached", &v4(6)).with(detached).ends(Reason::NoInterface);
     let without_paths = |tables: &mut MemoryTables| {
         let id = node::backend(tables, "ranked/a");
         Arc::make_mut(&mut tables.desired.backends).get_mut(&id).unwrap().paths = [0; 3];
     };
-    case("backend without paths", &v4(6)).with(without_paths).ends(Reason::NoPath, &[]);
+    case("backend without paths", &v4(6)).with(without_paths).ends(Reason::NoPath);
 }
 
 #[test]
@@ -180,28 +157,26 @@ fn ttl_is_decremented_and_its_end_is_reported() {
     use etherparse::icmpv4::TimeExceededCode::TtlExceededInTransit;
     use etherparse::icmpv6::TimeExceededCode::HopLimitExceeded;
     for port in [1, 3, 6] {
-        case("TTL 2", &v4(port).ttl(2)).leaves(Reason::Served, 0, &[], |out| assert_eq!(out.inner().ttl, 1));
+        let out = case("TTL 2", &v4(port).ttl(2)).leaves(Reason::Served, 0);
+        assert_eq!(out.inner().ttl, 1);
         for input in [v4(port).ttl(1), v4(port).ttl(0), v6(port).ttl(1)] {
-            case("expired", &input).leaves(Reason::IcmpTimeExceededSent, 0, &[], |out| {
-                assert_eq!((out.to, out.outer().src, out.outer().dst), (ROUTER, input.dst, input.src));
-                let quote = match &out.outer().body {
-                    Body::Icmp4(icmp, quote) if icmp.icmp_type == Icmpv4Type::TimeExceeded(TtlExceededInTransit) => {
-                        quote
-                    }
-                    Body::Icmp6(icmp, quote) if icmp.icmp_type == Icmpv6Type::TimeExceeded(HopLimitExceeded) => quote,
-                    other => panic!("{other:?}"),
-                };
-                assert!(quote.len() >= 28 && input.ip_bytes().starts_with(quote));
-            });
+            let out = case("expired", &input).leaves(Reason::IcmpTimeExceededSent, 0);
+            assert_eq!((out.to, out.outer().src, out.outer().dst), (ROUTER, input.dst, input.src));
+            let quote = match &out.outer().body {
+                Body::Icmp4(icmp, quote) if icmp.icmp_type == Icmpv4Type::TimeExceeded(TtlExceededInTransit) => quote,
+                Body::Icmp6(icmp, quote) if icmp.icmp_type == Icmpv6Type::TimeExceeded(HopLimitExceeded) => quote,
+                other => panic!("{other:?}"),
+            };
+            assert!(quote.len() >= 28 && input.ip_bytes().starts_with(quote));
         }
     }
     let limit_reached = |tables: &mut MemoryTables| {
         tables.desired.node.replies = 10;
         node::send(tables, &v4(1).ttl(1).bytes());
     };
-    case("reply limit reached", &v4(1).ttl(1)).with(limit_reached).ends(Reason::TtlExceeded, &[]);
+    case("reply limit reached", &v4(1).ttl(1)).with(limit_reached).ends(Reason::TtlExceeded);
     let error = too_big("203.0.113.200", &v4(1).reversed()).ttl(1);
-    case("no ICMP error about an ICMP error", &error).ends(Reason::TtlExceeded, &[]);
+    case("no ICMP error about an ICMP error", &error).ends(Reason::TtlExceeded);
 }
 
 /// A packet of so many bytes, IP header included.
@@ -222,29 +197,21 @@ fn too_long_packet_gets_icmp_error_with_path_mtu() {
         for input in [v4(port), v6(port), v4(port).options(20)] {
             let fits = long(input.clone(), max_len);
             let egress = if matches!(port, 2 | 4) { 1 } else { 0 };
-            case(label, &fits).leaves(Reason::Served, egress, &[], |_| {});
+            case(label, &fits).leaves(Reason::Served, egress);
             let input = long(input, max_len + 1).tags(&[8]);
-            case(label, &input).leaves(Reason::IcmpTooBigSent, 0, &[], |out| {
-                assert_eq!((out.to, out.from, &out.tags[..]), (ROUTER, mac(1, 0), &[8][..]));
-                let ip = out.outer();
-                assert_eq!((ip.src, ip.dst, ip.ttl), (input.dst, input.src, 64));
-                let (mtu, quote) = match &ip.body {
-                    Body::Icmp4(icmp, quote) => match &icmp.icmp_type {
-                        Icmpv4Type::DestinationUnreachable(
-                            etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded { next_hop_mtu },
-                        ) => (usize::from(*next_hop_mtu), quote),
-                        other => panic!("{other:?}"),
-                    },
-                    Body::Icmp6(icmp, quote) => match &icmp.icmp_type {
-                        Icmpv6Type::PacketTooBig { mtu } => (*mtu as usize, quote),
-                        other => panic!("{other:?}"),
-                    },
-                    other => panic!("{other:?}"),
-                };
-                assert_eq!(mtu, max_len, "{label}");
-                assert_eq!(quote[..], input.ip_bytes()[..quote.len()]);
-                assert!(quote.len() >= if input.src.is_ipv4() { 28 } else { 48 });
-            });
+            let out = case(label, &input).leaves(Reason::IcmpTooBigSent, 0);
+            assert_eq!((out.to, out.from, &out.tags[..]), (ROUTER, mac(1, 0), &[8][..]));
+            let ip = out.outer();
+            assert_eq!((ip.src, ip.dst, ip.ttl), (input.dst, input.src, 64));
+            let mtu = max_len as u16;
+            let too_big4 = Icmpv4Type::DestinationUnreachable(FragmentationNeeded { next_hop_mtu: mtu });
+            let quote = match &ip.body {
+                Body::Icmp4(icmp, quote) if icmp.icmp_type == too_big4 => quote,
+                Body::Icmp6(icmp, quote) if icmp.icmp_type == (Icmpv6Type::PacketTooBig { mtu: mtu.into() }) => quote,
+                other => panic!("{label}: no error with MTU {mtu}: {other:?}"),
+            };
+            assert_eq!(quote[..], input.ip_bytes()[..quote.len()]);
+            assert!(quote.len() >= if input.src.is_ipv4() { 28 } else { 48 });
         }
     }
 }
@@ -256,8 +223,8 @@ fn too_long_packet_is_dropped_silently_over_limit_or_if_icmp_error() {
         tables.desired.node.replies = 10;
         assert_eq!(node::send(tables, &input.bytes()).verdict.reason, Reason::IcmpTooBigSent);
     };
-    case("reply limit reached", &input).with(limit_reached).ends(Reason::MtuExceeded, &[]);
+    case("reply limit reached", &input).with(limit_reached).ends(Reason::MtuExceeded);
     let mut error = too_big("203.0.113.200", &v4(1).reversed());
     error.payload.resize(1_481 - 28, 0);
-    case("no ICMP error about an ICMP error", &error).ends(Reason::MtuExceeded, &[]);
+    case("no ICMP error about an ICMP error", &error).ends(Reason::MtuExceeded);
 }

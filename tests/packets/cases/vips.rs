@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{ArpOperation, ArpPacketSlice, EtherType, Ethernet2Header, Icmpv6Type};
-use fixtures::decode::{Body, Seen};
+use fixtures::decode::Body;
 use fixtures::neighbour::{BROADCAST, arp, group_mac, solicitation, solicited_node, source_option, who_has};
 use fixtures::node::{mac, send};
 use fixtures::packet::{Mac, Packet};
@@ -49,15 +49,14 @@ fn assert_arp_reply(case: Case, sender: Ipv4Addr) {
 /// Asserts that the frame gets a neighbour advertisement to this address, with this solicited flag.
 fn assert_advertisement(case: Case, to: (Mac, Ipv6Addr), solicited: bool) {
     let label = case.label;
-    case.leaves(Reason::NdReplySent, 0, &[], |seen: &Seen| {
-        let ip = seen.outer();
-        assert_eq!((seen.to, seen.from), (to.0, mac(1, 0)), "{label}");
-        assert_eq!((ip.src, ip.dst, ip.ttl, ip.len), (VIP6.into(), to.1.into(), 255, 72), "{label}");
-        let Body::Icmp6(header, rest) = &ip.body else { panic!("{label}: no ICMPv6") };
-        let flags = NeighborAdvertisementHeader { router: false, solicited, r#override: true };
-        assert_eq!(header.icmp_type, Icmpv6Type::NeighborAdvertisement(flags), "{label}");
-        assert_eq!(rest[..], [&VIP6.octets()[..], &[2, 1], &mac(1, 0)].concat(), "{label}: target and option");
-    });
+    let seen = case.leaves(Reason::NdReplySent, 0);
+    let ip = seen.outer();
+    assert_eq!((seen.to, seen.from), (to.0, mac(1, 0)), "{label}");
+    assert_eq!((ip.src, ip.dst, ip.ttl, ip.len), (VIP6.into(), to.1.into(), 255, 72), "{label}");
+    let Body::Icmp6(header, rest) = &ip.body else { panic!("{label}: no ICMPv6") };
+    let flags = NeighborAdvertisementHeader { router: false, solicited, r#override: true };
+    assert_eq!(header.icmp_type, Icmpv6Type::NeighborAdvertisement(flags), "{label}");
+    assert_eq!(rest[..], [&VIP6.octets()[..], &[2, 1], &mac(1, 0)].concat(), "{label}: target and option");
 }
 
 /// Asserts that the frame gets a solicited advertisement.
@@ -81,31 +80,28 @@ fn arp_request_for_held_vip_gets_reply() {
 #[test]
 fn other_arp_packets_pass_to_kernel() {
     let request = who_has(VIP4, (NEIGHBOUR, NEIGHBOUR4));
-    case_of("VIP not held", request.clone()).ends(Reason::OtherHost, &[]);
-    held("VIP held on another interface", request.clone())
-        .with(|tables| tables.ingress = 1)
-        .ends(Reason::OtherHost, &[]);
+    case_of("VIP not held", request.clone()).ends(Reason::OtherHost);
+    held("VIP held on another interface", request.clone()).with(|tables| tables.ingress = 1).ends(Reason::OtherHost);
     held("request for another address", who_has(Ipv4Addr::new(198, 51, 100, 2), (NEIGHBOUR, NEIGHBOUR4)))
-        .ends(Reason::OtherHost, &[]);
-    held("ARP announcement", who_has(VIP4, (NEIGHBOUR, VIP4))).ends(Reason::OtherHost, &[]);
+        .ends(Reason::OtherHost);
+    held("ARP announcement", who_has(VIP4, (NEIGHBOUR, VIP4))).ends(Reason::OtherHost);
     let reply = |to| arp(ArpOperation::REPLY, to, (NEIGHBOUR, NEIGHBOUR4), (mac(1, 0), VIP4));
-    held("ARP reply", reply(mac(1, 0))).ends(Reason::NotIp, &[]);
-    held("ARP reply by broadcast", reply(BROADCAST)).ends(Reason::OtherHost, &[]);
+    held("ARP reply", reply(mac(1, 0))).ends(Reason::NotIp);
+    held("ARP reply by broadcast", reply(BROADCAST)).ends(Reason::OtherHost);
     let to_another = arp(ArpOperation::REQUEST, mac(2, 0), (NEIGHBOUR, NEIGHBOUR4), ([0; 6], VIP4));
-    held("request to the MAC address of another host", to_another).ends(Reason::OtherHost, &[]);
+    held("request to the MAC address of another host", to_another).ends(Reason::OtherHost);
     let mut tagged = request.clone();
     tagged.splice(12..12, [0x81, 0, 0, 100]);
-    held("request in a VLAN that the host lacks", tagged).ends(Reason::OtherHost, &[]);
-    held("sender MAC address is a multicast address", who_has(VIP4, (BROADCAST, NEIGHBOUR4)))
-        .ends(Reason::OtherHost, &[]);
+    held("request in a VLAN that the host lacks", tagged).ends(Reason::OtherHost);
+    held("sender MAC address is a multicast address", who_has(VIP4, (BROADCAST, NEIGHBOUR4))).ends(Reason::OtherHost);
     // Hardware type, protocol type and address lengths.
     for at in [14, 15, 16, 17, 18, 19] {
         let mut odd = request.clone();
         odd[at] ^= 0x10;
-        held("other hardware type, protocol or address length", odd).ends(Reason::OtherHost, &[]);
+        held("other hardware type, protocol or address length", odd).ends(Reason::OtherHost);
     }
     for len in 14..request.len() {
-        held("truncated request", request[..len].to_vec()).ends(Reason::OtherHost, &[]);
+        held("truncated request", request[..len].to_vec()).ends(Reason::OtherHost);
     }
 }
 
@@ -139,8 +135,8 @@ fn duplicate_address_detection_gets_multicast_advertisement() {
 fn other_solicitations_pass_to_kernel() {
     let option = source_option(NEIGHBOUR);
     let request = solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &option);
-    let passes = |label, packet: &Packet| held(label, packet.bytes()).ends(Reason::OtherHost, &[]);
-    case_of("VIP not held", request.bytes()).ends(Reason::OtherHost, &[]);
+    let passes = |label, packet: &Packet| held(label, packet.bytes()).ends(Reason::OtherHost);
+    case_of("VIP not held", request.bytes()).ends(Reason::OtherHost);
     passes("solicitation for another address", &solicitation(Ipv6Addr::LOCALHOST, NEIGHBOUR, NEIGHBOUR6, &option));
     passes("hop limit 254", &request.clone().ttl(254));
     passes("in a VLAN that the host lacks", &request.clone().tags(&[100]));
@@ -160,14 +156,14 @@ fn other_solicitations_pass_to_kernel() {
     for at in 54..frame.len() {
         let mut damaged = frame.clone();
         damaged[at] ^= 0x40;
-        held("one bit flipped", damaged).ends(Reason::OtherHost, &[]);
+        held("one bit flipped", damaged).ends(Reason::OtherHost);
     }
     for len in 54..frame.len() {
-        held("truncated solicitation", frame[..len].to_vec()).ends(Reason::OtherHost, &[]);
+        held("truncated solicitation", frame[..len].to_vec()).ends(Reason::OtherHost);
     }
     let unicast = Packet { dst: VIP6.into(), ..request.to(mac(1, 0)) };
-    case_of("unicast solicitation, VIP not held", unicast.bytes()).ends(Reason::NdPass, &[]);
-    held("unicast solicitation with hop limit 64", unicast.ttl(64).bytes()).ends(Reason::IcmpUnsupported, &[]);
+    case_of("unicast solicitation, VIP not held", unicast.bytes()).ends(Reason::NdPass);
+    held("unicast solicitation with hop limit 64", unicast.ttl(64).bytes()).ends(Reason::IcmpUnsupported);
 }
 
 #[test]
