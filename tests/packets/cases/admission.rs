@@ -12,14 +12,13 @@ use redirector_ebpf::pipeline::admission::{class, is_shed};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{DeniedKey, DenyReason, Service};
 
-use super::{http, https, ranks, sip};
+use super::{http, https, sip};
 
 const PRIORITIES: [u8; 4] = [class::CRITICAL, class::HIGH, class::NORMAL, class::LOW];
 
 /// Node 1 as the owner of all slots, at this shed level. All services have this priority.
 fn node_at(level: u8, class: u8) -> MemoryTables {
-    let mut tables = node::node(1);
-    ranks([1, 2, 0, 0])(&mut tables);
+    let mut tables = node::with_ranks([1, 2, 0, 0]);
     for service in tables.desired.services.values_mut().chain(tables.desired.ranges.values_mut()) {
         service.class = class;
     }
@@ -175,7 +174,7 @@ fn denied_client_gets_reply_if_configured() {
     }
     assert_eq!(reason_of(&tables, &sip(1)), Reason::IcmpUnreachableSent);
     assert_eq!(tables.denied.borrow().values().sum::<u64>(), 5);
-    let reset = http(1).flags(|tcp| tcp.rst = true);
+    let reset = http(1).rst();
     assert_eq!(reason_of(&tables, &reset), Reason::NoServiceDrop, "a reset must not get a reset");
     tables.desired.node.replies = 1;
     reason_of(&tables, &http(3).syn());

@@ -13,12 +13,9 @@ use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::backend::{BackendId, ServiceId};
 use redirector_tables::address::address;
 
-use super::ranks;
-
 /// Node 1 as the only owner. The stateless service on port 80 has the pool `ranked` as its canary.
 fn with_canary(canary_share: u16) -> MemoryTables {
-    let mut tables = node::node(1);
-    ranks([1, 0, 0, 0])(&mut tables);
+    let mut tables = node::with_ranks([1, 0, 0, 0]);
     let previous_pool = pool(&tables, "l2");
     let canary_pool = pool(&tables, "ranked");
     let pool_override = PoolOverride { previous_pool, canary_pool, canary_share, ..PoolOverride::default() };

@@ -8,15 +8,12 @@ use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::path::alive;
 
-use super::{only, ranks};
-
 const CLIENT: &str = "192.0.2.7:40000";
 
 /// Returns node 1, with all slots at this owner and all flows at the backend `l2/a`.
 fn node_with_owner(owner: u8) -> MemoryTables {
-    let mut tables = node::node(1);
-    ranks([owner, 0, 0, 0])(&mut tables);
-    only("l2/a")(&mut tables);
+    let mut tables = node::with_ranks([owner, 0, 0, 0]);
+    node::set_only_backend(&mut tables, "l2/a");
     tables
 }
 
@@ -35,7 +32,7 @@ fn only_the_first_packet_counts_as_a_connection() {
     for (label, packet, counts) in [
         ("SYN of a stateless service", stateless.clone().syn(), true),
         ("its ACK", stateless.clone(), false),
-        ("its reset", stateless.flags(|tcp| tcp.rst = true), false),
+        ("its reset", stateless.rst(), false),
         ("SYN of a stateful service", stateful.clone().syn(), true),
         ("its ACK", stateful, false),
         ("midstream pickup", tcp("192.0.2.7:40001", "198.51.100.1:443"), false),
@@ -57,8 +54,7 @@ fn forwarded_connection_is_left_to_its_owner() {
 
 #[test]
 fn redispatched_connection_counts_for_the_backend_that_gets_it() {
-    let mut tables = node::node(1);
-    ranks([1, 0, 0, 0])(&mut tables);
+    let mut tables = node::with_ranks([1, 0, 0, 0]);
     let suspect = backend(&tables, "l2/a");
     tables.paths_off = tables.desired.backends[&suspect].paths.iter().map(|path| (*path, alive::OFF)).collect();
     let mut redispatched = 0;

@@ -11,13 +11,13 @@ const SECOND: u64 = 1_000_000_000;
 /// Returns node 1, with a lease and with replicas of a connection and a stream of node 2. Both are one second old.
 fn with_replicas() -> MemoryTables {
     let mut tables = node::node(1);
-    only("l2/a")(&mut tables);
-    ranks([1, 2, 0, 0])(&mut tables);
+    node::set_only_backend(&mut tables, "l2/a");
+    node::set_ranks(&mut tables, [1, 2, 0, 0]);
     for packet in [https(1).syn(), https(1), https(1), sip(1), sip(1)] {
         tables.now.update(|now| now + SECOND / 100);
         node::send(&tables, &packet.bytes());
     }
-    only("l2/b")(&mut tables);
+    node::set_only_backend(&mut tables, "l2/b");
     node::rotate_ranks(&mut tables);
     tables.now.update(|now| now + SECOND);
     tables.local_status.replica_lease_until.store(u64::MAX);
@@ -62,7 +62,7 @@ fn replica_serves_only_an_active_backend_with_a_live_path() {
 
 #[test]
 fn replica_serves_only_a_failover_after_a_segment_that_may_open_or_close() {
-    for packet in [https(1).syn(), https(1).flags(|tcp| tcp.fin = true), https(1).flags(|tcp| tcp.rst = true)] {
+    for packet in [https(1).syn(), https(1).fin(), https(1).rst()] {
         let mut tables = with_replicas();
         let reasons = [https(1), packet, https(1)].map(|packet| node::send_fast(&tables, &packet.bytes()).0);
         assert_eq!(reasons, [Reason::Served, Reason::Forwarded, Reason::Forwarded]);

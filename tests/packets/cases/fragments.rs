@@ -8,8 +8,6 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::reason::Reason;
 
-use super::{only, ranks};
-
 /// Three fragments of a packet with 1,000 bytes of payload.
 fn in_fragments(packet: Packet) -> Vec<Vec<u8>> {
     packet.sized(1_000).fragments(0x77, 400)
@@ -32,8 +30,7 @@ fn later_fragments_follow_the_first() {
             udp("[2001:db8:7::7]:1", "[2001:db8:100::1]:5060").extensions(&[Extension::HopByHop]),
         ),
     ] {
-        let mut tables = node::node(1);
-        ranks([1, 0, 0, 0])(&mut tables);
+        let tables = node::with_ranks([1, 0, 0, 0]);
         let fragments = in_fragments(packet);
         assert_eq!(
             send(&tables, &fragments[1]).verdict.reason,
@@ -55,8 +52,7 @@ fn later_fragments_follow_the_first() {
 
 #[test]
 fn fragments_with_options_after_fragment_header_are_served() {
-    let mut tables = node::node(1);
-    ranks([1, 0, 0, 0])(&mut tables);
+    let tables = node::with_ranks([1, 0, 0, 0]);
     // The fragmented part starts with a destination options header. UDP follows it.
     let whole = udp("[2001:db8:7::7]:40000", "[2001:db8:100::1]:5060").sized(800);
     let body = whole.clone().extensions(&[Extension::Destination(0)]).ip_bytes()[40..].to_vec();
@@ -72,8 +68,7 @@ fn fragments_with_options_after_fragment_header_are_served() {
 
 #[test]
 fn fragment_of_another_packet_does_not_match() {
-    let mut tables = node::node(1);
-    ranks([1, 0, 0, 0])(&mut tables);
+    let tables = node::with_ranks([1, 0, 0, 0]);
     send(&tables, &sip().sized(1_000).fragments(1, 400)[0]);
     for (label, later) in [
         ("another fragment id", sip().sized(1_000).fragments(2, 400)[1].clone()),
@@ -87,8 +82,7 @@ fn fragment_of_another_packet_does_not_match() {
 
 #[test]
 fn fragments_are_encapsulated_with_one_source_port() {
-    let mut tables = node::node(1);
-    ranks([1, 0, 0, 0])(&mut tables);
+    let tables = node::with_ranks([1, 0, 0, 0]);
     let fragments = in_fragments(tcp("192.0.2.7:40000", "198.51.100.10:3"));
     let port = |frame: &[u8]| {
         let done = send(&tables, frame);
@@ -123,7 +117,7 @@ fn slots(tables: &MemoryTables) -> (Packet, usize, usize) {
 /// A node, with these owners for the flow's slot and for the fragments' slot.
 fn node_with_owners(me: u8, flow_owner: u8, fragment_owner: u8) -> (MemoryTables, Packet) {
     let mut tables = node::node(me);
-    only("l2/a")(&mut tables);
+    node::set_only_backend(&mut tables, "l2/a");
     let (packet, flow, fragments) = slots(&tables);
     tables.desired.slots[flow].ranks = [flow_owner, 0, 0, 0];
     tables.desired.slots[fragments].ranks = [fragment_owner, 0, 0, 0];
@@ -169,8 +163,7 @@ fn forwarded_fragment_is_never_forwarded_again() {
 #[test]
 fn each_fragment_of_an_echo_request_gets_its_reply_once() {
     for request in [echo("192.0.2.7", "198.51.100.1", 7), echo("2001:db8:7::7", "2001:db8:100::10", 7)] {
-        let mut tables = node::node(1);
-        ranks([2, 0, 0, 0])(&mut tables);
+        let tables = node::with_ranks([2, 0, 0, 0]);
         let reply = request.clone().reversed().ttl(64).from(mac(1, 0)).to(ROUTER);
         let fragments = in_fragments(request);
         for (fragment, expected) in fragments.iter().zip(in_fragments(reply)) {
@@ -185,8 +178,7 @@ fn each_fragment_of_an_echo_request_gets_its_reply_once() {
 /// A floating VIP has no service, and only its holder's kernel accepts it.
 #[test]
 fn fragments_without_a_service_pass_to_the_kernel_of_their_first_node() {
-    let mut tables = node::node(1);
-    ranks([2, 0, 0, 0])(&mut tables);
+    let tables = node::with_ranks([2, 0, 0, 0]);
     for (packet, reason) in [
         (udp("192.0.2.7:40000", "198.51.100.3:53"), Reason::NoServicePass),
         (echo("192.0.2.7", "198.51.100.4", 7), Reason::IcmpEchoPass),

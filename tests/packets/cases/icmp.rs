@@ -9,7 +9,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{LocalNode, service};
 
-use super::{case, only, ranks};
+use super::{case, only, sip};
 
 #[test]
 fn echo_request_is_handled_as_configured() {
@@ -75,15 +75,14 @@ fn icmp_error_reaches_backend_of_quoted_flow() {
 
 #[test]
 fn icmp_error_follows_flow_entry_and_adds_none() {
-    let mut tables = node::node(1);
-    ranks([1, 0, 0, 0])(&mut tables);
+    let mut tables = node::with_ranks([1, 0, 0, 0]);
     let flow = udp("192.0.2.7:40000", "198.51.100.1:5060");
     let first = node::send(&tables, &flow.bytes());
     assert_eq!(first.notes, [Reason::FlowInserted]);
     // From here on, new flows get another backend.
-    let other =
-        node::backend(&tables, if first.context.backend == node::backend(&tables, "l2/a") { "l2/b" } else { "l2/a" });
-    node::set_maglev_entries(&mut tables, "l2", redirector_ebpf::tables::MaglevEntry::new(other, other, false));
+    let other = if first.context.backend == node::backend(&tables, "l2/a") { "l2/b" } else { "l2/a" };
+    node::set_only_backend(&mut tables, other);
+    let other = node::backend(&tables, other);
     let error = node::send(&tables, &too_big("203.0.113.200", &flow.reversed()).bytes());
     assert_eq!(
         (error.verdict.reason, error.context.backend, error.notes.len()),
@@ -98,17 +97,14 @@ fn icmp_error_follows_flow_entry_and_adds_none() {
 /// ICMP errors open no flow. So path MTU discovery works also while new flows are denied.
 #[test]
 fn icmp_errors_are_exempt_from_new_flow_limits() {
-    let error = |client: u16| {
-        too_big("203.0.113.200", &udp(&format!("192.0.2.7:{client}"), "198.51.100.1:5060").reversed()).bytes()
-    };
-    let flow = |client: u16| udp(&format!("192.0.2.7:{client}"), "198.51.100.1:5060").bytes();
+    let error = |client| too_big("203.0.113.200", &sip(client).reversed()).bytes();
+    let flow = |client| sip(client).bytes();
     for (label, limit, denied) in [
         ("new flows of the node", (|node| node.new_flows = 10) as fn(&mut LocalNode), Reason::NewFlowLimit),
         ("new flows of a source", |node| node.new_flows_per_source = 10, Reason::SourceLimit),
         ("shed level 3", |node| node.shed_level = 3, Reason::ShedNewFlow),
     ] {
-        let mut tables = node::node(1);
-        ranks([1, 0, 0, 0])(&mut tables);
+        let mut tables = node::with_ranks([1, 0, 0, 0]);
         limit(&mut tables.desired.node);
         if denied == Reason::ShedNewFlow {
             // The service has priority critical, which is never shed. Give it priority high.

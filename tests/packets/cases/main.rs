@@ -87,20 +87,12 @@ impl Case {
 
 /// Puts this backend into all Maglev entries of its pool.
 fn only(name: &'static str) -> impl Fn(&mut MemoryTables) {
-    use redirector_ebpf::tables::MaglevEntry;
-    move |tables| {
-        let id = node::backend(tables, name);
-        node::set_maglev_entries(
-            tables,
-            name.split('/').next().expect("pool/backend"),
-            MaglevEntry::new(id, id, false),
-        );
-    }
+    move |tables| node::set_only_backend(tables, name)
 }
 
 /// Gives all slots these owners: primary, secondary and two more.
 fn ranks(ranks: [u8; 4]) -> impl Fn(&mut MemoryTables) {
-    move |tables| tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = ranks)
+    move |tables| node::set_ranks(tables, ranks)
 }
 
 /// A packet from this client port to a stateless service.

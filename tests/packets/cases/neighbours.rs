@@ -3,10 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type};
+use etherparse::ArpOperation;
+use fixtures::neighbour::{advertisement, arp};
 use fixtures::node;
 use fixtures::node::{mac, mac_of, send};
-use fixtures::packet::{Layer, Mac, Packet, raw};
+use fixtures::packet::Mac;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::{PERMANENT, RESOLVED};
@@ -44,20 +45,11 @@ fn reply_of(hop: IpAddr, interface: u8) -> (Vec<u8>, Reason) {
     let me = mac(1, interface);
     match hop {
         IpAddr::V4(hop) => {
-            let link = Ethernet2Header { source: NEW, destination: me, ether_type: EtherType::ARP };
-            let hardware = ArpHardwareId::ETHERNET;
-            let reply = ArpOperation::REPLY;
-            let arp =
-                ArpPacket::new(hardware, EtherType::IPV4, reply, &NEW, &hop.octets(), &me, &[10, 0, interface, 1]);
-            ([&link.to_bytes()[..], &arp.expect("the sizes fit").to_bytes()].concat(), Reason::NotIp)
+            (arp(ArpOperation::REPLY, me, (NEW, hop), (me, [10, 0, interface, 1].into())), Reason::NotIp)
         }
-        IpAddr::V6(target) => {
-            let option = [&[2, 1][..], &NEW].concat();
+        IpAddr::V6(hop) => {
             let to = format!("2001:db8:{interface}::1").parse().expect("an address");
-            let packet = raw(hop, to, 58, Vec::new()).to(me).ttl(255);
-            let kind = Icmpv6Type::Unknown { type_u8: 136, code_u8: 0, bytes5to8: [0x60, 0, 0, 0] };
-            let payload = [&target.octets()[..], &option].concat();
-            (Packet { layer: Layer::Icmp6(kind), payload, ..packet }.bytes(), Reason::NotVip)
+            (advertisement(hop, NEW, to).to(me).bytes(), Reason::NotVip)
         }
     }
 }

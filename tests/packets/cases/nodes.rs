@@ -10,7 +10,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::trace::switch;
 
-use super::{case, case_of, only, ranks};
+use super::{case, case_of, ranks};
 
 fn https() -> Packet {
     tcp("192.0.2.7:40000", "198.51.100.1:443")
@@ -24,8 +24,8 @@ fn at(me: u8, order: [u8; 4], previous: u8) -> MemoryTables {
 /// Like [`at`], with this address family between nodes.
 fn at_in(family: Family, me: u8, order: [u8; 4], previous: u8) -> MemoryTables {
     let mut tables = node::node_in(family, me);
-    ranks(order)(&mut tables);
-    only("l2/a")(&mut tables);
+    node::set_ranks(&mut tables, order);
+    node::set_only_backend(&mut tables, "l2/a");
     tables.desired.slots.iter_mut().for_each(|slot| slot.previous = previous);
     tables
 }
@@ -34,7 +34,7 @@ fn at_in(family: Family, me: u8, order: [u8; 4], previous: u8) -> MemoryTables {
 fn first_alive_owner_serves() {
     let with_down = |nodes: &'static [u8]| {
         move |tables: &mut MemoryTables| {
-            only("l2/a")(tables);
+            node::set_only_backend(tables, "l2/a");
             nodes.iter().for_each(|node| tables.desired.alive.set(*node, false));
         }
     };
@@ -169,7 +169,7 @@ fn previous_owner_serves_known_flow_and_forwards_unknown() {
 fn previous_owner_keeps_a_syn_that_could_overtake_the_replica_of_its_fin() {
     for (pause_s, expected) in [(0, Reason::Served), (4, Reason::Forwarded)] {
         let mut tables = at(1, [1, 0, 0, 0], 0);
-        for packet in [https().syn(), https(), https().flags(|tcp| tcp.fin = true)] {
+        for packet in [https().syn(), https(), https().fin()] {
             send(&tables, &packet.bytes());
         }
         tables.desired.slots.iter_mut().for_each(|slot| (slot.ranks, slot.previous) = ([2, 0, 0, 0], 1));

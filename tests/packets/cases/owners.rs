@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use fixtures::decode::Body;
 use fixtures::node;
-use fixtures::node::{Done, backend, pool, send, set_maglev_entries};
+use fixtures::node::{Done, advance_ms, backend, pool, send, set_maglev_entries};
 use fixtures::packet::{Packet, tcp, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
@@ -13,12 +13,11 @@ use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use redirector_policy::backend::BackendId;
 
-use super::{http, https, ranks, sip};
+use super::{http, https, sip};
 
 /// Node 1 as the owner of all slots. All Maglev entries have these backends.
 fn owner(current: &str, previous: &str) -> MemoryTables {
-    let mut tables = node::node(1);
-    ranks([1, 2, 0, 0])(&mut tables);
+    let mut tables = node::with_ranks([1, 2, 0, 0]);
     let maglev_entry = MaglevEntry::new(backend(&tables, current), backend(&tables, previous), false);
     set_maglev_entries(&mut tables, "l2", maglev_entry);
     tables
@@ -30,6 +29,12 @@ fn served(tables: &MemoryTables, label: &str, packet: &Packet, by: &str, known: 
     assert_eq!(done.context.backend, backend(tables, by), "{label}: not served by {by}");
     assert_eq!((done.context.has_flow_entry, &done.notes[..]), (known, notes), "{label}");
     done
+}
+
+/// The state of the only flow entry, and whether it is assured.
+fn only_flow(tables: &MemoryTables) -> (FlowState, bool) {
+    let [(_, entry)] = tables.entries(false)[..] else { panic!("one flow") };
+    (FlowEntry(entry).state(), FlowEntry(entry).is_assured())
 }
 
 const RECORDED: &[Reason] = &[Reason::FlowInserted];
@@ -48,8 +53,7 @@ fn flow_of_stateful_service_keeps_its_backend() {
     served(&tables, "SYN", &https(1).syn(), "l2/a", false, RECORDED);
     served(&tables, "ACK", &https(1), "l2/a", true, &[]);
     served(&tables, "first datagram", &sip(1), "l2/a", false, RECORDED);
-    let maglev_entry = MaglevEntry::new(backend(&tables, "l2/b"), backend(&tables, "l2/b"), false);
-    set_maglev_entries(&mut tables, "l2", maglev_entry);
+    node::set_only_backend(&mut tables, "l2/b");
     served(&tables, "data of a known flow", &https(1), "l2/a", true, &[]);
     served(&tables, "retransmitted SYN of a known flow", &https(1).syn(), "l2/a", true, &[]);
     served(&tables, "datagram of a known flow", &sip(1), "l2/a", true, &[]);
@@ -107,7 +111,7 @@ fn unknown_flows_of_down_backend_are_reset_and_others_served() {
         // RFC 9293, section 3.10.7.1: the reset of a segment with ACK takes its acknowledgment number as sequence.
         assert!(reset.rst && !reset.ack && reset.sequence_number == 77_000 && payload.is_empty(), "{reset:?}");
     }
-    let reset = tcp("192.0.2.7:9", "198.51.100.1:443").flags(|tcp| tcp.rst = true);
+    let reset = tcp("192.0.2.7:9", "198.51.100.1:443").rst();
     assert_eq!(send(&tables, &reset.bytes()).verdict.reason, Reason::NoServiceDrop, "a reset must not get a reset");
     assert_eq!(entry_count(&tables), before, "a reset flow was added to the flow table");
 }
@@ -136,7 +140,7 @@ fn scheduled_udp_flow_keeps_its_backend_when_it_gets_an_entry() {
     tables.desired.node.flow_inserts_per_s = 0;
     assert_eq!(backends(&tables, 1..9), without_room);
 
-    wait_s(&tables, 180);
+    advance_ms(&tables, 180_000);
     assert!(backends(&tables, 9..17).contains(&backend(&tables, "l2/b")), "the scheduler must resume");
 }
 
@@ -178,7 +182,7 @@ fn state_of_backend_decides_about_its_flows() {
         for packet in [https(1).syn(), https(1), sip(1)] {
             send(&tables, &packet.bytes());
         }
-        tables.now.set(tables.now.get() + 2_000_000);
+        advance_ms(&tables, 2);
         [https(1), sip(1)].iter().for_each(|packet| drop(send(&tables, &packet.bytes())));
         change_state(&mut tables, state);
         tables.pools.values_mut().for_each(|pool| pool.migrating_until = u64::MAX);
@@ -244,7 +248,7 @@ fn closed_and_fenced_backends_reject_clients() {
             ("old UDP flow, IPv6", sip6(1), IcmpUnreachableSent),
             ("new UDP flow", sip(2), IcmpUnreachableSent),
         ] {
-            tables.now.set(tables.now.get() + 100_000_000);
+            advance_ms(&tables, 100);
             assert_eq!(send(&tables, &packet.bytes()).verdict.reason, expected, "{label}, backend is {state:?}");
         }
     }
@@ -254,14 +258,10 @@ fn closed_and_fenced_backends_reject_clients() {
 fn established_on_a(state: BackendState) -> MemoryTables {
     let mut tables = owner("l2/a", "l2/a");
     send(&tables, &https(1).syn().bytes());
-    tables.now.set(tables.now.get() + 5_000_000);
+    advance_ms(&tables, 5);
     send(&tables, &https(1).bytes());
     change_state(&mut tables, state);
     tables
-}
-
-fn wait_s(tables: &MemoryTables, seconds: u64) {
-    tables.now.set(tables.now.get() + seconds * 1_000_000_000);
 }
 
 #[test]
@@ -274,13 +274,11 @@ fn forged_syn_or_reset_does_not_weaken_a_connection() {
         for packet in forged {
             served(&tables, label, &packet, "l2/a", true, &[]);
         }
-        wait_s(&tables, 1);
+        advance_ms(&tables, 1_000);
         served(&tables, "the connection's next packet", &https(1), "l2/a", true, &[]);
-        wait_s(&tables, 1);
+        advance_ms(&tables, 1_000);
         served(&tables, "its packet after that", &https(1), "l2/a", true, &[]);
-        let [(_, entry)] = tables.entries(false)[..] else { panic!("one flow") };
-        let entry = FlowEntry(entry);
-        assert_eq!((entry.state(), entry.is_assured()), (FlowState::Established, true), "after a forged {label}");
+        assert_eq!(only_flow(&tables), (FlowState::Established, true), "after a forged {label}");
     }
 }
 
@@ -291,14 +289,8 @@ fn port_that_is_reused_at_once_leaves_a_draining_backend_only_after_a_real_end()
         for is_fin in [true, false] {
             let tables = established_on_a(BackendState::Draining);
             served(&tables, "an ACK", &segment(5_000), "l2/a", true, &[]);
-            served(
-                &tables,
-                "the end",
-                &segment(end).flags(|tcp| (tcp.fin, tcp.rst) = (is_fin, !is_fin)),
-                "l2/a",
-                true,
-                &[],
-            );
+            let last = if is_fin { segment(end).fin() } else { segment(end).rst() };
+            served(&tables, "the end", &last, "l2/a", true, &[]);
             served(&tables, "the next SYN", &https(1).syn(), by, true, &[]);
         }
     }
@@ -313,7 +305,7 @@ fn new_connection_leaves_backend_that_gets_no_new_flows() {
             [("SYN", "l2/a"), ("SYN after 1 s", "l2/a"), ("SYN after 2 s", "l2/a"), ("SYN after 3 s", "l2/b")]
         {
             served(&tables, label, &https(1).syn(), by, true, &[]);
-            wait_s(&tables, 1);
+            advance_ms(&tables, 1_000);
         }
         served(&tables, "data of the new connection", &https(1), "l2/b", true, &[]);
     }
@@ -321,18 +313,15 @@ fn new_connection_leaves_backend_that_gets_no_new_flows() {
         served(&established_on_a(state), "SYN at once", &https(1).syn(), "l2/b", true, &[]);
     }
     let tables = established_on_a(BackendState::Active);
-    wait_s(&tables, 60);
+    advance_ms(&tables, 60_000);
     served(&tables, "SYN to a backend that gets new flows", &https(1).syn(), "l2/a", true, &[]);
 }
 
 #[test]
 fn flow_that_begins_with_its_end_is_closing() {
     let tables = owner("l2/b", "l2/a");
-    let state = || {
-        let [(_, entry)] = tables.entries(false)[..] else { panic!("one flow") };
-        FlowEntry(entry).state()
-    };
-    served(&tables, "FIN of an unknown connection", &https(1).flags(|tcp| tcp.fin = true), "l2/a", false, RECORDED);
+    let state = || only_flow(&tables).0;
+    served(&tables, "FIN of an unknown connection", &https(1).fin(), "l2/a", false, RECORDED);
     assert_eq!(state(), FlowState::Closing);
     served(&tables, "its last ACK", &https(1), "l2/a", true, &[]);
     assert_eq!(state(), FlowState::Closing);
@@ -341,24 +330,21 @@ fn flow_that_begins_with_its_end_is_closing() {
 #[test]
 fn second_packet_assures_flow_and_fin_closes_it() {
     let tables = owner("l2/a", "l2/a");
-    let state = || {
-        let [(_, entry)] = tables.entries(false)[..] else { panic!("one flow") };
-        (FlowEntry(entry).state(), FlowEntry(entry).is_assured())
-    };
+    let state = || only_flow(&tables);
     send(&tables, &https(1).syn().bytes());
     assert_eq!(state(), (FlowState::SynSent, false));
-    tables.now.set(tables.now.get() + 5_000_000);
+    advance_ms(&tables, 5);
     send(&tables, &https(1).syn().bytes());
     assert_eq!(state(), (FlowState::SynSent, false), "a retransmitted SYN does not assure the flow");
     send(&tables, &https(1).bytes());
     assert_eq!(state(), (FlowState::Midstream, true), "only the handshake");
     send(&tables, &https(1).bytes());
     assert_eq!(state(), (FlowState::Established, true));
-    send(&tables, &https(1).flags(|tcp| tcp.fin = true).bytes());
+    send(&tables, &https(1).fin().bytes());
     assert_eq!(state(), (FlowState::Closing, true));
     send(&tables, &https(1).bytes());
     assert_eq!(state(), (FlowState::Closing, true), "state after the last ACK");
-    send(&tables, &https(1).flags(|tcp| tcp.rst = true).bytes());
+    send(&tables, &https(1).rst().bytes());
     assert!(FlowEntry(tables.entries(false)[0].1).is_reset(), "a RST shows that the flow is not half-closed");
     let reopened = send(&tables, &https(1).syn().bytes());
     assert!(reopened.context.has_flow_entry);
@@ -370,22 +356,16 @@ fn second_packet_assures_flow_and_fin_closes_it() {
 fn midstream_flow_is_assured_after_minimum_age() {
     let mut tables = owner("l2/b", "l2/a");
     tables.desired.node.emit_flow_events = 1;
-    let entry = |tables: &MemoryTables| {
-        let [(_, entry)] = tables.entries(false)[..] else { panic!("one flow") };
-        (FlowEntry(entry).state(), FlowEntry(entry).is_assured())
-    };
-    let advance_ms =
-        |tables: &MemoryTables, milliseconds: u64| tables.now.set(tables.now.get() + milliseconds * 1_000_000);
     served(&tables, "first packet goes to the previous backend", &https(1), "l2/a", false, RECORDED);
     for _ in 0..4 {
         advance_ms(&tables, 1_000);
         served(&tables, "more packets", &https(1), "l2/a", true, &[]);
-        assert_eq!(entry(&tables), (FlowState::Midstream, false));
+        assert_eq!(only_flow(&tables), (FlowState::Midstream, false));
     }
     assert!(tables.flow_events.borrow().is_empty(), "a midstream flow was replicated before it was assured");
     advance_ms(&tables, 100);
     served(&tables, "packet after 4 s", &https(1), "l2/a", true, &[]);
-    assert_eq!(entry(&tables), (FlowState::Established, true));
+    assert_eq!(only_flow(&tables), (FlowState::Established, true));
     assert_eq!(tables.flow_events.borrow().len(), 1);
 
     let mut tables = owner("l2/b", "l2/a");
@@ -393,9 +373,9 @@ fn midstream_flow_is_assured_after_minimum_age() {
     send(&tables, &https(1).bytes());
     for _ in 0..3 {
         advance_ms(&tables, 1_000);
-        served(&tables, "FIN", &https(1).flags(|tcp| tcp.fin = true), "l2/a", true, &[]);
+        served(&tables, "FIN", &https(1).fin(), "l2/a", true, &[]);
         assert_eq!(
-            entry(&tables),
+            only_flow(&tables),
             (FlowState::Closing, false),
             "a closing flow must not keep its Maglev entry migrating"
         );
@@ -420,7 +400,7 @@ fn connection_stays_on_its_backend_if_the_service_gets_another_pool() {
     change_pool(&mut tables, "ranked");
     served(&tables, "packet after the change", &https(1), "l2/a", true, &[]);
     served(&tables, "new connection", &https(2).syn(), "ranked/a", false, RECORDED);
-    tables.now.set(tables.now.get() + 4_000_000_000);
+    advance_ms(&tables, 4_000);
     served(&tables, "new connection from the same port", &https(1).syn(), "ranked/a", true, &[]);
     served(&tables, "its second packet", &https(1), "ranked/a", true, &[]);
 }

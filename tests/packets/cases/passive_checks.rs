@@ -7,21 +7,12 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::tables::passive_check::{FlowSample, state};
 use redirector_ebpf::tables::path::alive;
 
-use super::ranks;
-
-/// Node 1 as the owner of all slots.
-fn owner() -> MemoryTables {
-    let mut tables = node::node(1);
-    ranks([1, 2, 0, 0])(&mut tables);
-    tables
-}
-
 fn samples(tables: &MemoryTables) -> Vec<&FlowSample> {
     tables.flow_samples.iter().filter(|sample| sample.began_at_ms() != 0).collect()
 }
 
 fn send_after(tables: &MemoryTables, milliseconds: u64, packet: &Packet) {
-    tables.now.set(tables.now.get() + milliseconds * 1_000_000);
+    node::advance_ms(tables, milliseconds);
     send(tables, &packet.bytes());
 }
 
@@ -36,8 +27,8 @@ fn sample_follows_the_segments_of_its_client() {
         let syn = ack.clone().syn();
         let next_syn = syn.clone().flags(|tcp| tcp.sequence_number += 9);
         let request = ack.clone().flags(|tcp| tcp.psh = true);
-        let reset = ack.clone().flags(|tcp| tcp.rst = true);
-        let fin = ack.clone().flags(|tcp| tcp.fin = true);
+        let reset = ack.clone().rst();
+        let fin = ack.clone().fin();
         let served_fin = fin.clone().flags(|tcp| tcp.acknowledgment_number += 100);
         let second_fin = fin.clone().flags(|tcp| tcp.acknowledgment_number += 1);
         for (label, pause_ms, packets, expected) in [
@@ -51,7 +42,7 @@ fn sample_follows_the_segments_of_its_client() {
             ("the server closes first", 0, vec![&request, &second_fin], state::DISMISSED),
             ("a response", 0, vec![&request, &served_fin, &reset], state::ANSWERED),
         ] {
-            let tables = owner();
+            let tables = node::with_ranks([1, 2, 0, 0]);
             send_after(&tables, 0, &syn);
             packets.into_iter().for_each(|packet| send_after(&tables, pause_ms, packet));
             assert_eq!(samples(&tables)[0].progress().state(), expected, "{label}");
@@ -61,7 +52,7 @@ fn sample_follows_the_segments_of_its_client() {
 
 #[test]
 fn retransmitted_syn_is_new_on_another_path() {
-    let mut tables = owner();
+    let mut tables = node::with_ranks([1, 2, 0, 0]);
     let syn = tcp("192.0.2.7:1", "198.51.100.10:6").syn();
     send_after(&tables, 0, &syn);
     let first = tables.desired.backends[&backend(&tables, "ranked/a")].paths[0];
@@ -73,7 +64,7 @@ fn retransmitted_syn_is_new_on_another_path() {
 
 #[test]
 fn one_client_takes_a_quarter_of_the_cells_of_a_backend() {
-    let tables = owner();
+    let tables = node::with_ranks([1, 2, 0, 0]);
     for (clients, cells) in [(1, 32), (250, 128)] {
         for port in 1..=2000 {
             send_after(&tables, 0, &tcp(&format!("192.0.2.{}:{port}", port % clients), "198.51.100.10:6").syn());
@@ -84,8 +75,7 @@ fn one_client_takes_a_quarter_of_the_cells_of_a_backend() {
 
 #[test]
 fn forwarded_packets_are_not_sampled() {
-    let mut tables = owner();
-    ranks([2, 1, 0, 0])(&mut tables);
+    let tables = node::with_ranks([2, 1, 0, 0]);
     send_after(&tables, 0, &tcp("192.0.2.7:1", "198.51.100.1:443").syn());
     assert!(samples(&tables).is_empty());
 }

@@ -11,16 +11,13 @@ use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use redirector_policy::backend::BackendId;
 
-use super::ranks;
-
 const REDISPATCHED: &[Reason] = &[Reason::FlowInserted, Reason::FlowRedispatched];
 const STAYS: &[Reason] = &[Reason::NoPathAlive];
 const STAYS_NEW: &[Reason] = &[Reason::FlowInserted, Reason::NoPathAlive];
 
 /// Node 1 as the only owner of all slots. These backends are suspect: all their paths are down.
 fn owner_without(down: &[&str]) -> MemoryTables {
-    let mut tables = node::node(1);
-    ranks([1, 0, 0, 0])(&mut tables);
+    let mut tables = node::with_ranks([1, 0, 0, 0]);
     tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
     down.iter().for_each(|name| take_down(&mut tables, name));
     tables
@@ -197,11 +194,11 @@ fn flow_is_not_redispatched_without_alive_backend_or_in_panic_mode() {
 #[test]
 fn only_owner_redispatches_and_fragments_follow_the_first() {
     let mut tables = owner_without(&["l2/a"]);
-    ranks([2, 1, 0, 0])(&mut tables);
+    node::set_ranks(&mut tables, [2, 1, 0, 0]);
     let syn = tcp_of(&tables, HTTPS, "l2/a", 0).syn();
     let done = send(&tables, &syn.bytes());
     assert_eq!((done.verdict.reason, &done.notes[..]), (Reason::Forwarded, &[][..]));
-    ranks([1, 2, 0, 0])(&mut tables);
+    node::set_ranks(&mut tables, [1, 2, 0, 0]);
     let fragments = sip_of(&tables, "l2/a", 0).sized(1_000).fragments(0x77, 400);
     let first = send(&tables, &fragments[0]);
     assert_eq!((first.verdict.reason, &first.notes[..]), (Reason::Served, REDISPATCHED));
@@ -226,7 +223,7 @@ fn node_without_a_path_forwards_to_another_owner() {
         ("no other node", [1, 0, 0, 0], client, (Reason::Served, 1)),
     ] {
         let mut tables = owner_without(&ALL);
-        ranks(order)(&mut tables);
+        node::set_ranks(&mut tables, order);
         let packet = from(tcp_of(&tables, HTTPS, "l2/a", 0).syn());
         let done = send(&tables, &packet.bytes());
         assert_eq!((done.verdict.reason, done.context.owner), expected, "{label}");
@@ -236,7 +233,7 @@ fn node_without_a_path_forwards_to_another_owner() {
 #[test]
 fn previous_owner_without_a_path_returns_an_unknown_flow_once() {
     let mut tables = owner_without(&ALL);
-    ranks([2, 3, 1, 0])(&mut tables);
+    node::set_ranks(&mut tables, [2, 3, 1, 0]);
     tables.desired.slots.iter_mut().for_each(|slot| slot.previous = 1);
     let packet = sip_of(&tables, "l2/a", 0).final_from(2).bytes();
     for expected in [(Reason::ForwardedFinal, 2), (Reason::Served, 1)] {
@@ -248,7 +245,7 @@ fn previous_owner_without_a_path_returns_an_unknown_flow_once() {
 #[test]
 fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
     let mut tables = owner_without(&["l2/a"]);
-    ranks([1, 2, 0, 0])(&mut tables);
+    node::set_ranks(&mut tables, [1, 2, 0, 0]);
     let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
     served(&tables, "the first SYN, which is lost", &packet.clone().syn(), REDISPATCHED);
     ALL.iter().for_each(|name| take_down(&mut tables, name));
@@ -262,7 +259,7 @@ fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
 fn port_that_is_reused_on_a_reroute_keeps_its_backend() {
     for state in [BackendState::Active, BackendState::Draining] {
         let mut tables = owner_without(&[]);
-        ranks([1, 2, 0, 0])(&mut tables);
+        node::set_ranks(&mut tables, [1, 2, 0, 0]);
         let packet = tcp_of(&tables, HTTPS, "l2/a", 0).sized(0);
         stays(&tables, "SYN", &packet.clone().syn(), "l2/a", &[Reason::FlowInserted]);
         let [old, new] = ["l2/a", "l2/b"].map(|name| backend(&tables, name));
@@ -291,7 +288,7 @@ fn connection_is_rerouted_unless_its_backend_is_down() {
         (BackendState::Refusing, Reason::Served),
     ] {
         let mut tables = owner_without(&[]);
-        ranks([1, 2, 0, 0])(&mut tables);
+        node::set_ranks(&mut tables, [1, 2, 0, 0]);
         let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
         stays(&tables, "SYN", &packet.clone().syn(), "l2/a", &[Reason::FlowInserted]);
         take_down(&mut tables, "l2/a");
@@ -305,7 +302,7 @@ fn connection_is_rerouted_unless_its_backend_is_down() {
 fn connection_is_not_rerouted_ahead_of_the_replica_that_it_needs() {
     for (previous, first_second) in [("l2/b", Reason::Served), ("l2/a", Reason::ForwardedFinal)] {
         let mut tables = owner_without(&[]);
-        ranks([1, 2, 0, 0])(&mut tables);
+        node::set_ranks(&mut tables, [1, 2, 0, 0]);
         let [open, new] = [0, 1].map(|at| tcp_of(&tables, HTTPS, "l2/a", at));
         let entry = MaglevEntry::new(backend(&tables, "l2/a"), backend(&tables, previous), previous != "l2/a");
         set_maglev_entries(&mut tables, "l2", entry);

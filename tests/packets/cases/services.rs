@@ -74,7 +74,7 @@ fn packet_without_service_gets_default_action_of_vip() {
     let src = "192.0.2.7".parse().unwrap();
     let dst = "198.51.100.2".parse().unwrap();
     case("GRE gets no reply", &raw(src, dst, 47, vec![0; 20])).ends(Reason::NoServiceDrop);
-    let reset = tcp(CLIENT, "198.51.100.2:22").flags(|tcp| tcp.rst = true);
+    let reset = tcp(CLIENT, "198.51.100.2:22").rst();
     case("reset gets no reset", &reset).ends(Reason::NoServiceDrop);
     let limit_reached = |tables: &mut MemoryTables| {
         tables.desired.node.replies = 1;
@@ -183,7 +183,7 @@ fn packet_is_dropped_without_backend_of_its_pool() {
 fn clients_of_one_prefix_share_a_rate_limit() {
     let normal = tcp(CLIENT, "198.51.100.1:80");
     let source_limit_reached = |tables: &mut MemoryTables| {
-        only("l2/a")(tables);
+        node::set_only_backend(tables, "l2/a");
         tables.desired.node.new_flows_per_source = 1;
         node::send(tables, &normal.clone().syn().bytes());
     };

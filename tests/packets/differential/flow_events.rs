@@ -6,7 +6,6 @@ use std::time::Duration;
 use fixtures::node;
 use fixtures::packet::{Packet, tcp_between, udp_between};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::flow::{FlowState, MIDSTREAM_MIN_AGE_MS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
 
@@ -32,7 +31,7 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
         slot.version = at as u64 + 1;
     });
     let backend = node::backend(&host, "l2/a");
-    node::set_maglev_entries(&mut host, "l2", MaglevEntry::new(backend, backend, false));
+    node::set_only_backend(&mut host, "l2/a");
     let mut kernel = Kernel::load(&config, &host);
 
     let client = |port: u16| (std::net::Ipv4Addr::new(10, 9, 0, 1), port).into();
@@ -40,7 +39,6 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
     let udp = |port| udp_between(client(port), "198.51.100.1:5060".parse().unwrap());
     let client6 = "[2001:db8:9::1]:40000".parse().unwrap();
     let tcp6 = || tcp_between(client6, "[2001:db8:100::1]:443".parse().unwrap());
-    let fin = |packet: Packet| packet.flags(|header| header.fin = true);
     // Label, packet to send, and states of the expected flow events.
     let steps: Vec<(&str, Packet, &[FlowState])> = vec![
         ("first SYN", tcp(1).syn(), &[]),
@@ -50,17 +48,17 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
         ("second datagram assures the flow", udp(2), &[FlowState::UdpStream]),
         ("more data", tcp(1), &[]),
         ("more data", udp(2), &[]),
-        ("FIN closes the flow", fin(tcp(1)), &[FlowState::Closing]),
-        ("retransmitted FIN", fin(tcp(1)), &[]),
+        ("FIN closes the flow", tcp(1).fin(), &[FlowState::Closing]),
+        ("retransmitted FIN", tcp(1).fin(), &[]),
         ("new SYN on the closed flow", tcp(1).syn(), &[]),
         ("ACK assures the flow again", tcp(1), &[FlowState::Midstream]),
         ("data of a midstream flow", tcp(3), &[]),
         ("data of a midstream flow", tcp(3), &[]),
-        ("FIN of a midstream flow", fin(tcp(3)), &[]),
+        ("FIN of a midstream flow", tcp(3).fin(), &[]),
         ("data of another midstream flow", tcp(4), &[]),
         ("IPv6: first SYN", tcp6().syn(), &[]),
         ("IPv6: ACK assures the flow", tcp6(), &[FlowState::Midstream]),
-        ("IPv6: FIN closes the flow", fin(tcp6()), &[FlowState::Closing]),
+        ("IPv6: FIN closes the flow", tcp6().fin(), &[FlowState::Closing]),
         ("midstream flow after its minimum age", tcp(4), &[FlowState::Established]),
     ];
     for (label, packet, states) in steps {
@@ -89,8 +87,8 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
 fn event_of_a_removed_flow_does_not_name_the_next_flow_in_its_place() {
     let mut config = node::configuration(1);
     config.map_sizes.flows4 = 8;
-    let mut host = node::tables_of(node::desired(&config), &config);
-    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+    let mut host = node::tables(&config);
+    node::set_ranks(&mut host, [1, 2, 0, 0]);
     let key = host.desired.node.hash_key;
     let open_alone = |port: u16| {
         host.flows.sweep((0, 1), &key, |_| false, |_, _| true, |_, _, _| ());
@@ -114,8 +112,8 @@ fn full_ring_buffer_loses_events_but_no_packets() {
     const FLOWS: u16 = 40_000;
     let mut config = node::configuration(1);
     config.map_sizes.flows4 = 1 << 18;
-    let mut host = node::tables_of(node::desired(&config), &config);
-    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+    let mut host = node::tables(&config);
+    node::set_ranks(&mut host, [1, 2, 0, 0]);
     let mut kernel = Kernel::load(&config, &host);
     let flow =
         |port| udp_between((std::net::Ipv4Addr::new(10, 9, 0, 1), port).into(), "198.51.100.1:5060".parse().unwrap());

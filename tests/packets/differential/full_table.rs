@@ -15,7 +15,7 @@ fn redispatched_connection_evicts_one_that_follows_its_hash() {
         config.map_sizes.flows4 = 1_024;
         config.map_sizes.flows6 = 1_024;
         let mut host = node::tables(&config);
-        host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
+        node::set_ranks(&mut host, [1, 0, 0, 0]);
         let failed = node::backend(&host, "l2/a");
         let (of_failed, others): (Vec<Packet>, Vec<Packet>) = (1_000..6_000)
             .map(|port| tcp(&format!("{client}:{port}"), vip))

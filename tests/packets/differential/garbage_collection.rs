@@ -63,7 +63,7 @@ fn tables_without_services_remove_the_loaded_ones() {
 fn next_hop_of_removed_node_stays_until_its_alive_bit_is_off() {
     let mut config = node::configuration(1);
     let mut host = node::tables(&config);
-    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [2, 1, 0, 0]);
+    node::set_ranks(&mut host, [2, 1, 0, 0]);
     let mut kernel = Kernel::load(&config, &host);
     let frame = tcp("192.0.2.7:40000", "198.51.100.1:443").bytes();
     let goes_to_node_2 = |kernel: &Kernel| kernel.run(&frame).1[..6] == node::mac(2, 0);

@@ -178,7 +178,7 @@ fn compare(seed: u64, reached: &mut HashSet<&'static str>) -> usize {
     // Make the flow tables so large that no entry is evicted. Eviction depends on the clocks, which differ.
     config.map_sizes.flows4 = 1 << 18;
     config.map_sizes.flows6 = 1 << 18;
-    let mut host = node::tables_of(node::desired(&config), &config);
+    let mut host = node::tables(&config);
     randomize(&mut host, &mut Random::new(seed));
     host.desired.node.is_in_drill = u8::from(seed == 6);
     let kernel = Kernel::load(&config, &host);

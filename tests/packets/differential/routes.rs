@@ -66,7 +66,7 @@ pub(crate) fn routes() {
 fn reply_follows_kernel_route() {
     let config = node::configuration(1);
     let mut host = node::tables(&config);
-    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
+    node::set_ranks(&mut host, [1, 0, 0, 0]);
     for path in Arc::make_mut(&mut host.desired.paths).values_mut() {
         path.mtu = 1_300;
     }

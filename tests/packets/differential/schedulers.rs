@@ -6,10 +6,9 @@ use std::net::SocketAddr;
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::icmpv6::DestUnreachableCode;
 use etherparse::{Icmpv4Type, Icmpv6Type};
-use fixtures::node::{self, Done, mac_of};
+use fixtures::node::{self, mac_of};
 use fixtures::packet::{Layer, Packet, tcp, tcp_between, udp, udp_between};
 use redirector_ebpf::reason::Reason;
-use redirector_tables::address::ip;
 
 use super::sites::{ENDS, Site, error, sent, socket, unfinished};
 
@@ -18,13 +17,6 @@ const TCP_OFFSETS: [usize; 2] = [34, 54];
 
 fn site() -> Site {
     Site::of(&node::parse(include_str!("schedulers.toml")))
-}
-
-/// Returns source and destination of a packet after source NAT.
-fn translated(done: &Done) -> (SocketAddr, SocketAddr) {
-    let tuple = done.context.translated;
-    let end = |address, port| SocketAddr::new(ip(address, done.context.packet.v6), u16::from_be(port));
-    (end(&tuple.src, tuple.sport), end(&tuple.dst, tuple.dport))
 }
 
 fn syn(source: SocketAddr, destination: SocketAddr, option_bytes: usize) -> Packet {
@@ -60,10 +52,10 @@ fn refusal_becomes_the_syn_for_another_backend() {
             for frame_of in [Packet::bytes, unfinished] {
                 let client = SocketAddr::new(socket(client).ip(), client_ports.next().unwrap());
                 let first = site.run(&frame_of(&syn(client, socket(vip), option_bytes)), Reason::Served);
-                let (source, refusing) = translated(&first);
+                let (source, refusing) = first.translated();
 
                 let second = site.run(&refuse(source, refusing).bytes(), Reason::Served);
-                let (source, backend) = translated(&second);
+                let (source, backend) = second.translated();
                 assert_ne!(backend, refusing);
                 assert_eq!(second.bytes[..6], mac_of(backend.ip()));
                 assert_eq!(second.bytes[tcp_offset..], syn(source, backend, option_bytes).bytes()[tcp_offset..]);
@@ -101,7 +93,7 @@ fn datagrams_of_one_sender_follow_the_weights() {
         let mut counts = BTreeMap::new();
         for _ in 0..30 {
             let done = site.run(&udp(client, vip).bytes(), Reason::Served);
-            let (source, backend) = translated(&done);
+            let (source, backend) = done.translated();
             assert_eq!(done.bytes, sent(udp_between(source, backend), mac_of(backend.ip())).bytes());
             site.send(&udp_between(backend, source).bytes(), Reason::SnatOneWayReply);
             *counts.entry(backend).or_insert(0) += 1;
@@ -128,6 +120,6 @@ fn full_pool_queues_clients_until_a_connection_closes() {
     assert!(backends[0] != backends[1] && backends[2] != backends[3], "{backends:?}");
     site.send(&segment(5).syn().bytes(), Reason::ConnectionQueued);
 
-    site.send(&segment(2).flags(|tcp| tcp.fin = true).bytes(), Reason::Served);
+    site.send(&segment(2).fin().bytes(), Reason::Served);
     assert_eq!(connect(5), backends[1]);
 }

@@ -42,7 +42,7 @@ impl Site {
     /// Returns the tables of a node that owns all slots, and has routes to the clients.
     pub(crate) fn tables(config: &Config) -> MemoryTables {
         let mut host = node::tables(config);
-        host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+        node::set_ranks(&mut host, [1, 2, 0, 0]);
         for [client, ..] in ENDS {
             host.routes.insert(address(socket(client).ip()), Route::new(0, 0, mac_word(GATEWAY)));
         }

@@ -1,13 +1,10 @@
 //! Source NAT rewrites packets as an independent builder makes them, in the kernel and on the host.
 
-use std::net::SocketAddr;
-
 use etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded;
 use etherparse::{Icmpv4Type, Icmpv6Type, Ipv4Header};
 use fixtures::node::{self, mac, mac_of};
 use fixtures::packet::{Layer, Packet, tcp, tcp_between, too_big, udp};
 use redirector_ebpf::reason::Reason;
-use redirector_tables::address::ip;
 
 use super::routes::{GATEWAY, TAGGED_CLIENT};
 use super::sites::{ENDS, Site, error, sent, socket, unfinished};
@@ -25,12 +22,9 @@ fn flows() -> impl Iterator<Item = ([&'static str; 4], Build)> {
 
 /// Opens the flow of a packet, with a handshake for TCP, and returns the source that its backend sees.
 fn open(site: &Site, packet: Packet) -> String {
-    let v6 = packet.src.is_ipv6();
-    let tuple = site.run(&packet.clone().syn_if_tcp().bytes(), Reason::Served).context.translated;
-    let source = SocketAddr::new(ip(&tuple.src, v6), u16::from_be(tuple.sport));
-    assert_eq!(source.ip().to_string(), if v6 { "2001:db8::101" } else { "10.0.0.101" });
+    let (source, backend) = site.run(&packet.clone().syn_if_tcp().bytes(), Reason::Served).translated();
+    assert_eq!(source.ip().to_string(), if packet.src.is_ipv6() { "2001:db8::101" } else { "10.0.0.101" });
     if matches!(packet.layer, Layer::Tcp(_)) {
-        let backend = SocketAddr::new(ip(&tuple.dst, v6), u16::from_be(tuple.dport));
         let syn_ack = tcp_between(backend, source).sized(0).flags(|tcp| {
             tcp.syn = true;
             tcp.sequence_number = 1_999;

@@ -13,7 +13,6 @@ use redirector_dataplane::flows::FlowTables;
 use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::pipeline::fast_path;
 use redirector_ebpf::reason::{Reason, XdpAction};
-use redirector_tables::address::ip;
 use redirector_tables::committed::ClusterTables as _;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::flows::Flow;
@@ -166,8 +165,7 @@ fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
         let expected = node::send(&slow, &packet.bytes());
         let reason = expected.verdict.reason;
         if reason == Reason::Served {
-            let tuple = expected.context.translated;
-            conversation.source = Some((ip(&tuple.src, packet.src.is_ipv6()), u16::from_be(tuple.sport)).into());
+            conversation.source = Some(expected.translated().0);
         }
         if let Some(result) = try_fast_path(&fast, &packet.bytes()) {
             assert_eq!(result, (reason, expected.bytes.clone()), "seed {seed}, packet {at}");

@@ -167,7 +167,7 @@ fn snat_on_two_cpus_rejects_no_client_and_mixes_up_no_reply() -> Result<()> {
     config.map_sizes.flows4 = FLOWS;
     config.map_sizes.flows6 = FLOWS;
     let mut host = node::tables(&config);
-    host.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+    node::set_ranks(&mut host, [1, 2, 0, 0]);
     let kernel = &Kernel::load(&config, &host);
     routes();
 

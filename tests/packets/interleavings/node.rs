@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard};
 
-use fixtures::decode::{Body, decode};
+use fixtures::decode::decode;
 use fixtures::node;
 use fixtures::packet::{Packet, ROUTER, tcp_between, udp_between};
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
@@ -108,7 +108,7 @@ impl Cpu {
         let mut config = node::snat_configuration(id);
         config.map_sizes.flows4 = WAYS as u32;
         let mut tables = node::tables(&config);
-        tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [id, 0, 0, 0]);
+        node::set_ranks(&mut tables, [id, 0, 0, 0]);
         tables.desired.node.emit_flow_events = 1;
         Self(Mutex::new(tables))
     }
@@ -124,7 +124,7 @@ impl Cpu {
     pub(crate) fn request(&self, packet: &Packet) -> Request {
         let (reason, frame) = node::send_fast(&self.tables(), &packet.bytes());
         match reason {
-            Reason::Served => Request::Served(ends_of(&frame)[0]),
+            Reason::Served => Request::Served(decode(&frame).inner().ends().0),
             reason if reason.action() == XdpAction::Drop => Request::Dropped(reason),
             reason => Request::Refused(reason),
         }
@@ -142,7 +142,7 @@ impl Cpu {
         if !matches!(reason, Reason::NatReply | Reason::NatReplyUnresolved | Reason::NatReplyViaKernel) {
             return false;
         }
-        assert_eq!(ends_of(&frame)[1], client.address, "a reply has leaked");
+        assert_eq!(decode(&frame).inner().ends().1, client.address, "a reply has leaked");
         true
     }
 
@@ -209,18 +209,6 @@ impl Cpu {
     }
 }
 
-/// Returns the source and the destination of a frame.
-fn ends_of(frame: &[u8]) -> [SocketAddr; 2] {
-    let seen = decode(frame);
-    let ip = seen.inner();
-    let (source, destination) = match &ip.body {
-        Body::Tcp(tcp, _) => (tcp.source_port, tcp.destination_port),
-        Body::Udp(udp, _) => (udp.source_port, udp.destination_port),
-        other => panic!("{other:?} has no ports"),
-    };
-    [SocketAddr::new(ip.src, source), SocketAddr::new(ip.dst, destination)]
-}
-
 fn places(tables: &MemoryTables, client: Client) -> Places {
     let [_, backend, source] = client.ends();
     let key = ReplyKey {
@@ -270,7 +258,7 @@ impl Node {
         let node = Self::new();
         assert!(node.0.insert_replica(replica));
         for mut tables in [node.0.tables(), node.1.tables()] {
-            tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [2, 1, 0, 0]);
+            node::set_ranks(&mut tables, [2, 1, 0, 0]);
             tables.local_status.replica_lease_until.store(u64::MAX);
             let status = NodeStatus { state: state::DRAINING, ..NodeStatus::default() };
             tables.link_rx[link(2, 0) as usize].node_status.store(status.word());

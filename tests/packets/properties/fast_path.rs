@@ -29,7 +29,7 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
     config.limits.new_flows_per_source = random.pick(&[0, 0, 20]);
     config.limits.flow_inserts_per_second = random.pick(&[0, 0, 20]);
     config.limits.min_shed_level = random.pick(&[0, 0, 1, 2, 3]);
-    let mut tables = node::tables_of(node::desired(&config), &config);
+    let mut tables = node::tables(&config);
     // The filter for traffic to other hosts works only without VIP prefixes. Test both.
     if random.once_in(2) {
         tables.desired.vips.retain(|prefix, _| prefix.is_single());
@@ -81,7 +81,7 @@ fn common_packet(random: &mut Random, me: u8) -> Vec<u8> {
         0 | 1 => udp(&client, &format!("{vip}:{udp_port}")).sized(random.pick(&[64, 200, 1_460])),
         2 => tcp(&client, &format!("{vip}:443")).syn(),
         3 => tcp(&client, &format!("{vip}:80")).syn(),
-        4 => tcp(&client, &format!("{vip}:443")).flags(|header| header.fin = true),
+        4 => tcp(&client, &format!("{vip}:443")).fin(),
         5 => tcp(&client, &format!("{vip}:80")),
         6 => {
             let ip = if v6 { "[2001:db8:100::10]" } else { "198.51.100.10" };
@@ -245,8 +245,7 @@ fn fast_path_takes_backends_on_nodes_listed_clients_and_packets_for_a_nat_node()
 
 #[test]
 fn fast_path_takes_new_and_older_flows_of_a_changing_service() {
-    let mut tables = node::node(1);
-    tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
+    let mut tables = node::with_ranks([1, 0, 0, 0]);
     let assert_taken = |tables: &MemoryTables, client: &str| {
         let new = tcp(&format!("{client}:1"), "198.51.100.1:80");
         let older = tcp(&format!("{client}:2"), "198.51.100.1:80");

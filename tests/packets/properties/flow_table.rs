@@ -1,6 +1,6 @@
 //! The flow table under floods: assured flows stay, and new flows still get in.
 
-use fixtures::node;
+use fixtures::node::{self, advance_ms};
 use fixtures::packet::{Packet, tcp_between, udp_between};
 use fixtures::random::Random;
 use proptest::prelude::*;
@@ -20,11 +20,9 @@ fn small() -> MemoryTables {
 fn with_buckets(buckets: usize) -> MemoryTables {
     let config = node::configuration(1);
     let mut tables = MemoryTables::new(node::desired(&config), buckets);
-    let known = node::node(1).neighbours;
-    tables.neighbours = known;
-    tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
-    let backend = node::backend(&tables, "l2/a");
-    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(backend, backend, false));
+    tables.neighbours = node::node(1).neighbours;
+    node::set_ranks(&mut tables, [1, 0, 0, 0]);
+    node::set_only_backend(&mut tables, "l2/a");
     tables
 }
 
@@ -35,10 +33,6 @@ fn flow(random: &mut Random, datagrams: bool) -> Packet {
     } else {
         tcp_between(client, "198.51.100.1:443".parse().unwrap())
     }
-}
-
-fn advance_ms(tables: &MemoryTables, milliseconds: u64) {
-    tables.now.set(tables.now.get() + milliseconds * 1_000_000);
 }
 
 #[test]
@@ -53,8 +47,7 @@ fn flood_never_evicts_assured_flows() {
         let assured: Vec<Packet> = (0..12)
             .map(|_| flow(&mut random, datagrams))
             .filter(|packet| {
-                let opening = if datagrams { packet.clone() } else { packet.clone().syn() };
-                let first = node::send(&tables, &opening.bytes());
+                let first = node::send(&tables, &packet.clone().syn_if_tcp().bytes());
                 advance_ms(&tables, 2);
                 let second = node::send(&tables, &packet.bytes());
                 first.notes == [Reason::FlowInserted] && second.context.has_flow_entry
@@ -63,8 +56,7 @@ fn flood_never_evicts_assured_flows() {
         assert!(assured.len() > 6, "only {} flows got an entry", assured.len());
         // New flows now get another backend, so a lost entry is noticed.
         let old_backend = node::backend(&tables, "l2/a");
-        let other = node::backend(&tables, "l2/b");
-        node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(other, other, false));
+        node::set_only_backend(&mut tables, "l2/b");
         for round in 0..20_000 {
             node::send(&tables, &shape(flow(&mut random, datagrams)).bytes());
             if round % 100 == 0 {
@@ -167,8 +159,7 @@ fn services_of_a_similar_size_evict_no_established_flow_of_each_other() {
     let mut untracked = 0;
     for datagrams in [false, true].repeat(600) {
         let packet = flow(&mut random, datagrams);
-        let opening = if datagrams { packet.clone() } else { packet.clone().syn() };
-        let notes = node::send(&tables, &opening.bytes()).notes;
+        let notes = node::send(&tables, &packet.clone().syn_if_tcp().bytes()).notes;
         assert!(!notes.contains(&Reason::FlowEvicted), "an established flow was evicted");
         if notes.contains(&Reason::FlowBucketFull) {
             untracked += 1;
@@ -268,7 +259,7 @@ fn sweep_spares_the_handshake_on_a_reused_port() {
     };
     connect(&tables, &packet);
     advance_ms(&tables, 60_000);
-    node::send(&tables, &packet.clone().flags(|header| header.fin = true).bytes());
+    node::send(&tables, &packet.clone().fin().bytes());
     advance_ms(&tables, 5_000);
 
     node::send(&tables, &packet.clone().syn().bytes());

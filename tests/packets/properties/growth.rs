@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use fixtures::node;
-use rustix::time::{ClockId, clock_gettime};
+use redirector_base::clock::thread_cpu_time;
 
 /// Returns a configuration with this many services. Each has a VIP and a pool of its own.
 fn site(services: usize) -> String {
@@ -25,17 +25,13 @@ fn site(services: usize) -> String {
     text
 }
 
-fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("the time is not negative")
-}
-
 /// Returns the CPU time for reading the configuration and computing its tables.
 fn time_for(services: usize) -> Duration {
     let text = site(services);
     let measure = |_| {
-        let started = cpu_time();
+        let started = thread_cpu_time();
         black_box(node::desired(&node::parse(&text)));
-        cpu_time() - started
+        thread_cpu_time() - started
     };
     (0..5).map(measure).min().expect("there are several rounds")
 }

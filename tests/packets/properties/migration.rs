@@ -86,7 +86,7 @@ impl World {
     }
 
     fn advance_ms(&self, milliseconds: u64) {
-        self.cluster.nodes.iter().for_each(|tables| tables.now.set(tables.now.get() + milliseconds * 1_000_000));
+        self.cluster.nodes.iter().for_each(|tables| node::advance_ms(tables, milliseconds));
     }
 
     /// Applies one step of a change to one node after the other, in any order, with traffic in between.

@@ -22,7 +22,7 @@ const SYN: Segment = Packet::syn;
 const ACK: Segment = |packet| packet;
 /// It fills the MTU, and leaves no room for a forward header.
 const DATA: Segment = |packet| packet.sized(1_460);
-const FIN: Segment = |packet| packet.flags(|tcp| tcp.fin = true);
+const FIN: Segment = Packet::fin;
 
 /// Sends the segments of each client to node 1 or 2. Returns client, verdict and backend of each.
 fn send(cluster: &Cluster, clients: Range<u16>, segments: &[Segment]) -> Vec<(u16, Reason, u16)> {

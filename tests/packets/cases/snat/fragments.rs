@@ -52,7 +52,7 @@ fn nodes_and_incarnations_have_their_own_identifications() {
     let mut used = BTreeSet::new();
     for (id, incarnation) in [(1, 7), (1, 8), (2, 7)] {
         let mut node = Node::new(id);
-        node.0.desired.slots.iter_mut().for_each(|slot| slot.ranks = [id, 0, 0, 0]);
+        node::set_ranks(&mut node.0, [id, 0, 0, 0]);
         node.0.heartbeat_config.incarnation = incarnation;
         let own = use_up(&node);
         assert!(own.len() > 900 && own.is_disjoint(&used));

@@ -21,7 +21,6 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
 use redirector_ebpf::tables::snat::PortRange;
-use redirector_tables::address::ip;
 use redirector_tables::flows::{Flow, Reset};
 
 const VIP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 80);
@@ -63,14 +62,6 @@ fn reply(source: SocketAddr) -> Packet {
     numbered(tcp_between(BACKEND, source).sized(0), BACKEND_NEXT, CLIENT_NEXT)
 }
 
-fn fin(packet: Packet) -> Packet {
-    packet.flags(|tcp| tcp.fin = true)
-}
-
-fn rst(packet: Packet) -> Packet {
-    packet.flags(|tcp| tcp.rst = true)
-}
-
 /// A node of two. Node 1 owns all slots. It stays in its boot range, whose ports are used up sooner, and does not
 /// divide them among its services.
 struct Node(MemoryTables);
@@ -82,7 +73,7 @@ impl Node {
 
     fn of(config: &Config) -> Self {
         let mut tables = node::tables(config);
-        tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 2, 0, 0]);
+        node::set_ranks(&mut tables, [1, 2, 0, 0]);
         tables.desired.port_shares.clear();
         tables.local_status.synced_at.store(u64::MAX / 2);
         Self(tables)
@@ -103,16 +94,14 @@ impl Node {
 
     /// Sends a request, and returns the source that the backend sees.
     fn source_of(&self, packet: Packet) -> Option<SocketAddr> {
-        let Done { verdict, context, .. } = self.send(packet);
-        let source = SocketAddr::new(ip(&context.translated.src, false), u16::from_be(context.translated.sport));
-        (verdict.reason == Reason::Served).then_some(source)
+        let done = self.send(packet);
+        (done.verdict.reason == Reason::Served).then(|| done.translated().0)
     }
 
     /// Sends a reply, and returns the client that gets it.
     fn client_of(&self, packet: Packet) -> Option<SocketAddr> {
-        let context = self.send(packet).context;
-        let client = SocketAddr::new(ip(&context.translated.dst, false), u16::from_be(context.translated.dport));
-        context.binding.is_bound().then_some(client)
+        let done = self.send(packet);
+        done.context.binding.is_bound().then(|| done.translated().1)
     }
 
     /// Sends a segment, and returns the RST that its sender gets.
@@ -136,8 +125,8 @@ impl Node {
 
     /// Closes a connection, the client first.
     fn close(&self, client: SocketAddr, source: SocketAddr) {
-        self.send(fin(request(client)));
-        self.send(fin(numbered(reply(source), BACKEND_NEXT, CLIENT_NEXT + 1)));
+        self.send(request(client).fin());
+        self.send(numbered(reply(source), BACKEND_NEXT, CLIENT_NEXT + 1).fin());
     }
 
     /// Sends a datagram, and returns the source that the backend sees.

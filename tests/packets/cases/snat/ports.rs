@@ -97,9 +97,9 @@ fn syn_gets_a_port_whose_time_wait_accepts_it() {
     let mut accepting = BTreeSet::new();
     for (number, client) in hoarder(PORTS.common).enumerate() {
         let source = node.connect(client).unwrap();
-        node.send(fin(reply(source)));
+        node.send(reply(source).fin());
         let time = if number % 2 == 0 { 100 } else { 300 };
-        node.send(stamped(fin(numbered(request(client), CLIENT_NEXT, BACKEND_NEXT + 1)), time));
+        node.send(stamped(numbered(request(client), CLIENT_NEXT, BACKEND_NEXT + 1).fin(), time));
         accepting.extend((time < 200).then_some(source));
     }
     node.wait_s(2);

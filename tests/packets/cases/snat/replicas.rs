@@ -76,8 +76,8 @@ fn fin_after_unseen_data_counts_if_a_peer_forwards_it_with_the_exact_ack() {
     {
         let node = Node::new(1);
         let source = node.connect(client(1)).unwrap();
-        node.send(fin(numbered(request(client(1)), CLIENT_NEXT + 500, ack)).from(sender));
-        node.send(fin(numbered(reply(source), BACKEND_NEXT, CLIENT_NEXT + 501)));
+        node.send(numbered(request(client(1)), CLIENT_NEXT + 500, ack).fin().from(sender));
+        node.send(numbered(reply(source), BACKEND_NEXT, CLIENT_NEXT + 501).fin());
         assert_eq!(node.is_finished(client(1)), counts);
     }
 }
@@ -86,7 +86,7 @@ fn fin_after_unseen_data_counts_if_a_peer_forwards_it_with_the_exact_ack() {
 fn reset_after_unseen_data_ends_nothing_but_has_the_client_tickled() {
     let node = Node::new(1);
     node.connect(client(1)).unwrap();
-    node.send(rst(numbered(request(client(1)), CLIENT_NEXT + 500, 0)).from(mac(2, 0)));
+    node.send(numbered(request(client(1)), CLIENT_NEXT + 500, 0).rst().from(mac(2, 0)));
     let flow = node.flow(client(1)).unwrap();
     assert!(node.ports().state_of(&flow, node.place(&flow)).unwrap().phase().is_unanswered());
 }
@@ -99,11 +99,11 @@ fn replica_believes_no_client_before_it_has_seen_the_backend() {
     second.store_replica(&first.flow(client(1)).unwrap());
     second.0.desired.alive.set(1, false);
     second.send(numbered(request(client(1)), 0, 0));
-    assert_eq!(second.source_of(rst(numbered(request(client(1)), 0, 0))), Some(source));
+    assert_eq!(second.source_of(numbered(request(client(1)), 0, 0).rst()), Some(source));
     assert!(!second.is_finished(client(1)));
 
     second.send(reply(source));
-    second.send(rst(request(client(1))));
+    second.send(request(client(1)).rst());
     assert!(second.is_finished(client(1)));
 }
 

@@ -28,7 +28,7 @@ fn only_the_acknowledgement_of_the_syn_ack_assures_a_flow() {
     node.wait_s(5);
     node.send(numbered(request(client(1)), CLIENT_NEXT, 77));
     // A backend resets a wrong acknowledgement with the same number.
-    node.send(rst(numbered(reply(source), 77, 0)));
+    node.send(numbered(reply(source), 77, 0).rst());
     node.send(numbered(request(client(1)), CLIENT_NEXT, 77));
     assert!(!node.is_assured(client(1)) && node.0.flow_events.borrow().is_empty());
 
@@ -41,19 +41,19 @@ fn new_flow_gets_only_the_response_to_its_own_syn() {
     let node = Node::new(1);
     let source = node.source_of(syn(client(1))).unwrap();
     let leftover = |packet: Packet| numbered(packet, 5_000, 6_000);
-    for segment in [reply(source), reply(source).sized(100), fin(reply(source)), syn_ack(source)] {
+    for segment in [reply(source), reply(source).sized(100), reply(source).fin(), syn_ack(source)] {
         assert_eq!(node.reset_for(leftover(segment)).unwrap().sequence_number, 6_000);
     }
     assert!(node.reset_for(reply(source)).is_some(), "a plain ACK does not accept a SYN");
-    assert_eq!(node.reason(leftover(rst(reply(source)))), Reason::SnatOutOfState);
+    assert_eq!(node.reason(leftover(reply(source).rst())), Reason::SnatOutOfState);
     assert_eq!(node.reason(leftover(request(client(1)).sized(100))), Reason::SnatOutOfState);
 
     let error_about = |sequence| too_big("10.0.0.254", &numbered(tcp_between(source, BACKEND), sequence, 0));
     assert_eq!(node.client_of(error_about(6_000)), None);
     assert_eq!(node.client_of(error_about(CLIENT_NEXT - 1)), Some(client(1)));
-    assert_eq!(node.reason(rst(reply(source))), Reason::ConnectionQueued);
+    assert_eq!(node.reason(reply(source).rst()), Reason::ConnectionQueued);
     node.wait_s(3);
-    assert_eq!(node.client_of(rst(reply(source))), Some(client(1)));
+    assert_eq!(node.client_of(reply(source).rst()), Some(client(1)));
     assert!(node.reset_for(leftover(reply(source))).is_some(), "a refused flow is still new");
     assert_eq!(node.connect(client(1)), Some(source));
 }
@@ -62,7 +62,7 @@ fn new_flow_gets_only_the_response_to_its_own_syn() {
 fn segment_with_a_wrong_number_passes_and_ends_nothing() {
     let node = Node::new(1);
     let source = node.connect(client(1)).unwrap();
-    for end in [fin, rst] {
+    for end in [Packet::fin, Packet::rst] {
         for wrong in [1, u32::MAX - 1, 1 << 31] {
             let forged = numbered(request(client(1)), CLIENT_NEXT.wrapping_add(wrong), BACKEND_NEXT);
             assert_eq!(node.source_of(end(forged)), Some(source));
@@ -71,7 +71,7 @@ fn segment_with_a_wrong_number_passes_and_ends_nothing() {
     }
     // A forged segment must not teach the number for a later RST either.
     node.send(numbered(request(client(1)).sized(100), 50_000, BACKEND_NEXT));
-    node.send(rst(numbered(request(client(1)), 50_100, BACKEND_NEXT)));
+    node.send(numbered(request(client(1)), 50_100, BACKEND_NEXT).rst());
     assert_eq!(node.source_of(numbered(syn(client(1)), 9, 0)), Some(source));
 
     assert!(node.wait_s(3_600).is_empty() && !node.flood(2, syn).contains(&source));
@@ -83,8 +83,8 @@ fn reset_with_the_expected_number_ends_the_connection() {
     let node = Node::new(1);
     node.connect(client(1));
     node.send(request(client(1)).sized(100));
-    node.send(rst(numbered(request(client(1)), CLIENT_NEXT + 100, 0)));
-    node.send(rst(reply(node.connect(client(2)).unwrap())));
+    node.send(numbered(request(client(1)), CLIENT_NEXT + 100, 0).rst());
+    node.send(reply(node.connect(client(2)).unwrap()).rst());
     assert!(node.is_finished(client(1)) && node.is_finished(client(2)));
     assert!(node.wait_s(31).is_empty() && node.flow(client(1)).is_none());
 }
@@ -104,10 +104,10 @@ fn next_connection_from_a_port_is_replicated_as_a_new_one() {
 fn half_closed_connection_waits_for_its_response() {
     let node = Node::new(1);
     let source = node.connect(client(1)).unwrap();
-    node.send(fin(request(client(1))));
+    node.send(request(client(1)).fin());
     node.wait_s(600);
     node.send(numbered(syn(client(1)), 9, 0));
-    assert_eq!(node.client_of(fin(reply(source).sized(100))), Some(client(1)));
+    assert_eq!(node.client_of(reply(source).sized(100).fin()), Some(client(1)));
     assert!(node.wait_s(31).is_empty() && node.flow(client(1)).is_none());
 }
 
@@ -116,7 +116,7 @@ fn vanished_client_loses_its_port_soon_after_the_fin_of_its_backend() {
     let node = Node::new(1);
     let source = node.connect(client(1)).unwrap();
     for _ in 0..3 {
-        assert_eq!(node.client_of(fin(reply(source))), Some(client(1)));
+        assert_eq!(node.client_of(reply(source).fin()), Some(client(1)));
         assert!(node.wait_s(10).is_empty());
     }
     assert_eq!(node.wait_s(1).len(), 1);
@@ -179,9 +179,9 @@ fn fin_of_a_draining_backend_lets_the_next_connection_of_its_port_move() {
     let source = node.connect(client(1)).unwrap();
     node.set_backend_state(BackendState::Draining);
     node.send(request(client(1)));
-    node.send(fin(numbered(reply(source), 77, 0x7000_0000)));
+    node.send(numbered(reply(source), 77, 0x7000_0000).fin());
     assert_eq!(node.send(syn(client(1))).context.follows_ended_connection, 0, "a forged FIN");
-    node.send(fin(reply(source)));
+    node.send(reply(source).fin());
     assert_eq!(node.send(syn(client(1))).context.follows_ended_connection, 1);
 }
 

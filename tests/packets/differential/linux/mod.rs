@@ -30,7 +30,6 @@ mod transcript;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use fixtures::decode::{Body, Ip};
 use fixtures::random::Random;
 use masquerade::Masquerade;
 use network::{Fault, Network};
@@ -55,19 +54,6 @@ const TABLE_SIZES: [u32; 2] = [1 << 19, 1 << 12];
 /// The least number of backend packets for each seed and protocol that must reach their clients. A system that drops
 /// everything would leak nothing.
 const DELIVERED_MIN: usize = 200;
-
-/// Returns the source and the destination of a packet. An ICMP error has the ports of its quote, reversed.
-fn ends(packet: &Ip) -> (SocketAddr, SocketAddr) {
-    let (from, to) = match &packet.body {
-        Body::Tcp(header, _) => (header.source_port, header.destination_port),
-        Body::Udp(header, _) => (header.source_port, header.destination_port),
-        Body::Icmp4(_, quote) => {
-            (u16::from_be_bytes([quote[22], quote[23]]), u16::from_be_bytes([quote[20], quote[21]]))
-        }
-        other => panic!("an unexpected packet: {other:?}"),
-    };
-    (SocketAddr::new(packet.src, from), SocketAddr::new(packet.dst, to))
-}
 
 /// Runs the events of one seed, and returns a line for each kind of failure.
 fn run(seed: u64) -> Vec<String> {

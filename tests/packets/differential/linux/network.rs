@@ -15,7 +15,7 @@ use super::flow::{Flow, Socket, describe};
 use super::masquerade::Masquerade;
 use super::redirector::Redirector;
 use super::transcript::Transcript;
-use super::{BACKEND, SOURCE, ends};
+use super::{BACKEND, SOURCE};
 
 /// A flood has more strangers than an address has ports.
 const FLOOD_PACKETS: usize = 68_000;
@@ -154,7 +154,7 @@ impl Network {
             let stranger = Flow::new(protocol, self.new_client(), &mut self.random);
             let packet = stranger.request(Kind::Syn, Numbers::Right);
             match self.redirector.send(&packet).filter(|sent| sent.dst == BACKEND.ip()) {
-                Some(sent) if self.accepted.contains_key(&(protocol, ends(&sent).0)) => {
+                Some(sent) if self.accepted.contains_key(&(protocol, sent.ends().0)) => {
                     self.counts.reused_ports += 1;
                     self.flows.push(stranger);
                     self.request_through_linux(self.flows.len() - 1, &packet);
@@ -182,8 +182,8 @@ impl Network {
         let passes_linux = self.request_through_linux(id, &packet);
         match self.send(client, &packet, passes_linux) {
             Some(sent) if sent.dst == BACKEND.ip() => self.receive_request(id, &sent),
-            Some(sent) if ends(&sent).1 != client => {
-                self.report(Fault::Leak, id, &format!("went to {}", ends(&sent).1));
+            Some(sent) if sent.ends().1 != client => {
+                self.report(Fault::Leak, id, &format!("went to {}", sent.ends().1));
             }
             _ if must_pass && passes_linux => self.report(Fault::Broken, id, "was lost"),
             _ => {}
@@ -197,14 +197,14 @@ impl Network {
         let reason = self.redirector.last_reason();
         let by_linux = if passes_linux { "passes" } else { "drops" };
         let line = format!("{time:.3?} {}: {reason}, Linux {by_linux}", describe(packet));
-        self.transcript.add(format_args!("  Redirector: {line}: {:?}", sent.as_ref().map(ends)));
+        self.transcript.add(format_args!("  Redirector: {line}: {:?}", sent.as_ref().map(Ip::ends)));
         self.histories.entry(client).or_default().push(line);
         sent
     }
 
     fn send_to_linux(&mut self, packet: &Packet) -> Option<Ip> {
         let sent = if packet.dst == SOURCE { self.linux.reply(packet) } else { self.linux.request(packet) };
-        self.transcript.add(format_args!("  Linux: {}: {:?}", describe(packet), sent.as_ref().map(ends)));
+        self.transcript.add(format_args!("  Linux: {}: {:?}", describe(packet), sent.as_ref().map(Ip::ends)));
         sent
     }
 
@@ -213,14 +213,14 @@ impl Network {
         let Some(sent) = self.send_to_linux(packet) else { return false };
         if !matches!(sent.body, Body::Icmp4(..)) {
             assert_eq!(sent.src, SOURCE, "Linux does not masquerade");
-            self.flows[id].linux_source = Some(ends(&sent).0);
+            self.flows[id].linux_source = Some(sent.ends().0);
         }
         true
     }
 
     /// Gives the backend a packet that Redirector has sent because of this flow.
     fn receive_request(&mut self, id: usize, packet: &Ip) {
-        let source = ends(packet).0;
+        let source = packet.ends().0;
         match &packet.body {
             _ if self.is_outage => {}
             Body::Udp(..) => {
@@ -306,7 +306,7 @@ impl Network {
         let client = flow.client;
         let for_linux = flow.linux_source.map(|source| flow.reply(source, kind, numbers));
         let by_linux = for_linux.and_then(|packet| self.send_to_linux(&packet));
-        let passes_linux = by_linux.is_some_and(|sent| ends(&sent).1 == client);
+        let passes_linux = by_linux.is_some_and(|sent| sent.ends().1 == client);
         self.counts.replies += 1;
         self.counts.delivered_by_linux += usize::from(passes_linux);
 
@@ -315,7 +315,7 @@ impl Network {
         let may_miss_window = flow.protocol == Protocol::Tcp && (numbers == Numbers::Wrong || flow.has_other_syn);
         let packet = flow.reply(source, kind, numbers);
         match self.send(client, &packet, passes_linux) {
-            Some(sent) if ends(&sent).1 == client => {
+            Some(sent) if sent.ends().1 == client => {
                 if !passes_linux && may_miss_window {
                     self.counts.outside_window += 1;
                 } else if !passes_linux {
@@ -324,7 +324,7 @@ impl Network {
                 self.receive_reply(id, kind, numbers);
             }
             Some(sent) if sent.dst != BACKEND.ip() => {
-                self.report(Fault::Leak, id, &format!("went to {}", ends(&sent).1));
+                self.report(Fault::Leak, id, &format!("went to {}", sent.ends().1));
             }
             _ if must_pass => self.report(Fault::Broken, id, "was lost"),
             Some(answer) => self.receive_request(id, &answer),

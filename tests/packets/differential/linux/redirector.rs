@@ -20,7 +20,7 @@ impl Redirector {
         let mut config = node::snat_configuration(1);
         config.map_sizes.flows4 = flows;
         let mut tables = node::tables(&config);
-        tables.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
+        node::set_ranks(&mut tables, [1, 0, 0, 0]);
         Self(tables)
     }
 
