@@ -10,6 +10,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::packet::Packet as Parsed;
 use redirector_ebpf::pipeline::admission::{class, is_shed};
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{DeniedKey, DenyReason, Service};
 
 use super::{http, https, sip};
@@ -69,11 +70,8 @@ fn cpu_with_relief_behaves_as_a_node_at_its_own_level() {
             relieved.shed_relief = 3 - level;
             let plain = node_at(level, class);
             for packet in [http(1).syn(), http(2), https(1).syn(), sip(1)] {
-                assert_eq!(
-                    reason_of(&relieved, &packet),
-                    reason_of(&plain, &packet),
-                    "level {level}, priority {class}"
-                );
+                let expected = reason_of(&plain, &packet);
+                assert_eq!(reason_of(&relieved, &packet), expected, "level {level}, priority {class}");
             }
         }
     }
@@ -120,41 +118,23 @@ fn denied_packets_are_counted_by_service_priority_and_reason() {
 /// Lower effort (RFC 8622) is DSCP 1.
 #[test]
 fn dscp_sets_priority_if_service_allows_it() {
-    let default = 0;
-    let lower_effort = 1;
-    let ef = 46;
-    let voice = 44;
-    let af11 = 10;
-    let af21 = 18;
-    let af31 = 26;
-    let af41 = 34;
-    for (dscp, expected) in [
-        (default, class::HIGH),
-        (lower_effort, class::LOW),
-        (2, class::HIGH),
-        (8, class::LOW),
-        (af11, class::LOW),
-        (16, class::NORMAL),
-        (af21, class::NORMAL),
-        (24, class::HIGH),
-        (af31, class::HIGH),
-        (32, class::HIGH),
-        (af41, class::HIGH),
-        (40, class::CRITICAL),
-        (voice, class::CRITICAL),
-        (ef, class::CRITICAL),
-        (48, class::CRITICAL),
-        (63, class::CRITICAL),
+    for (dscps, expected) in [
+        (&[1, 8, 10][..], class::LOW),
+        (&[16, 18], class::NORMAL),
+        (&[0, 2, 24, 26, 32, 34], class::HIGH),
+        (&[40, 44, 46, 48, 63], class::CRITICAL),
     ] {
-        // The ECN bits must not matter.
-        let packet = Parsed { tos: dscp << 2 | 3, ..Parsed::default() };
-        let by =
-            |priority_from_dscp: u8| Service { class: class::HIGH, options: priority_from_dscp, ..Service::default() };
-        assert_eq!(redirector_ebpf::pipeline::admission::class(&by(1), &packet), expected, "{dscp}");
-        assert_eq!(redirector_ebpf::pipeline::admission::class(&by(0), &packet), class::HIGH, "{dscp}");
+        for &dscp in dscps {
+            // The ECN bits must not matter.
+            let packet = Parsed { tos: dscp << 2 | 3, ..Parsed::default() };
+            let service = |options| Service { class: class::HIGH, options, ..Service::default() };
+            assert_eq!(class(&service(option::DSCP), &packet), expected, "{dscp}");
+            assert_eq!(class(&service(0), &packet), class::HIGH, "{dscp}");
+        }
     }
+
     let mut tables = node_at(1, class::NORMAL);
-    tables.desired.services.values_mut().for_each(|service| service.options = 1);
+    tables.desired.services.values_mut().for_each(|service| service.options = option::DSCP);
     tables.service_cache = tables.desired.service_cache();
     assert_eq!(reason_of(&tables, &http(1).syn()), Reason::Served);
     assert_eq!(reason_of(&tables, &http(1).syn().tos(1 << 2)), Reason::ShedNewFlow);

@@ -9,8 +9,8 @@ use fixtures::node::{Family, send};
 use fixtures::packet::{Mac, tcp, udp};
 use redirector_ebpf::reason::Reason;
 
-const VIP4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
-const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);
+use super::{VIP4, VIP6};
+
 const NEIGHBOUR: (Mac, Ipv4Addr) = ([2, 0xaa, 0, 0, 0, 7], Ipv4Addr::new(198, 51, 100, 77));
 
 #[test]

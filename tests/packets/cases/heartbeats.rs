@@ -53,18 +53,24 @@ fn assert_ignored(label: &str, by: &MemoryTables, frame: &[u8], reason: Reason) 
     assert_eq!(all_link_rx(by), before, "{label}: peer state changed");
 }
 
+/// Like [`assert_ignored`], for a heartbeat from the source that it names.
+fn assert_dropped(label: &str, by: &MemoryTables, heartbeat: &Heartbeat, reason: Reason) {
+    assert_ignored(label, by, &frame(Family::V4, heartbeat.source(), by.desired.node.id, heartbeat), reason);
+}
+
+const STATUS: NodeStatus = NodeStatus {
+    state: state::DRAINING,
+    health: 90,
+    load: 100,
+    shed: 3,
+    requests_headless: true,
+    link_grade: 0xa5,
+    agent_age: 0,
+};
+
 fn set_status(tables: &mut MemoryTables) {
-    let node_status = NodeStatus {
-        state: state::DRAINING,
-        health: 90,
-        load: 100,
-        shed: 3,
-        requests_headless: true,
-        link_grade: 0xa5,
-        agent_age: 0,
-    };
     let status = &tables.local_status;
-    status.node_status.store(node_status.word());
+    status.node_status.store(STATUS.word());
     status.agent.store(tables.now.get() - 42_900_000);
     status.applied.store(5);
     status.slots.store(6 << 40);
@@ -116,16 +122,7 @@ fn reply_carries_status_of_its_sender() {
     one.now.set(one.now.get() + 700_000);
     assert_eq!(send(&one, &reply).verdict.reason, Reason::HeartbeatAccepted);
     let link_rx = link_rx(&one, 2);
-    let node_status = NodeStatus {
-        state: state::DRAINING,
-        health: 90,
-        load: 100,
-        shed: 3,
-        requests_headless: true,
-        link_grade: 0xa5,
-        agent_age: 42,
-    };
-    assert_eq!(NodeStatus::of(link_rx.node_status.load()), node_status);
+    assert_eq!(NodeStatus::of(link_rx.node_status.load()), NodeStatus { agent_age: 42, ..STATUS });
     assert_eq!([link_rx.applied.load(), link_rx.slots.load(), link_rx.pools.load()], [5, 6 << 40, u64::MAX]);
     assert_eq!([0, 1, 2, 3].map(|word| link_rx.view[word].load()), two.desired.alive.words);
     assert_eq!(link_rx.incarnation.load(), u64::from(two.heartbeat_config.incarnation));
@@ -304,51 +301,44 @@ fn node_that_sent_no_request_knows_no_sender() {
     let (one, mut two) = pair(Family::V4);
     two.heartbeat_config = HeartbeatConfig::default();
     two.link_tx[link(1, 0) as usize].sequence.store(0);
-    assert_ignored(
-        "no keys installed",
-        &two,
-        &frame(Family::V4, 1, 2, &next_request(&one, 2)),
-        Reason::HeartbeatUnknownSender,
-    );
+    assert_dropped("no keys installed", &two, &next_request(&one, 2), Reason::HeartbeatUnknownSender);
     let mut zero = next_request(&one, 2);
     two.link_tx[link(1, 0) as usize].sequence.store(1);
     zero.seal(&HeartbeatConfig { keys: [[0; 2]; 2], ..one.heartbeat_config });
-    assert_ignored("sealed with an all-zero key", &two, &frame(Family::V4, 1, 2, &zero), Reason::HeartbeatBadAuth);
+    assert_dropped("sealed with an all-zero key", &two, &zero, Reason::HeartbeatBadAuth);
 }
 
 #[test]
 fn both_keys_are_accepted_during_rotation() {
     let old = (7, heartbeat_config(1).keys[0]);
     let new = (9, heartbeat_config(1).keys[1]);
-    let keys = |first: (u8, [u64; 2]), second: (u8, [u64; 2])| (vec![first.0, second.0], vec![first.1, second.1]);
     let none = (0, [0; 2]);
     // Steps of a key rotation. Nodes that are at most one step apart must accept each other's heartbeats.
-    let steps = [keys(old, none), keys(old, new), keys(new, old), keys(new, none)];
+    let steps = [[old, none], [old, new], [new, old], [new, none]];
     for (at, first) in steps.iter().enumerate() {
         for (other, second) in steps.iter().enumerate() {
             let (mut one, mut two) = pair(Family::V4);
-            for (tables, (ids, keys)) in [(&mut one, first), (&mut two, second)] {
-                tables.heartbeat_config.key_ids.copy_from_slice(ids);
-                tables.heartbeat_config.keys.copy_from_slice(keys);
+            for (tables, keys) in [(&mut one, first), (&mut two, second)] {
+                tables.heartbeat_config.key_ids = keys.map(|(id, _)| id);
+                tables.heartbeat_config.keys = keys.map(|(_, key)| key);
             }
-            let is_accepted = second.0.contains(&first.0[0]);
-            assert!(is_accepted || at.abs_diff(other) > 1, "steps {at} and {other}");
-            match is_accepted {
-                true if first.0.contains(&second.0[0]) => exchange(&one, &two),
-                true => assert_eq!(deliver(&two, &next_request(&one, 2)).verdict.reason, Reason::HeartbeatReplied),
-                false => assert_ignored(
-                    "sealed with a key that the receiver lacks",
-                    &two,
-                    &frame(Family::V4, 1, 2, &next_request(&one, 2)),
-                    Reason::HeartbeatBadAuth,
-                ),
+
+            // Each node seals with its first key.
+            if !second.contains(&first[0]) {
+                assert!(at.abs_diff(other) > 1, "steps {at} and {other}");
+                assert_dropped("key that the receiver lacks", &two, &next_request(&one, 2), Reason::HeartbeatBadAuth);
+            } else if first.contains(&second[0]) {
+                exchange(&one, &two);
+            } else {
+                assert_eq!(deliver(&two, &next_request(&one, 2)).verdict.reason, Reason::HeartbeatReplied);
             }
         }
     }
+
     let (one, two) = pair_after_exchange();
     let mut forged = next_request(&one, 2);
     forged.seal(&HeartbeatConfig { keys: [new.1, old.1], ..one.heartbeat_config });
-    assert_ignored("key id of the other key", &two, &frame(Family::V4, 1, 2, &forged), Reason::HeartbeatBadAuth);
+    assert_dropped("key id of the other key", &two, &forged, Reason::HeartbeatBadAuth);
 }
 
 #[test]
@@ -357,8 +347,8 @@ fn replayed_request_is_dropped() {
     let first = next_request(&one, 2);
     let second = next_request(&one, 2);
     assert_eq!(deliver(&two, &second).verdict.reason, Reason::HeartbeatReplied);
-    assert_ignored("replayed request", &two, &frame(Family::V4, 1, 2, &second), Reason::HeartbeatReplayed);
-    assert_ignored("older request", &two, &frame(Family::V4, 1, 2, &first), Reason::HeartbeatReplayed);
+    assert_dropped("replayed request", &two, &second, Reason::HeartbeatReplayed);
+    assert_dropped("older request", &two, &first, Reason::HeartbeatReplayed);
 }
 
 #[test]
@@ -382,16 +372,11 @@ fn reply_is_accepted_once_and_only_to_recent_request() {
         let mut bad = last;
         bad.words[at] = value;
         bad.seal(&two.heartbeat_config);
-        assert_ignored(label, &one, &frame(Family::V4, 2, 1, &bad), Reason::HeartbeatReplayed);
+        assert_dropped(label, &one, &bad, Reason::HeartbeatReplayed);
     }
     // The agent restarts with other nonces.
     one.link_tx[link(2, 0) as usize].nonce_base.store(99);
-    assert_ignored(
-        "reply to the agent before its restart",
-        &one,
-        &frame(Family::V4, 2, 1, &last),
-        Reason::HeartbeatReplayed,
-    );
+    assert_dropped("reply to the agent before its restart", &one, &last, Reason::HeartbeatReplayed);
 }
 
 #[test]
@@ -417,14 +402,7 @@ fn new_incarnation_is_learnt_from_replies_only() {
     exchange(&one, &two);
     assert_eq!((link_rx(&one, 2).incarnation.load(), link_rx(&one, 2).last_peer_request.load()), (103, 21));
     assert_ignored("reply of the old incarnation", &one, &old_reply, Reason::HeartbeatReplayed);
-    let learnt = all_link_rx(&one);
-    assert_ignored(
-        "request of the old incarnation",
-        &one,
-        &frame(Family::V4, 2, 1, &old_request),
-        Reason::HeartbeatReplayed,
-    );
-    assert_eq!(all_link_rx(&one), learnt, "a request of the old incarnation changed peer state");
+    assert_dropped("request of the old incarnation", &one, &old_request, Reason::HeartbeatReplayed);
     let next = next_request(&two, 1);
     assert_eq!(deliver(&one, &next).verdict.reason, Reason::HeartbeatReplied);
     assert_eq!(
@@ -440,12 +418,7 @@ fn lower_incarnation_is_learnt_from_reply() {
     let (one, _) = pair_after_exchange();
     let mut two = heartbeat::node(Family::V4, 2, &[1]);
     two.heartbeat_config.incarnation -= 1;
-    assert_ignored(
-        "request with a lower incarnation",
-        &one,
-        &frame(Family::V4, 2, 1, &next_request(&two, 1)),
-        Reason::HeartbeatReplayed,
-    );
+    assert_dropped("request with a lower incarnation", &one, &next_request(&two, 1), Reason::HeartbeatReplayed);
     exchange(&one, &two);
     assert_eq!(link_rx(&one, 2).incarnation.load(), 101);
     assert_eq!(deliver(&one, &next_request(&two, 1)).verdict.reason, Reason::HeartbeatReplied);
@@ -461,13 +434,8 @@ fn heartbeat_with_wrong_length_is_dropped() {
             // XDP reads the magic with the first 8-byte word, so a shorter payload is not taken for a heartbeat.
             let reason = if len < 8 { Reason::NotVip } else { Reason::HeartbeatMalformed };
             assert_ignored("datagram too short", &two, &datagram, reason);
-            // The rest of the heartbeat follows as padding after the IP packet.
-            assert_ignored(
-                "rest of the heartbeat in the padding",
-                &two,
-                &[&datagram[..], &whole[len..]].concat(),
-                Reason::HeartbeatMalformed,
-            );
+            let padded = [&datagram[..], &whole[len..]].concat();
+            assert_ignored("rest of the heartbeat in the padding", &two, &padded, Reason::HeartbeatMalformed);
         }
         let long = packet(family, 1, 2, [&whole[..], &[0]].concat()).bytes();
         assert_ignored("datagram too long", &two, &long, Reason::HeartbeatMalformed);

@@ -23,12 +23,17 @@ mod transmit;
 mod vips;
 mod vlans;
 
+use std::net::{Ipv4Addr, Ipv6Addr};
+
 use fixtures::decode::{Seen, decode};
 use fixtures::node;
 use fixtures::node::Done;
 use fixtures::packet::{Packet, tcp, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::{Reason, XdpAction};
+
+const VIP4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);
 
 /// One packet for node 1 of the standard cluster, with fresh tables.
 struct Case {

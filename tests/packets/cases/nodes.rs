@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fixtures::decode::{Body, decode};
 use fixtures::node;
 use fixtures::node::{Family, mac, mac_of, send};
-use fixtures::packet::{Mac, Packet, ROUTER, tcp, udp};
+use fixtures::packet::{Packet, ROUTER, tcp, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::trace::switch;
@@ -32,34 +32,33 @@ fn at_in(family: Family, me: u8, order: [u8; 4], previous: u8) -> MemoryTables {
 
 #[test]
 fn first_alive_owner_serves() {
-    let with_down = |nodes: &'static [u8]| {
-        move |tables: &mut MemoryTables| {
+    let slot_with = |label, order, down: &[u8]| {
+        case(label, &https()).with(|tables| {
+            node::set_ranks(tables, order);
             node::set_only_backend(tables, "l2/a");
-            nodes.iter().for_each(|node| tables.desired.alive.set(*node, false));
-        }
+            down.iter().for_each(|node| tables.desired.alive.set(*node, false));
+        })
     };
-    let recorded = &[Reason::FlowInserted];
-    let to_peer = |label, order, off| {
-        let out = case(label, &https()).with(ranks(order)).with(with_down(off)).leaves(Reason::Forwarded, 0);
+    for (label, order, down) in [
+        ("primary owner is another node", [2, 1, 0, 0], &[][..]),
+        ("primary down, secondary serves", [3, 2, 1, 0], &[3]),
+        ("only the fourth owner alive", [3, 0, 4, 2], &[3, 4]),
+    ] {
+        let out = slot_with(label, order, down).leaves(Reason::Forwarded, 0);
         assert_eq!((out.to, out.from), (mac(2, 0), mac(1, 0)));
         assert_eq!((out.ips.len(), out.outer().ttl), (1, 62));
-    };
-    to_peer("primary owner is another node", [2, 1, 0, 0], &[]);
-    to_peer("primary down, secondary serves", [3, 2, 1, 0], &[3]);
-    to_peer("only the fourth owner alive", [3, 0, 4, 2], &[3, 4]);
-    for (label, order, off) in [
+    }
+    for (label, order, down) in [
         ("primary owner is this node", [1, 2, 3, 4], &[][..]),
         ("owners before this node down", [2, 3, 1, 4], &[2, 3]),
         ("no owner alive", [2, 3, 0, 0], &[2, 3]),
         ("slot without owners", [0; 4], &[]),
     ] {
-        case(label, &https()).with(ranks(order)).with(with_down(off)).counting(recorded).leaves(Reason::Served, 0);
+        slot_with(label, order, down).counting(&[Reason::FlowInserted]).leaves(Reason::Served, 0);
     }
     case("owner without a next hop", &super::sip(40_000))
         .with(ranks([200, 0, 0, 0]))
-        .with(|tables| {
-            tables.desired.alive.set(200, true);
-        })
+        .with(|tables| tables.desired.alive.set(200, true))
         .ends(Reason::NextHopUnresolved);
 }
 
@@ -84,24 +83,29 @@ fn packet_across_router_gets_forward_header() {
     }
 }
 
-/// Sends `packet` to node 1, which forwards it. Delivers the forwarded frame to `receiver`, as the network would.
-fn forwarded(packet: &Packet, order: [u8; 4], receiver: &MemoryTables, receiver_mac: Mac, from: Mac) -> node::Done {
+/// Addresses a forwarded frame as the router in front of node 3 does.
+fn routed_to_node_3(mut frame: Vec<u8>) -> Vec<u8> {
+    frame[..6].copy_from_slice(&mac(3, 0));
+    frame[6..12].copy_from_slice(&ROUTER);
+    frame
+}
+
+/// Sends `packet` to node 1, which forwards it to `receiver`: node 2 in its segment, or node 3 behind the router.
+fn forwarded(packet: &Packet, receiver: &MemoryTables) -> node::Done {
     let family = if receiver.desired.node.hop4 == Default::default() { Family::V6 } else { Family::V4 };
-    let done = send(&at_in(family, 1, order, 0), &packet.bytes());
+    let owner = receiver.desired.node.id;
+    let done = send(&at_in(family, 1, [owner, 0, 0, 0], 0), &packet.bytes());
     assert_eq!(done.verdict.reason, Reason::Forwarded);
-    let mut frame = done.bytes;
-    frame[..6].copy_from_slice(&receiver_mac);
-    frame[6..12].copy_from_slice(&from);
-    send(receiver, &frame)
+    send(receiver, &if owner == 3 { routed_to_node_3(done.bytes) } else { done.bytes })
 }
 
 #[test]
 fn receiver_serves_forwarded_packet_of_any_slot() {
     // In the receivers' slot tables, another node owns the slot.
-    let segment = forwarded(&https(), [2, 0, 0, 0], &at(2, [1, 0, 0, 0], 0), mac(2, 0), mac(1, 0));
+    let segment = forwarded(&https(), &at(2, [1, 0, 0, 0], 0));
     assert_eq!(segment.verdict.reason, Reason::Served);
     for family in [Family::V4, Family::V6] {
-        let routed = forwarded(&https(), [3, 0, 0, 0], &at_in(family, 3, [1, 2, 0, 0], 0), mac(3, 0), ROUTER);
+        let routed = forwarded(&https(), &at_in(family, 3, [1, 2, 0, 0], 0));
         assert_eq!((routed.verdict.reason, routed.context.forwarded_by.sender()), (Reason::Served, 1), "{family:?}");
         let seen = decode(&routed.bytes);
         assert_eq!((seen.ips.len(), seen.outer().ttl), (1, 61), "no forward header, and one TTL step per node");
@@ -112,18 +116,15 @@ fn receiver_serves_forwarded_packet_of_any_slot() {
 fn trace_names_the_node_that_forwarded_a_packet() {
     let mut receiver = at(2, [1, 0, 0, 0], 0);
     receiver.desired.node.trace = switch::LOG;
-    let traced = forwarded(&https(), [2, 0, 0, 0], &receiver, mac(2, 0), mac(1, 0));
+    let traced = forwarded(&https(), &receiver);
     assert_eq!((traced.verdict.reason, traced.context.forwarded_by.sender()), (Reason::Served, 1));
 }
 
 #[test]
 fn unknown_flow_is_forwarded_to_previous_owner() {
-    let third = forwarded(&https(), [2, 0, 0, 0], &at(2, [2, 0, 0, 0], 3), mac(2, 0), mac(1, 0));
+    let third = forwarded(&https(), &at(2, [2, 0, 0, 0], 3));
     assert_eq!((third.verdict.reason, third.context.owner), (Reason::ForwardedFinal, 3));
-    let mut frame = third.bytes;
-    frame[..6].copy_from_slice(&mac(3, 0));
-    frame[6..12].copy_from_slice(&ROUTER);
-    let final_packet = send(&at(3, [2, 0, 0, 0], 2), &frame);
+    let final_packet = send(&at(3, [2, 0, 0, 0], 2), &routed_to_node_3(third.bytes));
     assert_eq!(
         final_packet.verdict.reason,
         Reason::Served,
@@ -131,14 +132,13 @@ fn unknown_flow_is_forwarded_to_previous_owner() {
     );
     assert!(final_packet.context.forwarded_by.is_final() && final_packet.context.forwarded_by.sender() == 2);
 
-    let back = at(2, [2, 0, 0, 0], 1);
-    let served = forwarded(&https(), [2, 0, 0, 0], &back, mac(2, 0), mac(1, 0));
+    let served = forwarded(&https(), &at(2, [2, 0, 0, 0], 1));
     assert_eq!(served.verdict.reason, Reason::Served, "a packet was forwarded back to its sender");
-    let opened = forwarded(&https().syn(), [2, 0, 0, 0], &at(2, [2, 0, 0, 0], 3), mac(2, 0), mac(1, 0));
+    let opened = forwarded(&https().syn(), &at(2, [2, 0, 0, 0], 3));
     assert_eq!(opened.verdict.reason, Reason::Served, "a SYN is served by the new owner");
     let mut with_down = at(2, [2, 0, 0, 0], 3);
     with_down.desired.alive.set(3, false);
-    let served = forwarded(&https(), [2, 0, 0, 0], &with_down, mac(2, 0), mac(1, 0));
+    let served = forwarded(&https(), &with_down);
     assert_eq!(served.verdict.reason, Reason::Served, "served by the new owner while the previous owner is down");
 }
 
@@ -155,9 +155,8 @@ fn final_packet_has_a_mark_and_the_senders_own_mac() {
 
 #[test]
 fn previous_owner_serves_known_flow_and_forwards_unknown() {
-    let tables = at(1, [1, 0, 0, 0], 0);
+    let mut tables = at(1, [1, 0, 0, 0], 0);
     assert_eq!(send(&tables, &https().syn().bytes()).verdict.reason, Reason::Served);
-    let mut tables = tables;
     tables.desired.slots.iter_mut().for_each(|slot| (slot.ranks, slot.previous) = ([2, 0, 0, 0], 1));
     let known = send(&tables, &https().bytes());
     assert_eq!((known.verdict.reason, known.context.has_flow_entry), (Reason::Served, true));
@@ -180,24 +179,17 @@ fn previous_owner_keeps_a_syn_that_could_overtake_the_replica_of_its_fin() {
     }
 }
 
-/// A valid frame with node 1's forward header, as node 3 receives it.
-fn frame_at_node_3() -> Vec<u8> {
-    let mut frame = send(&at(1, [3, 0, 0, 0], 0), &https().bytes()).bytes;
-    frame[..6].copy_from_slice(&mac(3, 0));
-    frame[6..12].copy_from_slice(&ROUTER);
-    frame
-}
-
 #[test]
 fn invalid_forward_header_is_dropped() {
+    let valid = routed_to_node_3(send(&at(1, [3, 0, 0, 0], 0), &https().bytes()).bytes);
     // Offsets: the forward header starts at 42 (Ethernet 14, IPv4 20, UDP 8), the inner packet at 66.
     let changed = |at: usize, value: u8| {
-        let mut frame = frame_at_node_3();
+        let mut frame = valid.clone();
         frame[at] = value;
         frame
     };
-    let mut service_elsewhere = frame_at_node_3();
-    service_elsewhere[85] = 99;
+    let mut without_service = changed(60, 0xff);
+    without_service[88] = 0xfe;
     for (label, frame, reason) in [
         ("unknown version", changed(44, 2), Reason::ForwardMalformed),
         ("unknown kind", changed(45, 3), Reason::ForwardMalformed),
@@ -206,7 +198,7 @@ fn invalid_forward_header_is_dropped() {
         ("reserved byte set", changed(48, 1), Reason::ForwardMalformed),
         ("key id changed after authentication", changed(47, 0x55), Reason::ForwardBadAuth),
         ("inner packet neither IPv4 nor IPv6", changed(66, 0x55), Reason::ForwardMalformed),
-        ("truncated", frame_at_node_3()[..14 + 20 + 8 + 20].to_vec(), Reason::MalformedIpv4),
+        ("truncated", valid[..14 + 20 + 8 + 20].to_vec(), Reason::MalformedIpv4),
         ("sender id of no member", changed(46, 99), Reason::ForwardUnknownNode),
         ("sender id of the receiver", changed(46, 3), Reason::ForwardUnknownNode),
         ("sender id of another member", changed(46, 2), Reason::ForwardUnknownNode),
@@ -214,19 +206,12 @@ fn invalid_forward_header_is_dropped() {
         ("wrong authentication tag", changed(60, 0xff), Reason::ForwardBadAuth),
         ("final flag changed after authentication", changed(45, 2), Reason::ForwardBadAuth),
         ("inner flow changed after authentication", changed(87, 0x01), Reason::ForwardBadAuth),
-        ("inner destination is no VIP", service_elsewhere, Reason::TunnelNotVip),
+        ("inner destination is no VIP", changed(85, 99), Reason::TunnelNotVip),
+        ("wrong authentication tag, port without a service", without_service, Reason::ForwardBadAuth),
+        ("UDP to another port", udp("10.0.0.77:5000", "10.3.0.3:4200").to(mac(3, 0)).bytes(), Reason::NotVip),
     ] {
         case_of(label, frame).with(|tables| *tables = at(3, [3, 0, 0, 0], 0)).ends(reason);
     }
-    let mut without_service = changed(60, 0xff);
-    without_service[88] = 0xfe;
-    case_of("wrong authentication tag, port without a service", without_service)
-        .with(|tables| *tables = at(3, [3, 0, 0, 0], 0))
-        .ends(Reason::ForwardBadAuth);
-    let other_port = udp("10.0.0.77:5000", "10.3.0.3:4200").to(mac(3, 0));
-    case("UDP to another port of this host", &other_port)
-        .with(|tables| *tables = at(3, [3, 0, 0, 0], 0))
-        .ends(Reason::NotVip);
 }
 
 #[test]

@@ -41,12 +41,14 @@ fn request_through_each_tunnel_gets_reply_that_counts_once() {
     }
 }
 
-/// The backend's reason for a request after `change` changed it and `seal` sealed it.
-fn reason_for(change: impl Fn(&mut Heartbeat), seal: [u64; 2]) -> Reason {
-    let tables = node(Family::V4);
-    let mut request = next_request(&tables, MONITOR);
+/// A change of a request before it is sealed.
+type Change = fn(&mut Heartbeat);
+
+/// The backend's reason for a request after `change` changed it and `key` sealed it.
+fn reason_for(change: Change, key: [u64; 2]) -> Reason {
+    let mut request = next_request(&node(Family::V4), MONITOR);
     change(&mut request);
-    request.seal_with(&seal);
+    request.seal_with(&key);
     Backend::default().run(&frame(Family::V4, Encapsulation::Ipip, &request)).0
 }
 
@@ -54,19 +56,15 @@ fn reason_for(change: impl Fn(&mut Heartbeat), seal: [u64; 2]) -> Reason {
 fn backend_replies_to_its_own_cluster_only() {
     assert_eq!(reason_for(|_| (), PATH_KEY), Reason::HeartbeatReplied);
     assert_eq!(reason_for(|_| (), [1, 2]), Reason::HeartbeatBadAuth, "unknown key");
-    assert_eq!(
-        reason_for(|heartbeat| heartbeat.words[0] ^= 1 << 48, PATH_KEY),
-        Reason::HeartbeatBadAuth,
-        "unknown key id"
-    );
-    assert_eq!(reason_for(|heartbeat| heartbeat.words[0] ^= 1 << 16, PATH_KEY), Reason::HeartbeatBadVersion);
-    assert_eq!(reason_for(|heartbeat| heartbeat.words[1] ^= 1, PATH_KEY), Reason::HeartbeatUnknownSender);
-    assert_eq!(
-        reason_for(|heartbeat| heartbeat.make_path_reply(1, 1), PATH_KEY),
-        Reason::HeartbeatMalformed,
-        "reply instead of a request"
-    );
-    assert_eq!(reason_for(|heartbeat| heartbeat.words[7] |= 1 << 40, PATH_KEY), Reason::HeartbeatMalformed);
+    for (label, change, reason) in [
+        ("unknown key id", (|request| request.words[0] ^= 1 << 48) as Change, Reason::HeartbeatBadAuth),
+        ("unknown version", |request| request.words[0] ^= 1 << 16, Reason::HeartbeatBadVersion),
+        ("another cluster", |request| request.words[1] ^= 1, Reason::HeartbeatUnknownSender),
+        ("reply instead of a request", |request| request.make_path_reply(1, 1), Reason::HeartbeatMalformed),
+        ("bit above the monitor's number", |request| request.words[7] |= 1 << 40, Reason::HeartbeatMalformed),
+    ] {
+        assert_eq!(reason_for(change, PATH_KEY), reason, "{label}");
+    }
 
     let request = next_request(&node(Family::V4), MONITOR);
     let other_cluster = Backend { sources: Vec::new(), ..Backend::default() };
@@ -106,23 +104,19 @@ fn reply_must_match_nonce_path_monitor_and_boot() {
         next_request(&tables, MONITOR);
     }
     assert_eq!(reason_of(&first), Reason::HeartbeatReplayed, "reply to a request that is too old");
-    let mut early = next_request(&tables, MONITOR);
-    early.words[3] += 1;
-    early.words[4] += 1;
-    early.seal_with(&PATH_KEY);
-    assert_eq!(reason_of(&reply_to(&early)), Reason::HeartbeatReplayed, "reply to a request that was not sent yet");
-    let mut other = next_request(&tables, MONITOR);
-    other.words[2] += 1;
-    other.seal_with(&PATH_KEY);
-    assert_eq!(reason_of(&reply_to(&other)), Reason::HeartbeatReplayed, "reply to another boot id");
-    let mut beyond = next_request(&tables, MONITOR);
-    beyond.words[7] = 4096;
-    beyond.seal_with(&PATH_KEY);
-    assert_eq!(reason_of(&reply_to(&beyond)), Reason::HeartbeatUnknownSender, "path monitor number out of range");
-    let mut another = next_request(&tables, MONITOR);
-    another.words[0] ^= 3 << 32;
-    another.seal_with(&PATH_KEY);
-    assert_eq!(reason_of(&reply_to(&another)), Reason::HeartbeatUnknownSender, "reply addressed to another node");
+
+    let not_sent_yet: Change = |request| request.words[3..=4].iter_mut().for_each(|word| *word += 1);
+    for (label, change, reason) in [
+        ("request that was not sent yet", not_sent_yet, Reason::HeartbeatReplayed),
+        ("another boot id", |request| request.words[2] += 1, Reason::HeartbeatReplayed),
+        ("path monitor number out of range", |request| request.words[7] = 4096, Reason::HeartbeatUnknownSender),
+        ("request of another node", |request| request.words[0] ^= 3 << 32, Reason::HeartbeatUnknownSender),
+    ] {
+        let mut request = next_request(&tables, MONITOR);
+        change(&mut request);
+        request.seal_with(&PATH_KEY);
+        assert_eq!(reason_of(&reply_to(&request)), reason, "{label}");
+    }
     assert_eq!(tables.monitor_heard[MONITOR as usize].answered.load(), 0);
     assert_eq!(reason_of(&reply_to(&next_request(&tables, MONITOR))), Reason::HeartbeatAccepted);
 }

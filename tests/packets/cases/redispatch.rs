@@ -92,13 +92,8 @@ fn new_flow_of_suspect_backend_gets_another_and_keeps_it() {
         }
     }
     assert!(counts[0] > 30 && counts[1] > 30, "the flows are not spread over both other backends: {counts:?}");
-    assert_others_stay(&tables);
-}
-
-/// Flows of other backends are not redispatched.
-fn assert_others_stay(tables: &MemoryTables) {
-    let notes = &[Reason::FlowInserted];
-    stays(tables, "new flow on an alive backend", &tcp_of(tables, HTTPS, "l2/b", 0).syn(), "l2/b", notes);
+    let other = tcp_of(&tables, HTTPS, "l2/b", 0).syn();
+    stays(&tables, "new flow on an alive backend", &other, "l2/b", &[Reason::FlowInserted]);
 }
 
 #[test]

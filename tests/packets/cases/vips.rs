@@ -5,17 +5,15 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{ArpOperation, ArpPacketSlice, EtherType, Ethernet2Header, Icmpv6Type};
 use fixtures::decode::Body;
-use fixtures::neighbour::{BROADCAST, arp, group_mac, solicitation, solicited_node, source_option, who_has};
+use fixtures::neighbour::{BROADCAST, arp, group_mac, solicitation, solicited_node, source_option, tagged, who_has};
 use fixtures::node::{mac, send};
 use fixtures::packet::{Mac, Packet};
 use redirector_base::net::arp_nd::packet::{marked_probe, probe};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::held_vip::{EVICTION_MARK, HeldVip};
 
-use crate::{Case, case_of};
+use super::{Case, VIP4, VIP6, case_of};
 
-const VIP4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
-const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);
 const NEIGHBOUR: Mac = [2, 0xaa, 0, 0, 0, 7];
 const NEIGHBOUR4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 77);
 const NEIGHBOUR6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 7);
@@ -30,18 +28,14 @@ fn held(label: &'static str, input: Vec<u8>) -> Case {
 }
 
 /// Asserts that the frame gets an ARP reply for this sender address.
-fn assert_arp_reply(case: Case, sender: Ipv4Addr) {
+fn assert_arp_reply(label: &'static str, request: Vec<u8>, sender: Ipv4Addr) {
+    let case = held(label, request);
     let done = send(&case.tables, &case.input);
-    assert_eq!((done.verdict.reason, done.verdict.interface), (Reason::ArpReplySent, 0), "{}", case.label);
+    assert_eq!((done.verdict.reason, done.verdict.interface), (Reason::ArpReplySent, 0), "{label}");
     let (link, rest) = Ethernet2Header::from_slice(&done.bytes).expect("an Ethernet header");
-    assert_eq!(
-        (link.destination, link.source, link.ether_type),
-        (NEIGHBOUR, mac(1, 0), EtherType::ARP),
-        "{}",
-        case.label
-    );
+    assert_eq!((link.destination, link.source, link.ether_type), (NEIGHBOUR, mac(1, 0), EtherType::ARP), "{label}");
     let reply = ArpPacketSlice::from_slice(rest).expect("an ARP packet");
-    assert_eq!(reply.operation(), ArpOperation::REPLY, "{}", case.label);
+    assert_eq!(reply.operation(), ArpOperation::REPLY, "{label}");
     assert_eq!((reply.sender_hw_addr(), reply.sender_protocol_addr()), (&mac(1, 0)[..], &VIP4.octets()[..]));
     assert_eq!((reply.target_hw_addr(), reply.target_protocol_addr()), (&NEIGHBOUR[..], &sender.octets()[..]));
 }
@@ -59,22 +53,14 @@ fn assert_advertisement(case: Case, to: (Mac, Ipv6Addr), solicited: bool) {
     assert_eq!(rest[..], [&VIP6.octets()[..], &[2, 1], &mac(1, 0)].concat(), "{label}: target and option");
 }
 
-/// Asserts that the frame gets a solicited advertisement.
-fn assert_solicited(case: Case) {
-    assert_advertisement(case, (NEIGHBOUR, NEIGHBOUR6), true);
-}
-
 #[test]
 fn arp_request_for_held_vip_gets_reply() {
-    assert_arp_reply(held("broadcast", who_has(VIP4, (NEIGHBOUR, NEIGHBOUR4))), NEIGHBOUR4);
-    let request = |to| arp(ArpOperation::REQUEST, to, (NEIGHBOUR, NEIGHBOUR4), (mac(1, 0), VIP4));
-    assert_arp_reply(held("unicast request", request(mac(1, 0))), NEIGHBOUR4);
-    assert_arp_reply(
-        held("ARP probe (RFC 5227)", who_has(VIP4, (NEIGHBOUR, Ipv4Addr::UNSPECIFIED))),
-        Ipv4Addr::UNSPECIFIED,
-    );
-    let padded = [who_has(VIP4, (NEIGHBOUR, NEIGHBOUR4)), vec![0; 18]].concat();
-    assert_arp_reply(held("padded to the minimum frame size", padded), NEIGHBOUR4);
+    let broadcast = who_has(VIP4, (NEIGHBOUR, NEIGHBOUR4));
+    let unicast = arp(ArpOperation::REQUEST, mac(1, 0), (NEIGHBOUR, NEIGHBOUR4), (mac(1, 0), VIP4));
+    assert_arp_reply("broadcast", broadcast.clone(), NEIGHBOUR4);
+    assert_arp_reply("unicast request", unicast, NEIGHBOUR4);
+    assert_arp_reply("ARP probe (RFC 5227)", who_has(VIP4, (NEIGHBOUR, Ipv4Addr::UNSPECIFIED)), Ipv4Addr::UNSPECIFIED);
+    assert_arp_reply("padded to the minimum frame size", [broadcast, vec![0; 18]].concat(), NEIGHBOUR4);
 }
 
 #[test]
@@ -90,9 +76,7 @@ fn other_arp_packets_pass_to_kernel() {
     held("ARP reply by broadcast", reply(BROADCAST)).ends(Reason::OtherHost);
     let to_another = arp(ArpOperation::REQUEST, mac(2, 0), (NEIGHBOUR, NEIGHBOUR4), ([0; 6], VIP4));
     held("request to the MAC address of another host", to_another).ends(Reason::OtherHost);
-    let mut tagged = request.clone();
-    tagged.splice(12..12, [0x81, 0, 0, 100]);
-    held("request in a VLAN that the host lacks", tagged).ends(Reason::OtherHost);
+    held("request in a VLAN that the host lacks", tagged(&request, 100)).ends(Reason::OtherHost);
     held("sender MAC address is a multicast address", who_has(VIP4, (BROADCAST, NEIGHBOUR4))).ends(Reason::OtherHost);
     // Hardware type, protocol type and address lengths.
     for at in [14, 15, 16, 17, 18, 19] {
@@ -108,26 +92,26 @@ fn other_arp_packets_pass_to_kernel() {
 #[test]
 fn solicitation_for_held_vip_gets_advertisement() {
     let request = solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &source_option(NEIGHBOUR));
-    assert_solicited(held("with the source link-layer address option", request.bytes()));
-    assert_solicited(held("without options", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &[]).bytes()));
     let nonce = [&source_option(NEIGHBOUR)[..], &[14, 1, 1, 2, 3, 4, 5, 6]].concat();
-    assert_solicited(held("with a nonce", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &nonce).bytes()));
     let long = [&[14, 2][..], &[7; 14]].concat();
-    assert_solicited(held("with a 16-byte option", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &long).bytes()));
-    assert_solicited(held("with padding", [request.bytes(), vec![0; 5]].concat()));
-    let unicast = Packet { dst: VIP6.into(), ..request.to(mac(1, 0)) };
-    assert_solicited(held("unicast solicitation", unicast.bytes()));
+    for (label, frame) in [
+        ("with the source link-layer address option", request.bytes()),
+        ("without options", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &[]).bytes()),
+        ("with a nonce", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &nonce).bytes()),
+        ("with a 16-byte option", solicitation(VIP6, NEIGHBOUR, NEIGHBOUR6, &long).bytes()),
+        ("with padding", [request.bytes(), vec![0; 5]].concat()),
+        ("unicast solicitation", Packet { dst: VIP6.into(), ..request.to(mac(1, 0)) }.bytes()),
+    ] {
+        assert_advertisement(held(label, frame), (NEIGHBOUR, NEIGHBOUR6), true);
+    }
 }
 
 #[test]
 fn duplicate_address_detection_gets_multicast_advertisement() {
     for options in [&[][..], &[14, 1, 1, 2, 3, 4, 5, 6]] {
         let request = solicitation(VIP6, NEIGHBOUR, Ipv6Addr::UNSPECIFIED, options);
-        assert_advertisement(
-            held("duplicate address detection", request.bytes()),
-            (group_mac(ALL_NODES), ALL_NODES),
-            false,
-        );
+        let case = held("duplicate address detection", request.bytes());
+        assert_advertisement(case, (group_mac(ALL_NODES), ALL_NODES), false);
     }
 }
 

@@ -1,6 +1,6 @@
 //! A node whose configuration names VLAN interfaces.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use etherparse::ArpOperation;
 use fixtures::decode::decode;
@@ -16,8 +16,8 @@ use redirector_tables::address::mac_word;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::desired::{CompileError, DesiredTables, HostInterface, Links, Vlan, compile};
 
-const VIP4: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
-const VIP6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x100, 0, 0, 0, 0, 1);
+use super::{VIP4, VIP6};
+
 /// Kernel indices of `eth0`, `eth0.12` and `eth0.13`.
 const NIC: u32 = 2;
 const VLAN_12: u32 = 112;

@@ -164,22 +164,16 @@ fn new_flows_keep_backend_while_nodes_switch_to_new_owner() {
             let flows = open_flows(&mut cluster, &mut random);
             let mut order: Vec<usize> = (0..count).collect();
             (0..count).for_each(|at| order.swap(at, random.below(count)));
+            let all_nodes = |_| (1..=count as u8).collect();
             for (switched, node) in order.into_iter().enumerate() {
-                assert_flows_stay(
-                    &cluster,
-                    &flows,
-                    |_| (1..=count as u8).collect(),
-                    &format!("seed {seed}, {switched} switched"),
-                );
+                assert_flows_stay(&cluster, &flows, all_nodes, &format!("seed {seed}, {switched} switched"));
                 for slot in &mut cluster.nodes[node].desired.slots {
-                    let old = slot.ranks;
-                    slot.ranks[0] = old[1];
-                    slot.ranks[1] = old[0];
-                    slot.previous = old[0];
+                    slot.previous = slot.ranks[0];
+                    slot.ranks.swap(0, 1);
                     slot.version += 1;
                 }
             }
-            assert_flows_stay(&cluster, &flows, |_| (1..=count as u8).collect(), &format!("seed {seed}, all switched"));
+            assert_flows_stay(&cluster, &flows, all_nodes, &format!("seed {seed}, all switched"));
         }
     }
 }
@@ -200,12 +194,8 @@ fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
                     // If the next owner itself is mistaken, it serves the flow. Skip these slots.
                     let entries =
                         |slot: u32| if slots[slot as usize].ranks[1] == mistaken { Vec::new() } else { vec![mistaken] };
-                    assert_flows_stay(
-                        &cluster,
-                        &flows,
-                        entries,
-                        &format!("seed {seed}, node {mistaken} suspects node {owner}"),
-                    );
+                    let label = format!("seed {seed}, node {mistaken} suspects node {owner}");
+                    assert_flows_stay(&cluster, &flows, entries, &label);
                     cluster.nodes[usize::from(mistaken) - 1].desired.alive.set(owner, true);
                 }
             }
@@ -225,10 +215,8 @@ fn new_connections_keep_backend_when_headless_forwarding_ends() {
             }
             let send_all = |cluster: &Cluster, clients: std::ops::Range<u16>, is_syn: bool, backend: u16| {
                 for client in clients {
-                    let flow = tcp(
-                        &format!("192.0.2.1:{client}"),
-                        &format!("198.51.100.1:{}", [80, 443][usize::from(client % 7 % 2)]),
-                    );
+                    let port = [80, 443][usize::from(client % 7 % 2)];
+                    let flow = tcp(&format!("192.0.2.1:{client}"), &format!("198.51.100.1:{port}"));
                     let packet = if is_syn { flow.syn() } else { flow };
                     let route = cluster.send(1 + client as u8 % count, &packet.bytes());
                     assert_eq!(route.done.context.backend, backend, "{mode:?}, {count} nodes: {:?}", route.visited);

@@ -13,7 +13,6 @@ const PATH: u16 = 5;
 const MONITOR: u16 = 2;
 
 /// The timer's maps for paths, in ordinary memory.
-#[derive(Default)]
 struct World {
     tracked: Vec<SharedU64>,
     latches: Vec<SuspectLatch>,
@@ -56,12 +55,17 @@ impl World {
             rx: (0..4).map(|_| PathMonitorRx::default()).collect(),
             now: Cell::new(1_000 * MS),
         };
-        world.tracked[1].store(TrackedPath { path: PATH, monitor, has_no_carrier: false, alive_epoch }.word());
+        world.track(monitor, alive_epoch);
         let tx = &world.tx[usize::from(MONITOR)];
         tx.interval.store(10 * MS);
         tx.reply_timeout_ns.store(2 * MS);
         tx.multiplier.store(3);
         world
+    }
+
+    /// Writes the path's cell, as the agent does while the path has a carrier.
+    fn track(&self, monitor: u16, alive_epoch: u32) {
+        self.tracked[1].store(TrackedPath { path: PATH, monitor, has_no_carrier: false, alive_epoch }.word());
     }
 
     /// Advances the clock in steps of 1 ms, sends the due requests and runs the timer. `replies` decides which requests
@@ -106,7 +110,7 @@ fn unreachable_path_is_suspected_until_new_alive_epoch() {
         world.advance(100, true, |_| true).is_some() && !world.is_alive(),
         "the path must stay suspect although it replies again"
     );
-    world.tracked[1].store(TrackedPath { path: PATH, monitor: MONITOR, has_no_carrier: false, alive_epoch: 2 }.word());
+    world.track(MONITOR, 2);
     assert_eq!(world.advance(100, true, |_| true), None, "a new alive epoch must mark the path alive");
     assert!(world.is_alive());
 }
@@ -115,8 +119,7 @@ fn unreachable_path_is_suspected_until_new_alive_epoch() {
 fn path_that_the_agent_turns_off_waits_a_second_for_replicas() {
     let world = World::new(NO_MONITOR, 1);
     world.advance(50, true, |_| true);
-    world.tracked[1]
-        .store(TrackedPath { path: PATH, monitor: NO_MONITOR, has_no_carrier: false, alive_epoch: 0 }.word());
+    world.track(NO_MONITOR, 0);
     for (wait_ms, expected) in [(1, alive::JUST_FAILED), (990, alive::JUST_FAILED), (20, alive::OFF)] {
         world.advance(wait_ms, true, |_| true);
         assert_eq!(world.bits[usize::from(PATH)].load(), expected);
@@ -125,23 +128,12 @@ fn path_that_the_agent_turns_off_waits_a_second_for_replicas() {
 
 #[test]
 fn path_is_not_suspected_without_reason() {
-    assert_eq!(
-        World::new(MONITOR, 1).advance(500, true, |_| false),
-        None,
-        "suspected although the path never replied before"
-    );
-    assert_eq!(
-        World::new(NO_MONITOR, 1).advance(500, true, |_| false),
-        None,
-        "suspected although the path has no heartbeats"
-    );
+    for (monitor, label) in [(MONITOR, "never replied before"), (NO_MONITOR, "has no heartbeats")] {
+        assert_eq!(World::new(monitor, 1).advance(500, true, |_| false), None, "suspected although the path {label}");
+    }
     for lost in [1, 2] {
-        let world = World::new(MONITOR, 1);
-        assert_eq!(
-            world.advance(2000, true, |number| number % 4 >= lost),
-            None,
-            "suspected with {lost} of four replies lost"
-        );
+        let off = World::new(MONITOR, 1).advance(2000, true, |number| number % 4 >= lost);
+        assert_eq!(off, None, "suspected with {lost} of four replies lost");
     }
     let world = World::new(MONITOR, 1);
     world.advance(50, true, |_| true);
@@ -163,7 +155,7 @@ fn path_without_alive_epoch_or_carrier_is_off() {
         assert_eq!(world.advance(5, true, |_| true), Some(now + MS), "a lost carrier must count at once");
         let word = || world.bits[usize::from(PATH)].load();
         assert_eq!(word(), alive::UNPLUGGED);
-        world.tracked[1].store(TrackedPath { has_no_carrier: false, ..tracked_path }.word());
+        world.track(monitor, 1);
         assert!(
             world.advance(5, true, |_| true).is_some() && word() == alive::OFF,
             "with its carrier back, the path must wait for a new alive epoch"
