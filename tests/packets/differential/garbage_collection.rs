@@ -8,7 +8,6 @@ use fixtures::packet::tcp;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::names::kind;
-use redirector_tables::desired::compile;
 use redirector_types::node::NodeId;
 
 use super::kernel::Kernel;
@@ -26,9 +25,7 @@ fn removed_backend_keeps_its_id_while_migrating_entries_use_it() {
     let mut kernel = Kernel::load(&config, &host);
     let pool = config.pools.iter_mut().find(|pool| pool.backends.len() > 1).expect("a pool with several backends");
     Arc::make_mut(pool).backends.remove(0);
-    let key = config.cluster.key.expect("the configuration has a key").0;
-    let mut remaining =
-        compile(&config, key, &node::links(&config), kernel.registry()).expect("the configuration compiles");
+    let mut remaining = kernel.compile(&config);
     remaining.committed_entries = Some(BTreeMap::new());
     kernel.install(&remaining);
     assert_eq!(kernel.collect_garbage(&mut remaining).released, 0, "an id was released that Maglev entries still use");
@@ -51,9 +48,7 @@ fn tables_without_services_remove_the_loaded_ones() {
 
     config.services.clear();
     config.vips.clear();
-    let key = config.cluster.key.expect("the configuration has a key").0;
-    let empty = compile(&config, key, &node::links(&config), kernel.registry()).expect("the configuration compiles");
-    kernel.install(&empty);
+    kernel.install(&kernel.compile(&config));
     assert_eq!(kernel.run(&frame).0, XDP_PASS);
 }
 
@@ -70,10 +65,8 @@ fn next_hop_of_removed_node_stays_until_its_alive_bit_is_off() {
     assert!(goes_to_node_2(&kernel));
 
     config.members.retain(|member| member.id != NodeId(2));
-    let key = config.cluster.key.expect("the configuration has a key").0;
-    let named = kernel.registry();
-    let hops = named.of(kind::NEIGHBOUR).len();
-    let mut remaining = compile(&config, key, &node::links(&config), named).expect("the configuration compiles");
+    let hops = kernel.registry().of(kind::NEIGHBOUR).len();
+    let mut remaining = kernel.compile(&config);
     // Slots and alive bits do not come from the configuration.
     remaining.slots.clone_from(&host.desired.slots);
     remaining.alive.set(2, true);

@@ -8,7 +8,6 @@ use fixtures::node::{Done, Family};
 use fixtures::random::Random;
 use fixtures::{heartbeat, node};
 use redirector_dataplane::maps::in_memory::MemoryTables;
-use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind, WORDS};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::NodeSet;
@@ -16,8 +15,8 @@ use redirector_ebpf::tables::liveness::{HeartbeatConfig, LinkRx, NodeStatus, lin
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 
-use super::kernel::Kernel;
-use super::xdp_action;
+use super::kernel::{Kernel, all_links};
+use super::run_both;
 
 const SEEDS: u64 = 4;
 const HEARTBEATS: usize = 3_000;
@@ -58,18 +57,16 @@ impl Source {
     fn heartbeat(&mut self, host: &MemoryTables) -> Heartbeat {
         let random = &mut self.random;
         let from = random.pick(&[2, 2, 2, 3, 3, 4, 4, 5, ME, 0, 255]);
-        let config = HeartbeatConfig {
+        let mut config = HeartbeatConfig {
             incarnation: random.pick(&[102, 102, 102, 102, 103, 104, 0]),
             boot_id: random.number(),
             key_ids: [random.pick(&[7, 7, 7, 9, 8]), 0],
             keys: [host.heartbeat_config.keys[random.pick(&[0, 0, 0, 1])]; 2],
             ..host.heartbeat_config
         };
-        let config = if config.key_ids[0] == 9 {
-            HeartbeatConfig { keys: [host.heartbeat_config.keys[1]; 2], ..config }
-        } else {
-            config
-        };
+        if config.key_ids[0] == 9 {
+            config.keys = [host.heartbeat_config.keys[1]; 2];
+        }
         let mut heartbeat = Heartbeat::default();
         let cluster = random.pick(&[7, 7, 7, 7, 7, 7, 8]);
         let target = random.pick(&[ME, ME, ME, ME, ME, ME, 2]);
@@ -84,12 +81,8 @@ impl Source {
             heartbeat.set_sequence(*last_requests, random.number(), 0, now);
             heartbeat.set_answered_nonce(random.pick(&[nonce, nonce, nonce, 0]));
         } else {
-            let requester_boot_id = random.pick(&[
-                host.heartbeat_config.boot_id,
-                host.heartbeat_config.boot_id,
-                host.heartbeat_config.boot_id,
-                1,
-            ]);
+            let boot_id = host.heartbeat_config.boot_id;
+            let requester_boot_id = random.pick(&[boot_id, boot_id, boot_id, 1]);
             heartbeat.set_head(&config, cluster, HeartbeatKind::Reply, from, target);
             heartbeat.set_sequence(self.last_requests[usize::from(from)], nonce, requester_boot_id, now);
         }
@@ -162,18 +155,9 @@ fn without_times(received: &LinkRx) -> Vec<u64> {
 
 /// Runs a frame on the host and in the kernel, and compares the results. Returns the reason.
 fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u8], is_valid: bool) -> Reason {
-    let done = node::send(host, frame);
+    let (done, bytes) =
+        run_both(host, kernel, counted, frame).unwrap_or_else(|difference| panic!("{difference}\n{frame:02x?}"));
     let reason = done.verdict.reason;
-    done.notes.iter().chain([&reason]).for_each(|reason| counted[*reason as usize] += 1);
-    let (verdict, bytes) = kernel.run(frame);
-    let expected = xdp_action(reason.action(), done.verdict.interface == host.ingress);
-    assert_eq!(verdict, expected, "`{}`: {frame:02x?}", reason.name());
-    assert_eq!(
-        kernel.counted(reason),
-        counted[reason as usize],
-        "the program's reason is not `{}`: {frame:02x?}",
-        reason.name()
-    );
     if reason == Reason::HeartbeatReplied {
         assert_eq!(timeless(&done, &bytes), timeless(&done, &done.bytes), "{frame:02x?}");
         let payload = usize::from(done.context.packet.l4) + 8;
@@ -193,13 +177,8 @@ fn compare(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u
     }
     for node in [0, 1, 2, 3, 4, 5, 255] {
         let ours = heartbeat::link_rx(host, node);
-        let kernels = kernel.liveness().link_rx(NodeId(node), 0);
-        assert_eq!(
-            without_times(kernels),
-            without_times(ours),
-            "after `{}`, state of node {node}: {frame:02x?}",
-            reason.name()
-        );
+        let kernels = kernel.liveness.link_rx(NodeId(node), 0);
+        assert_eq!(without_times(kernels), without_times(ours), "after {reason:?}, node {node}: {frame:02x?}");
     }
     reason
 }
@@ -220,22 +199,17 @@ fn program_handles_heartbeats_as_host_code_does() {
                 let peer = source.random.pick(&[2, 3, 4]);
                 let tx = &host.link_tx[link(peer, 0) as usize].sequence;
                 tx.store(tx.load() + 1);
-                kernel.liveness().link_tx(NodeId(peer), 0).sequence.store(tx.load());
+                kernel.liveness.link_tx(NodeId(peer), 0).sequence.store(tx.load());
             }
             host.now.set(host.now.get() + 100_000);
         }
         for reason in Reason::ALL {
             assert_eq!(kernel.counted(*reason), counted[*reason as usize], "seed {seed}: `{}`", reason.name());
         }
-        for (node, interface) in
-            (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
-        {
+        for (node, interface) in all_links() {
             let ours = &host.link_rx[link(node, interface) as usize];
-            assert_eq!(
-                without_times(kernel.liveness().link_rx(NodeId(node), interface)),
-                without_times(ours),
-                "seed {seed}: node {node}, interface {interface}"
-            );
+            let kernels = kernel.liveness.link_rx(NodeId(node), interface);
+            assert_eq!(without_times(kernels), without_times(ours), "seed {seed}: node {node}, interface {interface}");
         }
     }
     for reason in [

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use fixtures::backend::Backend;
+use redirector_base::namespace;
 use redirector_config::Config;
 use redirector_dataplane::bpf::batch;
 use redirector_dataplane::flows::read_event;
@@ -32,8 +32,8 @@ use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_ebpf::tables::{DenyReason, Pool};
 use redirector_tables::address::{address, mapped};
-use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::Registry;
+use redirector_tables::desired::{DesiredTables, compile};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_tables::paths::PathTables as _;
 use redirector_types::node::NodeId;
@@ -53,23 +53,17 @@ const PINS: &str = "/sys/fs/bpf";
 /// Gives this thread new namespaces with `eth0`, `eth1` and a BPF file system.
 fn namespaces() {
     assert!(redirector_base::process::is_root(), "{}", super::NOT_ROOT);
+    namespace::create_network().expect("create a network namespace");
+    namespace::create_mounts().expect("create a mount namespace");
     // SAFETY: both calls touch this thread's namespaces only, and the strings are ended by zeros.
     unsafe {
-        assert_eq!(
-            libc::unshare(libc::CLONE_NEWNET | libc::CLONE_NEWNS),
-            0,
-            "unshare: {}",
-            std::io::Error::last_os_error()
-        );
         let none = c"none".as_ptr();
         let private = libc::mount(none, c"/".as_ptr(), none, libc::MS_REC | libc::MS_PRIVATE, std::ptr::null());
         assert_eq!(private, 0, "make mounts private: {}", std::io::Error::last_os_error());
         let mounted = libc::mount(c"bpf".as_ptr(), c"/sys/fs/bpf".as_ptr(), c"bpf".as_ptr(), 0, std::ptr::null());
         assert_eq!(mounted, 0, "mount a BPF file system: {}", std::io::Error::last_os_error());
     }
-    let pair = ["link", "add", "eth0", "index", "2", "type", "veth", "peer", "name", "eth1", "index", "3"];
-    let status = Command::new("ip").args(pair).status().expect("`ip` of iproute2 is needed");
-    assert!(status.success(), "cannot create eth0 and eth1");
+    super::run("ip link add eth0 index 2 type veth peer name eth1 index 3");
 }
 
 /// Creates the pin directory in this thread's namespaces. Returns it and its subdirectory for this ABI version.
@@ -91,6 +85,11 @@ fn run(ebpf: &Ebpf, name: &str, frame: &[u8]) -> (u32, Vec<u8>) {
     let result = program.test_run(options).unwrap_or_else(|error| panic!("run {} bytes: {error:?}", frame.len()));
     output.truncate(result.data_size_out as usize);
     (result.return_value, output)
+}
+
+/// Returns each pair of a node id and an interface.
+pub(crate) fn all_links() -> impl Iterator<Item = (u8, u8)> {
+    (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
 }
 
 impl Kernel {
@@ -120,7 +119,7 @@ impl Kernel {
         (kernel, opened)
     }
 
-    /// Copies what a test changed in the host's tables besides the desired.
+    /// Copies what a test changed in the host's tables outside [`DesiredTables`].
     fn copy_changes(&mut self, host: &MemoryTables) {
         let maps = &mut self.maps;
         for (&id, &word) in host.neighbours.borrow().iter() {
@@ -160,19 +159,12 @@ impl Kernel {
         installed.slots.store(status.slots.load());
         installed.pools.store(status.pools.load());
         installed.synced_at.store(status.synced_at.load());
-        for (node, interface) in
-            (0..=u8::MAX).flat_map(|node| (0..INTERFACES_MAX as u8).map(move |interface| (node, interface)))
-        {
+        for (node, interface) in all_links() {
             let tx = &host.link_tx[link(node, interface) as usize];
             let installed_tx = self.liveness.link_tx(NodeId(node), interface);
             installed_tx.nonce_base.store(tx.nonce_base.load());
             installed_tx.sequence.store(tx.sequence.load());
         }
-    }
-
-    /// The heartbeat maps.
-    pub(crate) fn liveness(&self) -> &LivenessMaps {
-        &self.liveness
     }
 
     /// Runs the program on a frame. Returns the XDP action and the resulting frame.
@@ -190,7 +182,13 @@ impl Kernel {
         Some(program.test_run(options).ok()?.return_value)
     }
 
-    /// Installs another desired in the maps.
+    /// Compiles the tables of a changed configuration, with the ids that the maps already have.
+    pub(crate) fn compile(&self, config: &Config) -> DesiredTables {
+        let key = config.cluster.key.expect("the configuration has a key").0;
+        compile(config, key, &fixtures::node::links(config), self.registry()).expect("the configuration compiles")
+    }
+
+    /// Installs other tables in the maps.
     pub(crate) fn install(&mut self, desired: &DesiredTables) {
         install::install(&mut self.maps, desired).unwrap_or_else(|error| panic!("{error:?}"));
     }

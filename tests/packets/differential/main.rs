@@ -21,21 +21,23 @@ mod two_cpus;
 
 use std::collections::HashSet;
 use std::ops::Range;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
 use fixtures::generate::{REQUESTED4, REQUESTED6, Source, VLAN};
 use fixtures::node;
-use fixtures::node::Family;
+use fixtures::node::{Done, Family};
 use fixtures::random::Random;
 use kernel::Kernel;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::flow::FlowEntry;
-use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::path::alive::{JUST_FAILED, OFF, ON, UNPLUGGED};
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, MaglevEntry, SegmentId, XdpInterface};
 use redirector_policy::backend::BackendId;
+use rustix::time::{ClockId, clock_gettime};
 
 const SEEDS: u64 = 8;
 const PACKETS: usize = 15_000;
@@ -55,6 +57,13 @@ fn chosen_seeds() -> Option<Range<u64>> {
     }
 }
 
+/// Runs a command whose arguments are separated by white space. Panics if it fails.
+fn run(command: &str) {
+    let mut words = command.split_whitespace();
+    let status = Command::new(words.next().expect("a command")).args(words).status();
+    assert!(status.unwrap_or_else(|error| panic!("{command}: {error}")).success(), "{command}");
+}
+
 /// Changes the node's tables at random.
 fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     let me = tables.desired.node.id;
@@ -65,16 +74,8 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     }
     (1..=5).for_each(|id| tables.desired.alive.set(id, !random.once_in(4)));
     for path in tables.desired.paths.keys() {
-        let word = random.pick(&[
-            alive::ON,
-            alive::ON,
-            alive::ON,
-            alive::ON,
-            alive::JUST_FAILED,
-            alive::OFF,
-            alive::UNPLUGGED,
-        ]);
-        if word != alive::ON {
+        let word = random.pick(&[ON, ON, ON, ON, JUST_FAILED, OFF, UNPLUGGED]);
+        if word != ON {
             tables.paths_off.insert(*path, word);
         }
     }
@@ -139,23 +140,32 @@ fn xdp_action(action: XdpAction, same_interface: bool) -> u32 {
     }
 }
 
-/// Runs a frame on the host and in the kernel. The error describes the difference.
-fn send(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u8]) -> Result<(), String> {
+/// Runs a frame on the host and in the kernel, and compares their actions and reasons.
+/// Returns the host's result and the kernel's frame. The error describes the difference.
+fn run_both(
+    host: &MemoryTables,
+    kernel: &Kernel,
+    counted: &mut [u64],
+    frame: &[u8],
+) -> Result<(Done, Vec<u8>), String> {
     let done = node::send(host, frame);
     let reason = done.verdict.reason;
     done.notes.iter().chain([&reason]).for_each(|reason| counted[*reason as usize] += 1);
     let (verdict, bytes) = kernel.run(frame);
     let expected = xdp_action(reason.action(), done.verdict.interface == host.ingress);
     if verdict != expected {
-        return Err(format!(
-            "`{}` is {expected} on the host, {verdict} in the kernel\n{:?}",
-            reason.name(),
-            done.context
-        ));
+        return Err(format!("{reason:?} is {expected} on the host, {verdict} in the kernel\n{:?}", done.context));
     }
     if kernel.counted(reason) != counted[reason as usize] {
         return Err(format!("`{}` is not the kernel's reason\n{:?}", reason.name(), done.context));
     }
+    Ok((done, bytes))
+}
+
+/// Like [`run_both`], and compares the frames too.
+fn send(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u8]) -> Result<(), String> {
+    let (done, bytes) = run_both(host, kernel, counted, frame)?;
+    let reason = done.verdict.reason;
     // The bytes of a dropped packet do not matter.
     if reason.action() != XdpAction::Drop && bytes != done.bytes {
         return Err(format!("`{}`, the bytes\nhost   {:02x?}\nkernel {bytes:02x?}", reason.name(), done.bytes));
@@ -165,9 +175,7 @@ fn send(host: &MemoryTables, kernel: &Kernel, counted: &mut [u64], frame: &[u8])
 
 /// Returns the time that the kernel's program reads, in nanoseconds. It changes with the kernel's tick.
 fn coarse_time() -> u64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the argument is valid for the call.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut time) };
+    let time = clock_gettime(ClockId::MonotonicCoarse);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 

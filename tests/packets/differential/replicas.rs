@@ -60,13 +60,8 @@ impl SmallTable {
         let tuple = node::tuple((src.ip(), src.port()), (dst.ip(), dst.port()), protocol::TCP);
         let record = FlowRecord { tuple, service: 1, since: at, version: 1, binding: Binding::NONE };
         let copy = FlowInsert { record: &record, v6: self.vip.is_ipv6(), idle: &self.idle, now: self.now };
-        let entry = |tag| {
-            FlowEntry::first(tag, backend, FlowState::Established, false, at).refreshed(
-                FlowState::Established,
-                assured,
-                at,
-            )
-        };
+        let state = FlowState::Established;
+        let entry = |tag| FlowEntry::first(tag, backend, state, false, at).refreshed(state, assured, at);
         self.maps.flows.insert(&self.hash_key, &copy, entry, |_| may_replace)
     }
 
@@ -128,13 +123,12 @@ fn check_replaced_entries(small: &SmallTable) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn known_flow_is_updated_in_place() -> Result<()> {
-    VIPS.into_iter().try_for_each(|vip| check_update(&SmallTable::load(vip)?))
-}
-
-fn check_update(small: &SmallTable) -> Result<()> {
-    ensure!(small.insert(1, 1, true, now(), true) == InsertResult::Inserted);
-    ensure!(small.insert(1, 2, true, now(), false) == InsertResult::Kept && small.on(1).len() == 1);
-    ensure!(small.insert(1, 2, true, now(), true) == InsertResult::Updated);
-    ensure!(small.on(1).is_empty() && small.on(2).len() == 1);
+    for vip in VIPS {
+        let small = SmallTable::load(vip)?;
+        ensure!(small.insert(1, 1, true, now(), true) == InsertResult::Inserted);
+        ensure!(small.insert(1, 2, true, now(), false) == InsertResult::Kept && small.on(1).len() == 1);
+        ensure!(small.insert(1, 2, true, now(), true) == InsertResult::Updated);
+        ensure!(small.on(1).is_empty() && small.on(2).len() == 1);
+    }
     Ok(())
 }

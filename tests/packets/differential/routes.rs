@@ -1,7 +1,6 @@
 //! Replies follow the kernel's routes.
 
 use std::net::IpAddr;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,6 +16,7 @@ use redirector_ebpf::tables::{Route, RouteRanges, SegmentId, XdpInterface};
 use redirector_tables::address::{address, mac_word};
 
 use super::kernel::Kernel;
+use super::run;
 
 pub(crate) const GATEWAY: [u8; 6] = [2, 0xaa, 0, 0, 0, 1];
 
@@ -24,12 +24,6 @@ pub(crate) const GATEWAY: [u8; 6] = [2, 0xaa, 0, 0, 0, 1];
 pub(crate) const TAGGED_CLIENT: &str = "192.0.2.12";
 /// The kernel's index of the interface for that VLAN.
 const VLAN_INDEX: u32 = 12;
-
-fn run(command: &str) {
-    let mut words = command.split_whitespace();
-    let status = Command::new(words.next().expect("a command")).args(words).status();
-    assert!(status.expect("iproute2 is needed").success(), "{command}");
-}
 
 /// Gives the host's tables the VLAN of [`TAGGED_CLIENT`], and its route.
 pub(crate) fn add_vlan(host: &mut MemoryTables) {

@@ -22,6 +22,13 @@ pub(crate) const ENDS: [[&str; 4]; 2] = [
     ["[2001:db8:7::7]:40000", "[2001:db8:100::1]:80", "[2001:db8::11]:8080", "2001:db8:7::fe"],
 ];
 
+type Build = fn(&str, &str) -> Packet;
+
+/// Returns the ends of a flow for each family and protocol.
+pub(crate) fn flows() -> impl Iterator<Item = ([&'static str; 4], Build)> {
+    ENDS.into_iter().flat_map(|ends| [(ends, tcp as Build), (ends, udp)])
+}
+
 pub(crate) struct Site {
     pub(crate) host: MemoryTables,
     pub(crate) kernel: Kernel,
@@ -74,6 +81,11 @@ pub(crate) fn socket(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
+/// Returns the address of an end, without its port.
+pub(crate) fn host(end: &str) -> String {
+    socket(end).ip().to_string()
+}
+
 /// Returns a packet as node 1 sends it to a MAC address.
 pub(crate) fn sent(packet: Packet, to: [u8; 6]) -> Packet {
     let ttl = packet.ttl - 1;
@@ -99,9 +111,7 @@ pub(crate) fn error(from: &str, about: &Packet) -> Packet {
 #[ignore = "needs root"]
 fn nat_translates_both_directions_with_right_checksums() {
     let site = Site::new();
-    for ([client, vip, backend, _], build) in
-        ENDS.into_iter().flat_map(|ends| [(ends, tcp as fn(_, _) -> _), (ends, udp)])
-    {
+    for ([client, vip, backend, _], build) in flows() {
         let backend_mac = mac_of(socket(backend).ip());
         for (input, output, to, reason) in [
             (build(client, vip), build(client, backend), backend_mac, Reason::Served),
@@ -166,15 +176,14 @@ fn nat_keeps_the_meaning_of_udp_checksums() {
 fn nat_translates_icmp_errors_and_their_quotes() {
     let site = Site::new();
     for [client, vip, backend, router] in ENDS {
-        let vip_address = socket(vip).ip().to_string();
         let backend_mac = mac_of(socket(backend).ip());
         for (build, error) in
             [tcp, udp].into_iter().flat_map(|build| [(build, too_big as fn(&str, &Packet) -> _), (build, error)])
         {
             let to_backend = site.send(&error(router, &build(vip, client)).bytes(), Reason::Served);
             assert_eq!(to_backend, sent(error(router, &build(backend, client)), backend_mac).bytes());
-            let from_backend = error(&socket(backend).ip().to_string(), &build(client, backend));
-            let expected = sent(error(&vip_address, &build(client, vip)), GATEWAY);
+            let from_backend = error(&host(backend), &build(client, backend));
+            let expected = sent(error(&host(vip), &build(client, vip)), GATEWAY);
             assert_eq!(site.send(&from_backend.bytes(), Reason::NatReply), expected.bytes());
         }
         // The node's own error quotes what the client has sent.

@@ -7,17 +7,10 @@ use fixtures::packet::{Layer, Packet, tcp, tcp_between, too_big, udp};
 use redirector_ebpf::reason::Reason;
 
 use super::routes::{GATEWAY, TAGGED_CLIENT};
-use super::sites::{ENDS, Site, error, sent, socket, unfinished};
-
-type Build = fn(&str, &str) -> Packet;
+use super::sites::{ENDS, Site, error, flows, host, sent, socket, unfinished};
 
 fn site() -> Site {
     Site::of(&node::snat_configuration(1))
-}
-
-/// Returns the ends of a flow for each family and protocol.
-fn flows() -> impl Iterator<Item = ([&'static str; 4], Build)> {
-    ENDS.into_iter().flat_map(|ends| [(ends, tcp as Build), (ends, udp)])
 }
 
 /// Opens the flow of a packet, with a handshake for TCP, and returns the source that its backend sees.
@@ -92,7 +85,6 @@ fn snat_translates_both_directions_with_right_checksums() {
 #[ignore = "needs root"]
 fn snat_translates_icmp_errors_and_their_quotes() {
     let site = site();
-    let host = |end: &str| socket(end).ip().to_string();
     for ([client, vip, backend, router], build) in flows() {
         let source = open(&site, build(client, vip));
         for error in [too_big, error] {
@@ -119,9 +111,9 @@ fn error_about_a_first_fragment_of_ipv6_reaches_its_sender() {
         let fragment = &about.clone().sized(3_000).fragments(9, 1_400)[0];
         Packet { payload: fragment[14..][..200].to_vec(), ..too_big(from, &about) }
     };
-    let expected = sent(error(&socket(&source).ip().to_string(), udp(backend, &source)), mac_of(socket(backend).ip()));
+    let expected = sent(error(&host(&source), udp(backend, &source)), mac_of(socket(backend).ip()));
     assert_eq!(site.send(&error(router, udp(vip, client)).bytes(), Reason::Served), expected.bytes());
-    let expected = sent(error(&socket(vip).ip().to_string(), udp(client, vip)), GATEWAY);
+    let expected = sent(error(&host(vip), udp(client, vip)), GATEWAY);
     assert_eq!(site.send(&error(router, udp(&source, backend)).bytes(), Reason::NatReply), expected.bytes());
 }
 
@@ -129,7 +121,6 @@ fn error_about_a_first_fragment_of_ipv6_reaches_its_sender() {
 #[ignore = "needs root"]
 fn backend_never_learns_an_mtu_below_1280() {
     let site = site();
-    let host = |end: &str| socket(end).ip().to_string();
     let with_mtu = |error: Packet, mtu: u16| {
         let layer = match error.layer {
             Layer::Icmp4(_) => {

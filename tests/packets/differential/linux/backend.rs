@@ -4,7 +4,8 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::net::{SocketAddr, UdpSocket};
 
-use super::masquerade::{TIMEOUT_S, create_tun, run};
+use super::masquerade::{TIMEOUT_S, create_tun};
+use crate::run;
 
 /// Bytes for incomplete datagrams. The kernel would drop most of a flood with its default.
 const REASSEMBLY_MEMORY: &str = "268435456";
@@ -19,11 +20,11 @@ impl Backend {
     pub(super) fn new(address: SocketAddr) -> Self {
         redirector_base::namespace::create_network().expect("create a network namespace");
         let device = create_tun("nodes");
-        run("ip", "link set lo up");
-        run("ip", "link set nodes up");
-        run("ip", "route add default dev nodes");
+        run("ip link set lo up");
+        run("ip link set nodes up");
+        run("ip route add default dev nodes");
         // An IPv6 address would become usable only after a moment.
-        run("ip", &format!("route add local {} dev nodes", address.ip()));
+        run(&format!("ip route add local {} dev nodes", address.ip()));
         for family in ["ipv4/ipfrag", "ipv6/ip6frag"] {
             fs::write(format!("/proc/sys/net/{family}_time"), TIMEOUT_S).expect("set the reassembly time");
             fs::write(format!("/proc/sys/net/{family}_high_thresh"), REASSEMBLY_MEMORY).expect("set its memory");

@@ -7,12 +7,12 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::process::Command;
 
 use fixtures::decode::{self, Ip};
 use fixtures::packet::Packet;
 
 use super::{BACKEND, BACKEND6, SOURCE, SOURCE6, VIP, VIP6};
+use crate::run;
 
 /// Longer than any run, so that the speed of the machine changes no result.
 pub(super) const TIMEOUT_S: &str = "86400";
@@ -28,15 +28,11 @@ impl Masquerade {
     pub(super) fn new() -> Self {
         redirector_base::namespace::create_network().expect("create a network namespace");
         let linux = Self { clients: create_tun("clients"), backends: create_tun("backends") };
-        for command in [
-            "link set clients up",
-            "link set backends up",
-            &format!("address add {SOURCE}/24 dev backends"),
-            "route add default dev clients",
-            &format!("route add {} dev backends", BACKEND6.ip()),
-        ] {
-            run("ip", command);
-        }
+        run("ip link set clients up");
+        run("ip link set backends up");
+        run(&format!("ip address add {SOURCE}/24 dev backends"));
+        run("ip route add default dev clients");
+        run(&format!("ip route add {} dev backends", BACKEND6.ip()));
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("enable forwarding");
         fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").expect("enable forwarding");
 
@@ -56,7 +52,7 @@ impl Masquerade {
             vip = VIP.ip(),
             vip6 = VIP6.ip()
         );
-        run("nft", &rules);
+        run(&format!("nft {rules}"));
         prolong_timeouts().expect("set the timeouts of conntrack");
         linux
     }
@@ -122,7 +118,7 @@ pub(super) fn create_tun(name: &str) -> File {
 
     // While another CPU sends from a device's queue, such as a router solicitation, `write` leaves its packet to that CPU.
     // The packet would then arrive too late, and count as dropped.
-    run("tc", &format!("qdisc replace dev {name} root noqueue"));
+    run(&format!("tc qdisc replace dev {name} root noqueue"));
     device
 }
 
@@ -136,9 +132,4 @@ fn prolong_timeouts() -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-pub(super) fn run(program: &str, arguments: &str) {
-    let status = Command::new(program).args(arguments.split_whitespace()).status();
-    assert!(status.unwrap_or_else(|error| panic!("run {program}: {error}")).success(), "{program} {arguments}");
 }
