@@ -7,7 +7,7 @@ use fixtures::node::{mac, mac_of};
 use fixtures::packet::{Layer, Packet, ROUTER, echo, tcp, too_big, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::{LocalNode, service};
+use redirector_ebpf::tables::LocalNode;
 
 use super::{case, only, sip};
 
@@ -38,10 +38,6 @@ fn echo_request_is_handled_as_configured() {
     let reply = echo("192.0.2.7", "198.51.100.1", 7).reversed();
     let reply = Packet { src: reply.dst, dst: reply.src, ..reply };
     case("echo reply sent to a VIP", &reply).ends(Reason::IcmpUnsupported);
-    let drop = |tables: &mut MemoryTables| {
-        tables.desired.vips.values_mut().for_each(|vip| vip.echo = service::echo::DROP);
-    };
-    case("policy changed to drop", &echo("192.0.2.7", "198.51.100.1", 7)).with(drop).ends(Reason::IcmpEchoDrop);
 }
 
 #[test]

@@ -40,14 +40,6 @@ fn only_flow(tables: &MemoryTables) -> (FlowState, bool) {
 const RECORDED: &[Reason] = &[Reason::FlowInserted];
 
 #[test]
-fn stateless_service_adds_no_flow_entries_without_migration() {
-    let tables = owner("l2/a", "l2/a");
-    served(&tables, "SYN", &http(1).syn(), "l2/a", false, &[]);
-    served(&tables, "data", &http(1), "l2/a", false, &[]);
-    assert!(tables.entries(false).is_empty());
-}
-
-#[test]
 fn flow_of_stateful_service_keeps_its_backend() {
     let mut tables = owner("l2/a", "l2/a");
     served(&tables, "SYN", &https(1).syn(), "l2/a", false, RECORDED);

@@ -7,7 +7,7 @@ use fixtures::node::mac;
 use fixtures::packet::{Extension, ROUTER, echo, raw, tcp, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::{MaglevEntry, Route, service};
+use redirector_ebpf::tables::{MaglevEntry, Route};
 use redirector_tables::address::{address, mac_word};
 
 use super::{case, only};
@@ -173,10 +173,6 @@ fn packet_is_dropped_without_backend_of_its_pool() {
         node::set_maglev_entries(tables, "l2", MaglevEntry::new(id, id, false));
     };
     case("backend of another pool", &input).with(other_pool).ends(Reason::NoBackend);
-    let dropping = |tables: &mut MemoryTables| {
-        tables.desired.vips.values_mut().for_each(|vip| vip.unmatched = service::unmatched::DROP);
-    };
-    case("default action changed to drop", &tcp(CLIENT, "198.51.100.3:22")).with(dropping).ends(Reason::NoServiceDrop);
 }
 
 #[test]

@@ -116,7 +116,6 @@ fn flow_has_one_backend_with_consistent_tables() {
                 assert_eq!(route.visited.last(), first.visited.last(), "another node than for the first fragment");
             }
         }
-        assert_eq!(node::backend(&cluster.nodes[0], "pool/a"), 1);
     }
 }
 

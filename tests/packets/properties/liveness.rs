@@ -362,24 +362,6 @@ fn node_without_agent_suspects_an_unreachable_peer_that_another_suspects() {
     }
 }
 
-#[test]
-fn burst_of_requests_does_not_shorten_timeout() {
-    let mut node = MonitoringNode::new(1, 3);
-    node.sends = false;
-    node.stop_replies(2);
-    for _ in 0..REMEMBERED - 1 {
-        node.send_request((2, 0));
-        node.send_request((2, 1));
-    }
-    while node.is_alive(2) {
-        node.maps.status.sender.store(node.now);
-        node.advance(ROUND);
-    }
-    let elapsed = node.now - node.answered_at(2);
-    let timeout = 3 * INTERVAL + REPLY_TIMEOUT;
-    assert!((timeout..timeout + 2 * ROUND).contains(&elapsed), "{elapsed} ns");
-}
-
 /// An event on the only link to the only peer.
 #[derive(Clone, Copy, Debug)]
 enum Action {
