@@ -155,7 +155,7 @@ pub(super) fn tcp(packet: &mut Packet, tcp: &Tcp, l4_len: u16) -> Option<()> {
     Some(())
 }
 
-/// Takes the ports from a UDP header, as [`tcp`]. The first fragment of a datagram may be shorter than that.
+/// Takes the ports from a UDP header, as [`tcp`]. Only a first fragment may be shorter than its UDP length.
 #[inline(always)]
 pub(super) fn udp(packet: &mut Packet, udp: &Udp, l4_len: u16) -> Option<()> {
     let len = u16::from_be(udp.len);
@@ -226,6 +226,7 @@ fn skip_extensions<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> 
                 }
             }
             protocol::AUTHENTICATION => len = (usize::from(extension.len) + 2) * 4,
+            // With segments left, the VIP is not the packet's final destination (RFC 8200, section 4.4).
             protocol::ROUTING if u16::from_be(extension.detail) & 0xff != 0 => return Err(Reason::RoutingHeader),
             _ => len = (usize::from(extension.len) + 1) * 8,
         }
@@ -236,6 +237,7 @@ fn skip_extensions<F: Frame>(frame: &F, packet: &mut Packet) -> StageResult<()> 
             break;
         }
     }
+
     packet.l4 = at as u16;
     packet.tuple.protocol = next;
     let is_extension = matches!(
@@ -291,11 +293,11 @@ fn icmp4<F: Frame>(frame: &F, packet: &mut Packet, l4: usize, l4_len: usize) -> 
 }
 
 #[inline(always)]
-fn quoted4<F: Frame>(frame: &F, packet: &mut Packet, at: usize, l4_len: usize) -> StageResult<()> {
+fn quoted4<F: Frame>(frame: &F, packet: &mut Packet, at: usize, quote_len: usize) -> StageResult<()> {
     let ip: Ipv4 = frame.read(at).ok_or(Reason::IcmpBadQuote)?;
     let header = usize::from(ip.version_ihl & 0xf) * 4;
     let is_from_vip = ip.src == packet.tuple.dst.words[0];
-    let is_complete = header >= 20 && header + 8 <= l4_len && u16::from_be(ip.fragment) & FRAGMENT_OFFSET == 0;
+    let is_complete = header >= 20 && header + 8 <= quote_len && u16::from_be(ip.fragment) & FRAGMENT_OFFSET == 0;
     // An error about another host's packet must not reach a backend.
     if ip.version_ihl >> 4 != 4 || !is_complete || !is_from_vip {
         return Err(Reason::IcmpBadQuote);
