@@ -11,6 +11,7 @@ pub(crate) struct XdpFrame<'a> {
     ctx: &'a XdpContext,
 }
 
+/// The largest offset that can be accessed. [`masked`] has the same number.
 const OFFSET_MASK: usize = 0x3fff;
 
 /// Returns the same offset. Older verifiers forget a comparison when the number is copied, but not a mask.

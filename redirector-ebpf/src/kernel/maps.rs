@@ -65,14 +65,15 @@ pub(crate) struct CachedRoute {
     pub(crate) route: Route,
 }
 
-/// Bits of a place in the route cache.
+/// Bits of an index into the route cache.
 pub(crate) const ROUTE_CACHE_BITS: u32 = 10;
 
+// The kernel's map flags, `BPF_F_*`.
 const NO_PREALLOC: usize = 1;
 const INNER_MAP: usize = 1 << 12;
 const MMAPABLE: usize = 1 << 10;
-/// For tables that are replaced as a whole. They have any length. Accessing thousands of entries through a mapping
-/// takes a fiftieth of the time of system calls.
+/// Flags of tables that are replaced as a whole. `INNER_MAP` lets their lengths differ. With `MMAPABLE`, accessing
+/// thousands of entries takes a fiftieth of the time of system calls.
 const WHOLE: usize = INNER_MAP | MMAPABLE;
 
 /// Number of the interface that this program instance is attached to. Set by the loader.
@@ -329,7 +330,7 @@ pub(crate) static SNAT_PORTS: ArrayOfMaps<Array<PortClaims, PORT_TABLE_SIZE, MMA
 #[btf_map]
 pub(crate) static PORT_SHARES: Array<PortShare, 1> = Array::new();
 
-/// The state of the choice of a flow entry to evict. Invalid between packets. Written by XDP.
+/// Scratch space for choosing the flow entry to evict. Invalid between packets. Written by XDP.
 #[btf_map]
 pub(crate) static EVICTION: PerCpuArray<Eviction, 1> = PerCpuArray::new();
 
@@ -401,7 +402,7 @@ pub(crate) static DENIED: PerCpuHashMap<u32, u64, 16384, NO_PREALLOC> = PerCpuHa
 #[btf_map]
 pub(crate) static SERVICE_TRAFFIC: PerCpuArray<Traffic, 16384> = PerCpuArray::new();
 
-/// Traffic by backend and rank of the path; the fourth has its translated replies. Written by XDP.
+/// Traffic by backend and rank of the path. The fourth element counts translated replies. Written by XDP.
 #[btf_map]
 pub(crate) static BACKEND_TRAFFIC: PerCpuArray<[Traffic; 4], 8192> = PerCpuArray::new();
 

@@ -22,7 +22,7 @@ use super::repeat::repeat;
 use super::tables::MapTables;
 use super::{maps, trace};
 
-/// The XDP context of the global functions, which read only maps. The verifier rejects one that uses it.
+/// A null XDP context for the global functions, which access only maps. The verifier rejects any use of it.
 const NO_PACKET: XdpContext = XdpContext { ctx: core::ptr::null_mut() };
 
 /// Applies a packet to its sample. Not inlined, since few packets need it.

@@ -79,7 +79,7 @@ extern "C" fn count_connection(service: u32, backend: u32) -> u32 {
     0
 }
 
-/// Reads the table of fragments. It is a global function, which the verifier checks once for all callers.
+/// Reads the fragment table. It is a global function, which the verifier checks once for all callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn find_fragment(key: u64) -> u64 {

@@ -112,6 +112,7 @@ pub(crate) fn start() -> i64 {
     }
 }
 
+/// The timer's callback: runs one round, and rearms the timer.
 #[inline(never)]
 extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i32 {
     log::write_lines();
@@ -122,6 +123,7 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     let _ = peer_liveness::update_headless(&MapLiveness);
     let _ = update_local_node(now);
     let _ = wake_agent();
+
     let pause = MapLiveness.timer_state().map_or(0, |state| state.pause.load());
     // SAFETY: the timer that called this function.
     let result = unsafe { bpf_timer_start(&raw mut (*cell).timer, ROUND + pause, 0) };
@@ -131,6 +133,7 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     0
 }
 
+/// Checks all tracked peers, and publishes their alive bits. This node's own bit is always set.
 #[inline(always)]
 fn check_peers(now: u64) -> Option<()> {
     let can_suspect = peer_liveness::begin_round(&MapLiveness, now)?;
@@ -138,6 +141,7 @@ fn check_peers(now: u64) -> Option<()> {
     repeat(peers, |index| check_peer(index));
     peer_liveness::decide_round(&MapLiveness, can_suspect)?;
     repeat(peers, |index| update_peer(index));
+
     let alive = &MapLiveness.timer_state()?.next_alive;
     let me = maps::LOCAL_NODE.get(0)?.id;
     let target = maps::ALIVE_NODES.get_ptr_mut(0)?;

@@ -35,6 +35,7 @@ pub(super) fn hand_over(ctx: &XdpContext, service: u16) -> u32 {
             return XDP_PASS;
         }
     }
+
     let Some(record) = maps::UNSENT_SCRATCH.get_ptr_mut(0) else { return XDP_PASS };
     // SAFETY: the context is this program's own.
     let mut last = unsafe { bpf_xdp_get_buff_len(ctx.ctx) }.wrapping_sub(1);

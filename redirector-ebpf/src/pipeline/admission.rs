@@ -47,9 +47,8 @@ pub fn is_shed(class: u8, level: u8) -> bool {
     class != class::CRITICAL && class + level > class::LOW
 }
 
-/// Returns the packet's priority: the service's, or that of the packet's DSCP if the service uses it. The class
-/// selector counts (RFC 2474): 1 is low, 2 normal, 3 and 4 high, 5 to 7 critical. 0 means the service's priority,
-/// except for lower effort (RFC 8622), which is low.
+/// Returns the packet's priority: the service's, or that of the DSCP's class selector (RFC 2474) if the service uses it.
+/// Class selector 0 keeps the service's priority, except for DSCP 1, "lower effort" (RFC 8622).
 #[inline(always)]
 pub fn class(service: &Service, packet: &Packet) -> u8 {
     if !service.has(option::DSCP) {
@@ -126,8 +125,8 @@ fn source_prefix(packet: &Packet) -> u64 {
 
 /// Counts a new flow against the limit of its source prefix at its service. Returns whether it is within the limit.
 ///
-/// Prefixes share cells, and each shifts the clock by its hash. So the time of another prefix in the cell looks long
-/// past. A flood from forged sources then only restarts the counts, and uses up the limit of no other prefix.
+/// Prefixes share cells. Each prefix adds its hash to the clock, so the time that another prefix has stored looks expired.
+/// A flood from forged sources thus only restarts the counts, and cannot use up the limit of another prefix.
 #[inline(always)]
 pub fn try_acquire_for_source<'a>(
     node: &LocalNode,

@@ -1,9 +1,9 @@
 //! Searches a pool for the backend that gets a new flow: for a [scheduler](super::schedule), or after a refusal.
 //!
-//! The search follows the ring of the pool's backends, from the one that the hash has chosen. Of those that serve and are
-//! not full, it prefers:
+//! The search follows the ring of the pool's backends, from the one that the hash has chosen. Candidates are the backends
+//! that get new flows and are not full. Among them it prefers:
 //!
-//! 1. one that its handshakes will not fill;
+//! 1. one that stays below its limit when its pending handshakes end;
 //! 2. for `least-connections`, one that does not [fail fast](BackendLoad), and then the least load for its weight;
 //! 3. the one whose turn is next.
 
@@ -46,7 +46,7 @@ pub(super) fn choose<T: Subprograms>(tables: &T, context: &mut PacketContext, fi
     Some(search.best)
 }
 
-/// Returns a backend of the service's own pool, if the last search was in that of its canary.
+/// Returns a backend of the service's own pool, if the last search was in its canary's pool.
 #[inline(always)]
 pub(super) fn in_own_pool<T: Tables>(tables: &T, context: &PacketContext) -> Option<u16> {
     let search = &context.schedule;
@@ -54,7 +54,7 @@ pub(super) fn in_own_pool<T: Tables>(tables: &T, context: &PacketContext) -> Opt
     Some(tables.maglev_entry(pool.table.into(), context.hash.maglev_index(pool.maglev_entries))?.backend())
 }
 
-/// Looks at one backend. Returns whether the search goes on.
+/// Evaluates the current backend, and steps to the next one. Returns whether the search continues.
 #[inline(always)]
 pub fn try_next_backend<T: Tables>(tables: &T, context: &mut PacketContext) -> bool {
     if gets_new_flows(tables, context) == Some(true) && rank_current(tables, barrier_ref(context)).is_some() {

@@ -1,7 +1,7 @@
 //! Canaries: some new flows of a service with a pool override go to another pool.
 //!
-//! The hash that selects the Maglev entry also selects the side, by bits of its own. So all nodes agree, a client that
-//! sticks to a backend sticks to a side, and a greater share keeps the flows of a smaller one.
+//! Other bits of the hash that selects the Maglev entry select the pool. So all nodes agree, a sticky client stays in one
+//! pool, and raising the canary's share only adds flows to it.
 
 use super::context::PacketContext;
 use super::maglev;

@@ -62,7 +62,7 @@ pub struct PacketContext {
     pub verdict: Verdict,
     /// The heartbeat in the packet, or the reply to it.
     pub heartbeat: Heartbeat,
-    /// The interface on which it arrived, from the fast path to the programs behind it.
+    /// The number of its ingress interface. The fast path writes it for the programs that it tail-calls.
     pub ingress: u32,
     /// Where it goes, as `Destination::word`. For a translated reply: its route.
     pub destination: u64,

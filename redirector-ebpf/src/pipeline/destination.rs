@@ -17,7 +17,7 @@ pub(super) enum Destination {
     Node(ForwardedBy, Reason),
     /// Back to the sender, as this reply.
     Reply(Reply),
-    /// Where this reason says, unless it is a link echo, or ARP or neighbour discovery for a VIP.
+    /// XDP replies if it is a link echo, or ARP or neighbour discovery for a VIP. Otherwise this reason is its verdict.
     Neighbour(Reason),
     /// To the client of a flow with [source NAT](super::snat): the packet is a reply of its backend.
     Client,
@@ -77,17 +77,21 @@ pub(super) fn select_path<T: Subprograms>(
         return Err(Reason::NoBackend);
     }
     context.backend = id;
+
+    // The client's RST still passes, so that a fenced backend can close a tracked connection.
     if backend.rejects_new_flows() && !(context.has_flow_entry && context.packet.is_rst()) {
         let is_of_connection = context.packet.tuple.protocol == protocol::TCP && !context.packet.is_syn();
         if backend.state != BackendState::Closed as u32 || !is_of_connection {
             return reject(&context.packet);
         }
     }
+
     let choice = path::choose(tables, &backend)?;
     context.path = choice.path;
     context.rank = choice.rank;
     if !choice.alive || backend.is_closed_for(id, service, tables) {
         let replacement = Redispatch::from_word(tables.find_redispatch(context));
+        // The new backend must be recorded: in the flow's own entry, else in place of a handshake or a redundant flow.
         let is_moved = replacement != Redispatch::NONE
             && (tables.reassign_flow(context, replacement.backend())
                 || hash_fallback::force_entry(tables, context, replacement.backend()));

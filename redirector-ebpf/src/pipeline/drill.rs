@@ -1,8 +1,8 @@
 //! Drills: the node acts as if it were dead, until a deadline that the timer enforces.
 //!
 //! It drops what it would respond to or serve: heartbeats of nodes, BFD, ARP and neighbour discovery for VIPs, packets
-//! to VIPs, and replies to translate. All other packets reach the kernel, so the operator's session lives, and so do
-//! the checks of backends.
+//! to VIPs, and replies to translate. All other packets reach the kernel, so the operator's session and the health
+//! checks of backends keep working.
 
 use crate::packet::headers::Udp;
 use crate::packet::{Frame, Packet, protocol};
@@ -27,7 +27,7 @@ pub fn lose_packet<T: Tables>(tables: &T) -> Reason {
     Reason::Drill
 }
 
-/// Whether a packet that is not for a VIP is one of BFD.
+/// Whether a packet that is not for a VIP is a BFD packet.
 #[inline(always)]
 pub fn is_bfd<F: Frame>(frame: &F, packet: &Packet) -> bool {
     let is_to_bfd = |udp: Udp| udp.ports.dst == BFD_PORTS[0].to_be() || udp.ports.dst == BFD_PORTS[1].to_be();

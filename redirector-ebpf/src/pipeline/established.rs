@@ -93,7 +93,7 @@ impl EstablishedFlow {
         Some(has_rank && self.now.now >= since + REPLICA_DELAY_NS)
     }
 
-    /// Whether the owner would misjudge the flow or its backend without this packet.
+    /// Whether the owner must see this packet, or it would take the flow for idle or its backend for unresponsive.
     #[inline(always)]
     fn is_needed_by_owner<T: Tables>(
         &self,
@@ -103,7 +103,7 @@ impl EstablishedFlow {
         path: &Path,
     ) -> Option<bool> {
         let backend = tables.backend(self.entry.backend())?;
-        // A SYN may move a flow off such a backend if the owner takes it for idle, and that SYN may be forged.
+        // If the flow looked idle to the owner, a forged SYN could move it off such a backend.
         if backend.state != BackendState::Active as u32 || backend.pool != service.pool {
             return Some(true);
         }

@@ -17,8 +17,8 @@ use crate::reason::{Reason, StageResult};
 use crate::tables::service::{option, unmatched};
 use crate::tables::{ForwardedBy, LocalNode, Service, Tables, Vip};
 
-/// Words in the table of fragments, for packets without a service. That of an echo request has the offset of the last
-/// fragment that got a reply.
+/// Values in the fragment table for packets without a service. The lowest 16 bits beside `ECHO_REPLY` are the offset of
+/// the last fragment that got a reply.
 const ECHO_REPLY: u64 = 1 << 62;
 const ECHO_PASS: u64 = 1 << 61;
 const PASS: u64 = 1 << 60;
@@ -43,6 +43,7 @@ pub(super) fn choose_destination<T: Subprograms>(
     if vip.unmatched == unmatched::SNAT {
         return Ok(Some(Destination::Client));
     }
+
     let first = FirstDecision::from_word(word);
     if let Some(decision) = &first
         && decision.node == 0
@@ -53,6 +54,7 @@ pub(super) fn choose_destination<T: Subprograms>(
         context.service = Some(service);
         return select_path(tables, context, &service, decision.backend).map(Some);
     }
+
     let forwarded_by = context.forwarded_by(tables);
     let slot = tables.slot(context.hash.slot(node.slot_mask)).ok_or(Reason::TablesMissing)?;
     let alive = tables.alive().ok_or(Reason::TablesMissing)?;
@@ -64,6 +66,8 @@ pub(super) fn choose_destination<T: Subprograms>(
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
         return Ok(None);
     }
+
+    // A later fragment follows the first one to its flow's owner, unless it is final or came from there.
     let to = first.ok_or(Reason::FragmentWithoutFirst)?.node;
     if forwarded_by.is_final() || to == forwarded_by.sender() {
         return Err(Reason::FragmentWithoutFirst);
@@ -113,8 +117,8 @@ fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u
     Ok(Destination::Reply(Reply::Echo))
 }
 
-/// The decision for a fragmented packet. As a word: pool (16 bits), service (16), backend (16), one set bit, node (8),
-/// one option.
+/// The decision for a fragmented packet. As a word, from bit 0: pool (16 bits), service (16), backend (16), a bit that
+/// is always set, node (8), [`option::PER_DATAGRAM`] (1).
 struct FirstDecision {
     node: u8,
     backend: u16,

@@ -56,10 +56,10 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
 }
 
 /// Returns the node that may have got a connection from this node while it was headless. The packet's flow is unknown
-/// here. Only TCP needs this: each unknown flow of another protocol is chosen as the peer chose it.
+/// here. Only TCP needs this: for other protocols, this node chooses the same backend as the peer did.
 ///
-/// A scheduled connection is always looked for there. The peer may have served the slot while this node was suspect, and the
-/// hash does not show which backend it chose.
+/// A scheduled connection goes there even if this node was not headless. The peer may have served the slot while this node
+/// was suspect, and the hash does not show which backend it chose.
 #[inline(always)]
 pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<u8> {
     let is_scheduled = context.service.as_ref().is_some_and(|service| service.has(option::SCHEDULED));

@@ -88,6 +88,7 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat, packet: &Packet
     let link = link(heartbeat.source(), ingress);
     let rx = tables.link_rx(link).ok_or(Reason::TablesMissing)?;
     let tx = tables.link_tx(link).ok_or(Reason::TablesMissing)?;
+
     // This node sends requests to each member on each link. If it has not sent any, the sender is unknown. This check
     // comes first: before the agent's first request there may be no keys, and the heartbeats of members are not forged.
     let last_request = tx.sequence.load();
@@ -96,6 +97,7 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat, packet: &Packet
     }
     heartbeat.check(config, node.cluster, node.id)?;
     let now = tables.now_precise();
+
     if heartbeat.is_reply() {
         let age = request_age(tx, last_request, heartbeat.nonce());
         if age >= REMEMBERED as u64 || heartbeat.requester_boot_id() != config.boot_id {
@@ -140,7 +142,7 @@ fn try_process<T: Tables>(tables: &T, heartbeat: &mut Heartbeat, packet: &Packet
             slot(&rx.times, last_request - age).store(now);
         }
         // If no heartbeat was lost in either direction, the peer needs no reply: this node's next request acknowledges
-        // it. That one may be late or never come, so only one request waits for it.
+        // the peer's. That acknowledgement may be late or never come, so at most one request waits for it.
         if age == 0 && is_next && rx.deferred.load() != last_request && !measures_round_trip(heartbeat.sequence()) {
             rx.deferred.store(last_request);
             return Ok(Reason::HeartbeatAccepted);
@@ -226,6 +228,7 @@ pub(crate) fn write_reply<F: Frame>(frame: &mut F, packet: &Packet, own_mac: u64
     ethernet.dst = ethernet.src;
     ethernet.src = Mac::from_word(own_mac);
     frame.write(0, ethernet)?;
+
     let mut sum;
     if packet.v6 {
         let mut ip: Ipv6 = frame.read(l3)?;
@@ -242,6 +245,7 @@ pub(crate) fn write_reply<F: Frame>(frame: &mut F, packet: &Packet, own_mac: u64
         frame.write(l3, ip)?;
         sum = u64::from(ip.src) + u64::from(ip.dst);
     }
+
     let udp: Udp = frame.read(l4)?;
     let payload = l4 + 8;
     let mut i = 0;

@@ -1,7 +1,7 @@
-//! Sends a peer's link echo back, with which that peer measures its own link. Unlike a ping, it passes neither this
+//! Replies to link echoes, with which a peer measures its own link. Unlike a ping, an echo is subject to neither this
 //! host's firewall nor its ICMP rate limit.
 //!
-//! It is a UDP datagram to the port of heartbeats, but of another length and without a checksum. It begins with a [`header`].
+//! An echo is a UDP datagram to the heartbeat port, of another length and without a checksum. It begins with a [`header`].
 
 use crate::heartbeat::{HeartbeatKind, VERSION};
 use crate::packet::headers::{Ethernet, Ipv4, Ipv6, Mac, Ports};
@@ -30,7 +30,7 @@ pub(super) fn respond<F: Frame, T: Tables>(frame: &mut F, tables: &T, packet: &P
     }
 }
 
-/// Turns a request into its reply. `None` unless it has a peer's address, so that no other host can be flooded with replies.
+/// Turns a request into its reply. `None` unless its source is a peer, so that replies cannot flood another host.
 #[inline(always)]
 fn reply<F: Frame, T: Tables>(frame: &mut F, tables: &T, packet: &Packet, own_mac: u64) -> Option<()> {
     let l3 = usize::from(packet.l3);

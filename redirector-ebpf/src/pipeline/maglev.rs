@@ -18,8 +18,8 @@ pub struct MaglevLookup {
 }
 
 impl MaglevLookup {
-    /// Whether the packet of an unknown flow opens it. Else the flow may be older than the pool's last change. TCP has SYNs.
-    /// Other protocols do not tell, so for a while after a change their unknown flows count as old.
+    /// Whether the packet of an unknown flow opens it. Otherwise the flow may predate the pool's last change.
+    /// Only TCP marks the start of a flow, so for a while after a change the unknown flows of other protocols count as old.
     #[inline(always)]
     pub fn opens_flow<T: Tables>(&self, tables: &T, packet: &Packet) -> bool {
         packet.is_syn() || packet.tuple.protocol != protocol::TCP && tables.now() >= self.migrating_until

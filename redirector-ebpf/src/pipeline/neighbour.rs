@@ -65,6 +65,7 @@ fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<Neighb
     if !(is_to_me || ethernet.dst.is_group()) || ethernet.src.is_group() {
         return None;
     }
+
     if link.ethertype == ethertype::IPV6.to_be() {
         return vip_reply::is_solicitation(frame, tables, interface, link.l3)?
             .then_some(NeighbourRequest::Solicitation);
@@ -72,6 +73,7 @@ fn find_request<F: Frame, T: Tables>(frame: &mut F, tables: &T) -> Option<Neighb
     if link.ethertype != ethertype::ARP.to_be() {
         return None;
     }
+
     let arp: Arp = frame.read(link.l3)?;
     if arp.operation == ARP_REQUEST {
         vip_reply::reply_to_arp(frame, tables, interface, link.l3, arp)?;

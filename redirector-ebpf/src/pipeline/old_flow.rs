@@ -68,7 +68,7 @@ impl PacketOf {
     }
 }
 
-/// Returns what happens to the flow of a packet. `idle_s` is the time in seconds since the flow's packet before, or
+/// Returns what happens to the flow of a packet. `idle_s` is the time in seconds since the flow's previous packet, or
 /// `None` if the flow table does not have the flow.
 #[inline(always)]
 pub const fn rule(state: BackendState, packet: PacketOf, idle_s: Option<u64>) -> OldFlow {
@@ -88,8 +88,8 @@ pub const fn rule(state: BackendState, packet: PacketOf, idle_s: Option<u64>) ->
     }
 }
 
-/// Whether a tracked flow may stay on a backend of `pool`, which is not its service's pool any more. Flows without an end
-/// must leave a backup.
+/// Whether a tracked flow may stay on a backend of `pool`, which is not its service's pool any more. Only TCP flows
+/// have an end, so the others must leave a backup pool.
 #[inline(always)]
 pub(super) fn stays_in_pool<T: Tables>(tables: &T, service: &Service, packet: &Packet, pool: u16) -> bool {
     let is_no_backup = || tables.pool_override(service.id).is_some_and(|it| it.backup_pool != pool);

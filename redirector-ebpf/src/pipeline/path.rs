@@ -1,7 +1,7 @@
 //! Path: selects the first path of the backend that is alive. If none is, it selects the fallback path: the first
 //! one whose interface has a carrier, or else the first one. The backend stays the same.
 //!
-//! Also says which packets count as new connections.
+//! Also decides which packets count as new connections.
 
 use super::context::PacketContext;
 use super::old_flow;

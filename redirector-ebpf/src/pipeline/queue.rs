@@ -52,6 +52,8 @@ pub(super) fn holds_refusal<T: Tables>(tables: &T, service: u16, connection: u64
     {
         return false;
     }
+
+    // A cell has the upper half of `connection`, and the time of its first refusal in milliseconds.
     let Some(cell) = tables.refusal_cell(connection as u32 % REFUSAL_CELLS as u32) else { return false };
     let now_ms = tables.timestamp().milliseconds as u32;
     let first = cell.load();

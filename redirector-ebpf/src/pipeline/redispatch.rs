@@ -15,7 +15,7 @@ use crate::tables::{Backend, BackendState, Pool, Service, Tables};
 /// Maglev entries that are tried, including the flow's own: it may name another backend by now.
 const TRIES: u32 = 4;
 
-/// The tried Maglev entries are this part of the table apart. Neighbours in a large table mostly name the same backend.
+/// The tried Maglev entries are a tenth of the table apart, since neighbours in a large table mostly name one backend.
 const STRIDE_DIVISOR: u32 = 10;
 
 /// The new backend of a flow and the path to it. In one word, so that a BPF subprogram can return it.
@@ -77,6 +77,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     if !has_ports || !context.is_new_flow || context.owner != node.id {
         return None;
     }
+
     let &Pool { table, is_panic_mode, maglev_entries, .. } = tables.pool(service.pool)?;
     let entry_hash = maglev::entry_hash(&service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
     let first = entry_hash.maglev_index(maglev_entries);
@@ -88,6 +89,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
         let first_path = path::SelectedPath { path: backend.paths[0], rank: 0, alive: false };
         return Some(Redispatch::new(id, path::first_alive(tables, &backend).unwrap_or(first_path)));
     }
+
     let mut tries = 0;
     while tries < TRIES {
         let maglev_entry = (first + tries * (maglev_entries / STRIDE_DIVISOR).max(1)).checked_rem(maglev_entries)?;

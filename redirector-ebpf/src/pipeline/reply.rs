@@ -94,6 +94,7 @@ pub fn send<F: Frame, T: Tables>(
             _ => Reason::ReplyLimit,
         });
     }
+
     context.verdict.reason = match (reply, context.packet.tuple.protocol) {
         (Reply::Echo, _) => Reason::IcmpEchoReplySent,
         (Reply::Reject | Reply::FlowReset | Reply::BackendReset, protocol::TCP) => Reason::TcpResetSent,
@@ -102,6 +103,7 @@ pub fn send<F: Frame, T: Tables>(
         (Reply::TooBig(_), _) => Reason::IcmpTooBigSent,
         (Reply::TimeExceeded, _) => Reason::IcmpTimeExceededSent,
     };
+
     address_frame(frame, tables, context)?;
     let context = barrier_ref(context);
     match reply {
@@ -129,9 +131,11 @@ fn address_frame<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
         context.verdict.interface = route.interface();
         return Ok(());
     }
+
     let (ingress, own) = tables.ingress().ok_or(Reason::NoInterface)?;
     context.verdict.interface = ingress;
     let mut to = context.packet.source_mac;
+    // The frame came from another node and not from the client's router, so the agent sends the reply.
     if !context.forwarded_by(tables).is_none() {
         to = own.mac;
         context.verdict.reason = Reason::ReplyViaKernel;
@@ -217,6 +221,7 @@ pub(super) fn write_ip<F: Frame>(frame: &mut F, packet: &Packet, protocol: u8, l
 fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
     let l4 = usize::from(packet.l4);
     let segment: Tcp = frame.read(l4).ok_or(Reason::ResizeFailed)?;
+    // A reset never gets a reset, or two hosts could exchange them for ever.
     if segment.flags & tcp::RST != 0 {
         return Err(Reason::NoServiceDrop);
     }
@@ -231,6 +236,7 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
         checksum: 0,
         urgent: 0,
     };
+
     let sum = checksum::pseudo_header(&packet.tuple.dst, &packet.tuple.src, protocol::TCP, 20)
         + u32::from(reply.ports.src)
         + u32::from(reply.ports.dst)
@@ -238,6 +244,7 @@ fn reset<F: Frame>(frame: &mut F, packet: &Packet) -> StageResult<()> {
         + checksum::halves(reply.ack)
         + u32::from(u16::from_ne_bytes([reply.data_offset, reply.flags]));
     reply.checksum = !checksum::fold(sum);
+
     let ip_len = if packet.v6 { 40 } else { 20 };
     frame.truncate(usize::from(packet.l3) + ip_len + 20).ok_or(Reason::ResizeFailed)?;
     write_ip(frame, packet, protocol::TCP, 20)?;
@@ -257,6 +264,7 @@ fn error<F: Frame>(frame: &mut F, context: &mut PacketContext, reply: Reply) -> 
     frame.truncate(l3 + quote)?;
     insert_room(frame, l3, ip_len + 8)?;
     write_ip(frame, packet, next, 8 + quote).ok()?;
+
     // For IPv4, the MTU is the lower half of the field. For IPv6 it is the whole field, but always fits into the lower
     // half.
     let (kind, code, mtu) = match (reply, packet.v6) {

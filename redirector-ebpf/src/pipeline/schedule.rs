@@ -177,7 +177,8 @@ fn keeps_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool>
     Some(!has_scheduler || !is_scheduling_node(tables, context)?)
 }
 
-/// Whether this node chooses for the packet's slot. An owner that has rerouted a flow has recorded it by its hash.
+/// Whether this node schedules the packet's flow. A rerouted SYN is not scheduled: its owner has recorded the backend of
+/// its Maglev entry.
 #[inline(always)]
 fn is_scheduling_node<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
     let me = tables.node()?.id;

@@ -15,7 +15,7 @@ pub struct SnatContext {
     pub(super) member: u8,
     /// The backend in the entry of a reply's flow.
     pub(super) backend: u16,
-    /// For a fragment: what the next ones must know about their first one, as a word.
+    /// For a fragment: the ports and the missing length that later fragments need, as a word.
     pub(super) first_fragment: u64,
     /// The identification that a fragment gets, as in [`Packet::fragment_id`](crate::packet::Packet::fragment_id).
     pub(super) identification: u32,

@@ -1,5 +1,5 @@
-//! Steps that the XDP programs run as BPF subprograms or programs, so that each has a stack of its own. Elsewhere they are plain
-//! calls.
+//! Steps that need a stack of their own. In XDP each is a BPF subprogram, or a *tail call*, which returns only if its
+//! program is missing. On the host they are plain calls.
 
 use super::context::PacketContext;
 use crate::packet::{Frame, Packet};
@@ -44,17 +44,17 @@ pub trait Subprograms: Tables {
     fn advertise<F: Frame>(&self, frame: &mut F, interface: &XdpInterface) -> bool;
     /// [`update_sample`](super::passive_check::update_sample).
     fn update_sample(&self, key: SampleKey, target: SampleTarget, tcp_flags: u8, number: u32);
-    /// [`transmit_packet`](super::transmit_packet). In XDP it is a program of its own: then this does not return.
+    /// [`transmit_packet`](super::transmit_packet), as a tail call.
     fn transmit<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
-    /// [`translate`](super::nat::translate). In XDP it is a program of its own, too.
+    /// [`translate`](super::nat::translate), as a tail call.
     fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
-    /// [`snat::run`](super::snat::run). In XDP it is a program of its own, too.
+    /// [`snat::run`](super::snat::run), as a tail call.
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
-    /// [`fast_path::snat::request`](super::fast_path::snat::request). In XDP it is a program of its own, too.
+    /// [`fast_path::snat::request`](super::fast_path::snat::request), as a tail call.
     fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
-    /// [`fast_path::snat::reply`](super::fast_path::snat::reply), likewise.
+    /// [`fast_path::snat::reply`](super::fast_path::snat::reply), as a tail call.
     fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict>;
-    /// [`fast_path::tracking::run`](super::fast_path::tracking::run), likewise.
+    /// [`fast_path::tracking::run`](super::fast_path::tracking::run), as a tail call.
     fn track<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
     /// [`is_served_here`](super::slow_path::is_served_here), as 0 or 1.
     fn is_served_here(&self, context: &PacketContext) -> u8;
@@ -66,14 +66,14 @@ pub trait Subprograms: Tables {
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).
     fn select_shared_slot(&self, context: &mut PacketContext);
-    /// [`schedule::run`](super::schedule::run). In XDP it is a program of its own, too.
+    /// [`schedule::run`](super::schedule::run), as a tail call.
     fn schedule<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
-    /// [`process_packet`](super::process_packet), for a packet that a later stage has made. In XDP this does not return.
+    /// [`process_packet`](super::process_packet), as a tail call, for a packet that a later stage has built.
     fn process_again<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
-    /// Calls [`try_next_backend`](super::backend_search::try_next_backend) until it returns false, like the next method.
+    /// Calls [`try_next_backend`](super::backend_search::try_next_backend) until it returns false. In XDP that is a
+    /// `bpf_loop`, whose body the verifier checks once.
     fn search_backends(&self, context: &mut PacketContext);
-    /// Calls [`snat::try_next_port`](super::snat::try_next_port) until it returns false. In XDP that is a `bpf_loop`, whose
-    /// body the verifier checks once.
+    /// The same for [`snat::try_next_port`](super::snat::try_next_port).
     fn search_ports(&self, context: &mut PacketContext);
     /// The same for [`snat::try_next_identification`](super::snat::try_next_identification).
     fn search_identifications(&self, context: &mut PacketContext);

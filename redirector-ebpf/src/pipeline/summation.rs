@@ -19,12 +19,15 @@ pub(super) fn finish<F: Frame, const LEN_MAX: u32>(frame: &mut F, context: &mut 
     {
         round += 1;
     }
+
+    // The rest is shorter than a chunk, so each power of two fits at most once.
     add(context, 16, |at| frame.read(at).map(sum_of))?;
     add(context, 8, |at| Some(halves(frame.read(at)?) + halves(frame.read(at + 4)?)))?;
     add(context, 4, |at| frame.read(at).map(halves))?;
     add(context, 2, |at| frame.read::<u16>(at).map(u32::from))?;
     // Read with the byte before it, since the verifier does not accept the check for a single one.
     add(context, 1, |at| frame.read::<u16>(at - 1).map(|pair| u16::from_ne_bytes([pair.to_ne_bytes()[1], 0]).into()))?;
+
     let Summation { at, end, sum, field } = barrier_ref(context).summation;
     if at != end {
         return None;

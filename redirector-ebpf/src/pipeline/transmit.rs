@@ -44,7 +44,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Returns the addresses for a neighbour's word, and the MAC address of the interface.
+    /// `neighbour` is the next hop's MAC address, which may have flags in its upper bits. `own` is the interface's.
     #[inline(always)]
     pub(super) fn new(neighbour: u64, own: u64) -> Self {
         Self { dst: neighbour & MAC_MASK, src: own }
@@ -165,6 +165,7 @@ pub(super) fn send<F: Frame>(
     }
     decrement_ttl(frame, packet, v6)?;
     let inner = if v6 { protocol::IPV6 } else { protocol::IPIP };
+    // The constants add up the headers: Ethernet 14, IPv4 20 or IPv6 40, UDP 8, and GUE 4 or the forward header 24.
     match (path.kind, path.outer_v6, forward) {
         (kind::IPIP, 0, _) => _ = outer4::<F, 34>(frame, packet, path, hash, inner)?,
         (kind::IPIP, ..) => _ = outer6::<F, 54>(frame, packet, path, hash, inner)?,
@@ -290,6 +291,7 @@ fn outer6<'a, F: Frame, const N: usize>(
 /// It has no checksum, which is also allowed over IPv6 (RFC 6935, RFC 6936): the inner packet has its own.
 #[inline(always)]
 fn udp(packet: &Packet, path: &Path, hash: FlowHash, overhead: u16) -> u64 {
+    // A dynamic port (RFC 6335) that varies by flow, so that ECMP and RSS spread the tunnel's packets.
     let source = (0xc000 | hash.entropy() & 0x3fff).to_be();
     pack_4x16([source, path.remote_port, (packet.l3_len + overhead).to_be(), 0])
 }

@@ -65,6 +65,7 @@ fn serve<F: Frame, T: Subprograms>(
     if source.words[0] == packet.tuple.dst.words[0] && (!v6 || source.same(&packet.tuple.dst)) {
         return if opens_or_closes(packet) { None } else { tables.snat_reply(frame) };
     }
+
     let destination_hash = DestinationHash::of(&node.hash_key, &packet.tuple, v6);
     // With NAT, half of all packets are replies. They skip the service cache for the same reason.
     if node.has_nat != 0 && !may_be_handled(tables, node, packet, destination_hash)? {
@@ -72,17 +73,20 @@ fn serve<F: Frame, T: Subprograms>(
         let may_be_reply = tables.vip_filter_word(word)? & bit != 0;
         return if may_be_reply { None } else { Some(finish(tables, Reason::NotVip, ingress)) };
     }
+
     let service = match tables.service_cache_set(service_cache::set_of(destination_hash))?.find(&packet.tuple, v6) {
         Some(service) => service,
         None if may_be_handled(tables, node, packet, destination_hash)? => {
             let set = service_cache::set_of_range(&node.hash_key, &packet.tuple, v6);
             match tables.service_cache_set(set)?.find_range(&packet.tuple, v6) {
                 Some(service) => service,
+                // No cached service, but the packet may be a reply to another source address.
                 None => return tables.snat_reply(frame),
             }
         }
         None => return Some(finish(tables, Reason::NotVip, ingress)),
     };
+
     if service.has(option::RESTRICTED) && !tables.lists_client(service.id.into(), &packet.tuple.src) {
         return Some(finish(tables, Reason::ClientNotAllowed, ingress));
     }
@@ -199,9 +203,11 @@ fn deliver<F: Frame, T: Subprograms>(
         let target = SampleTarget::new(service.id, backend, rank);
         passive_check::record_request(frame, tables, &parse::with_hidden_offsets(frame, packet), target);
     }
+
     if path.kind != kind::LOCAL && send(frame, packet, path, link, hash, packet.v6).is_none() {
         return finish(tables, Reason::ResizeFailed, 0);
     }
+
     tables.count_service(service.id, u64::from(packet.l3_len));
     let reason = if backend == 0 {
         Reason::Forwarded

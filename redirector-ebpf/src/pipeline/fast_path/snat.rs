@@ -62,10 +62,12 @@ fn serve_request<F: Frame, T: Subprograms>(
     {
         (flow, target)
     } else if established::is_owner(tables, node, service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6))? {
+        // Only the slow path binds and releases source ports. Other nodes just forward the packet to the owner.
         return None;
     } else {
         return tables.track(frame, service);
     };
+
     let claim = OpenClaim::of_request(tables, node, packet, hash, &flow, path, &mut context.translated)?;
     let link = Link::of(tables, packet, path).ok()?;
     let packet = &parse::with_hidden_offsets(frame, packet);

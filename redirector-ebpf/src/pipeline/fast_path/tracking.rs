@@ -34,6 +34,7 @@ fn serve<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, service: &Service,
     let hash = service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6);
     let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, hash);
     let lookup = MaglevLookup { needs_owner: true, ..maglev::find(tables, service, entry_hash).ok()? };
+
     let is_forwarded = || super::is_forwarded(tables, packet);
     let from_client = || (!is_forwarded()).then_some(ForwardedBy::NONE);
     // Any flow entry is accepted here. `select_target` checks below whether its backend is in the right pool.
@@ -57,6 +58,7 @@ fn serve<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, service: &Service,
             *backend = lookup.maglev_entry.backend_for(lookup.opens_flow(tables, packet), *version);
         }
     }
+
     let target = target_of(tables, service, packet, &decision)?;
     let link = link_to(frame, tables, packet, target.path)?;
     if super::may_reply_to_denial(node) {

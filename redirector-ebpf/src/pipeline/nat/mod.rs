@@ -1,4 +1,4 @@
-//! Destination NAT. It needs no state for each flow, so any node can translate any packet.
+//! Destination NAT. It needs no per-flow state, so any node can translate any packet.
 //!
 //! ```text
 //! client ─► VIP:80 ─► node ─► backend:8080        the path has the backend's address and port

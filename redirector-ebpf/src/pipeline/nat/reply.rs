@@ -18,7 +18,7 @@ use crate::tables::service::unmatched;
 use crate::tables::{FragmentKey, NatKey, NatSource, Route, Tables};
 use crate::verifier::barrier_ref;
 
-/// Marks the word in the table of fragments that has a reply's port and protocol.
+/// Marks a value in the fragment table that has a reply's source port (bits 0 to 15) and protocol (16 to 23).
 const FIRST_FRAGMENT: u64 = 1 << 63;
 
 /// Translates and sends a reply. `None`: the packet is not a backend's reply, and is unchanged.
@@ -34,6 +34,7 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
     let source = find_source(tables, barrier_ref(context))?;
     context.reply_service = source.service;
     context.destination = route(frame, tables, &barrier_ref(context).packet)?.0;
+
     if drill::is_in_drill(tables) {
         tables.count(Reason::Drill);
         return Some(Verdict { reason: drill::lose_packet(tables), interface: 0 });
@@ -46,6 +47,7 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
         tables.count(Reason::ConnectionQueued);
         return Some(Verdict { reason: Reason::ConnectionQueued, interface: 0 });
     }
+
     let packet = &barrier_ref(context).packet;
     if passive_check::is_response(packet) {
         let request = Tuple { dport: source.port, ..packet.tuple.reversed() };
@@ -105,7 +107,7 @@ fn fragment_key<T: Tables>(tables: &T, packet: &Packet) -> Option<FragmentKey> {
     Some(FragmentKey::new(hash, packet.fragment_id))
 }
 
-/// Returns the [route](Tables::client_route) of a reply.
+/// Returns the [route](Tables::client_route) of a reply. `None` if it has none, or needs an ICMP error.
 #[inline(always)]
 fn route<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet) -> Option<Route> {
     let route = tables.client_route(&packet.tuple.dst, packet.v6);

@@ -42,7 +42,8 @@ const ALL_NODES: [u32; 4] = [0xff02_0000u32.to_be(), 0, 0, 1u32.to_be()];
 const ALL_NODES_MAC: Mac =
     Mac([u16::from_ne_bytes([0x33, 0x33]), u16::from_ne_bytes([0, 0]), u16::from_ne_bytes([0, 1])]);
 
-/// Returns whether this node answers a request for a VIP, and follows an eviction. `mark_at` is the offset of its mark.
+/// Whether this node replies to a request for a VIP. A request with the [eviction mark](EVICTION_MARK) at offset
+/// `mark_at` makes it give up the VIP instead, if its agent has stopped.
 #[inline(always)]
 fn should_reply<F: Frame, T: Tables>(
     frame: &mut F,
@@ -163,6 +164,7 @@ pub(super) fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, own: Mac
     } else {
         frame.truncate(l3 + MESSAGE + ADVERTISEMENT_LEN)?;
     }
+
     let is_dad = is_dad_probe(frame, l3)?;
     frame.update(0, |ethernet: &mut Ethernet| {
         ethernet.dst = if is_dad { ALL_NODES_MAC } else { ethernet.src };
@@ -173,6 +175,7 @@ pub(super) fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, own: Mac
     frame.write(l3 + DESTINATION, to.words)?;
     let vip = read_address(frame, l3 + TARGET)?;
     frame.write(l3 + SOURCE, vip.words)?;
+
     let mut flags = if is_dad { OVERRIDE } else { SOLICITED | OVERRIDE };
     // Without this flag, hosts drop the VIP from their default routers (RFC 4861, section 7.2.5).
     if tables.held_vip(&vip, true).is_some_and(|held| held.0 & HeldVip::ROUTER != 0) {
@@ -186,7 +189,7 @@ pub(super) fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, own: Mac
     frame.write(l3 + MESSAGE + 2, checksum(frame, l3, ADVERTISEMENT_LEN)?)
 }
 
-/// Whether the sender has no address yet and detects duplicates (RFC 4862, section 5.4).
+/// Whether the solicitation is for duplicate address detection (DAD): its source is unspecified (RFC 4862, section 5.4).
 #[inline(always)]
 fn is_dad_probe<F: Frame>(frame: &F, l3: usize) -> Option<bool> {
     Some(read_address(frame, l3 + SOURCE)?.same(&Address::default()))

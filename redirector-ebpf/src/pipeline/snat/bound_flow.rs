@@ -180,6 +180,7 @@ fn hold_port<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &P
     Err(Reason::SnatContention)
 }
 
+/// Returns how long the claim holds its port after this update, in seconds.
 #[inline(always)]
 fn timeout_s(node: &LocalNode, update: &Update, is_tcp: bool) -> u64 {
     let timeout_of = |state: FlowState| u64::from(node.idle[state as usize]);

@@ -11,7 +11,7 @@ use crate::pipeline::parse::MORE_FRAGMENTS;
 use crate::reason::{Reason, StageResult};
 use crate::tables::Tables;
 
-/// Later fragments must arrive before the clock has advanced by more seconds than this.
+/// Later fragments must arrive within this many whole seconds after the first one.
 const LIFETIME_S: u16 = 1;
 
 /// What is known about a fragmented packet.

@@ -32,8 +32,8 @@ const COMPLETE: Phase = Phase::CLIENT_FIN;
 /// would corrupt all following packets (RFC 4963).
 const ROTATION: u32 = 64;
 
-/// These first tries are in one half of the range. The others are the same for all packets of a client, so that busy clients
-/// need only one identification each when that half is full.
+/// This many tries start at the rotating position, and use half of the range. The later tries are the same for all packets
+/// of a client, so that a busy client needs only one identification when that half is full.
 const ROTATING_TRIES: u32 = 16;
 
 /// Writes the new identification of a fragment to its context, which has its destination and its new tuple.
@@ -101,7 +101,7 @@ fn allocate<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketCo
     Some(claimed)
 }
 
-/// Tries to claim one identification. Returns whether the search goes on.
+/// Tries to claim one identification. Returns whether the search continues.
 #[inline(always)]
 pub fn try_next_identification<T: Tables>(tables: &T, context: &mut PacketContext) -> bool {
     let search = &mut context.snat.search;
@@ -110,6 +110,7 @@ pub fn try_next_identification<T: Tables>(tables: &T, context: &mut PacketContex
     }
     let blocks = search.range.blocks();
     search.advance(if search.tries < ROTATING_TRIES { blocks / 2 } else { blocks });
+    // The lowest bits are this node's position, so that no two nodes choose the same identification.
     search.port = search.port / SOURCES as u16 * SOURCES as u16 + u16::from(search.node_position);
 
     let context = barrier_ref(context);

@@ -1,5 +1,5 @@
-//! Source NAT in the [short rule](crate::pipeline::established). It checks the same identities as the whole stage, but
-//! knows one phase only: the claim is open, and stays so.
+//! Source NAT in the [short rule](crate::pipeline::established). It checks that claim, record and tuple belong to
+//! one flow, as the [full stage](super) does. But it handles only claims that are open, and stay open.
 
 use super::{reply, tcp};
 use crate::flow_hash::FlowHash;
@@ -88,7 +88,7 @@ impl<'a> OpenClaim<'a> {
         is_open.then_some(Self { claim, state, member: binding.member() })
     }
 
-    /// Follows a packet of the client. `None`: nothing has changed, and the whole stage must decide.
+    /// Follows a packet of the client. `None`: nothing has changed, and the full stage must decide.
     #[inline(always)]
     pub(in crate::pipeline) fn track_request<F: Frame>(
         &self,
@@ -151,7 +151,7 @@ impl<'a> OpenClaim<'a> {
     }
 }
 
-/// A plain copy would be a call to `memmove`.
+/// Copies a tuple word by word. A plain copy would be a call to `memmove`.
 #[inline(always)]
 fn copy_tuple(target: &mut Tuple, tuple: &Tuple) {
     for word in 0..tuple.src.words.len() {

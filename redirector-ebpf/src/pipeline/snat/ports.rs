@@ -1,6 +1,6 @@
 //! Allocates source ports on this node's addresses.
 //!
-//! Ports are used in a circle, so that each rests as long as possible. If the next port is not free, the search tries
+//! Ports are used round-robin, so that each rests as long as possible. If the next port is not free, the search tries
 //! random ones, and then the reserve. Each client may use only its own small part of the reserve. So when ports run out,
 //! the clients that have most of them are refused first, and the others are still served.
 //!
@@ -23,10 +23,10 @@ const COMMON_TRIES: u32 = 32;
 /// Ports that are tried in all, with those of the reserve.
 pub const TRIES: u32 = COMMON_TRIES + 24;
 
-/// Ports that are tried before one is taken that is not free. Each costs a cache miss.
+/// The first tries look for a free port. After them a resting one is enough, since each try costs a cache miss.
 const TRIES_FOR_FREE: u32 = 4;
 
-/// A client's network, /24 or /48, may use this part of the reserve. Each of its addresses may use this part of that.
+/// A client's network, /24 or /48, may use a quarter of the reserve. Each of its addresses may use a quarter of that.
 const SHARE_DIVISOR: u32 = 4;
 
 /// A handshake that has not ended after this many seconds is probably forged.
@@ -128,7 +128,7 @@ fn select_in_share(hash: u64, position: u32, size: u32) -> u32 {
     (hash as u32).wrapping_add(in_share.wrapping_mul((hash >> 32) as u32 | 1)) & size.wrapping_sub(1)
 }
 
-/// Tries one port. Returns whether the search goes on.
+/// Tries one port. Returns whether the search continues.
 #[inline(always)]
 pub fn try_next_port<T: Tables>(tables: &T, context: &mut PacketContext) -> bool {
     let search = &mut context.snat.search;

@@ -211,7 +211,7 @@ fn refuse_unknown_reply<T: Tables>(
     }
     let context = barrier_ref(context);
     let packet = &context.packet;
-    // Any other host could put all ports into quarantine.
+    // Only backends may cause a quarantine, or any host could block all ports.
     if context.snat.member != node.id
         || !has_transport_header(packet)
         || !tables.lists_client(SNAT_BACKENDS, &packet.tuple.src)
@@ -247,7 +247,7 @@ fn quarantine_port<T: Tables>(tables: &T, node: &LocalNode, context: &PacketCont
     claim.replace_state(old, kept.with_phase(Phase::OPEN).extended(timeout_s, now_s)).then_some(())
 }
 
-/// Whether a peer may have the flow of an unknown reply. It must survive then, until that peer can send it.
+/// Whether a peer may have the flow of an unknown reply. The backend must keep it then, until that peer sends its replica.
 #[inline(always)]
 fn may_peer_have_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
     let status = tables.local_status()?;

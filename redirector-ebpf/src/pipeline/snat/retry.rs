@@ -16,7 +16,7 @@ use crate::tables::Tables;
 use crate::tables::snat::{Phase, SAVED_SYNS, SavedSyn};
 use crate::verifier::{barrier_ref, store_volatile};
 
-/// One SYN of a client is retried this often.
+/// Maximum retries for one SYN of a client.
 const RETRIES: u32 = 3;
 /// A refusal grows by this many bytes, so that all words of a saved header fit.
 const ROOM: usize = 44;
@@ -97,6 +97,7 @@ fn redispatch<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option
     Some(())
 }
 
+/// Excludes the backends that have refused this SYN from the search. `None` if the retries are used up.
 #[inline(always)]
 fn exclude_backends<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
     let (cell, connection) = find_cell(tables, context)?;

@@ -157,6 +157,7 @@ pub(super) fn track_request(update: &mut Update, segment: &Segment, is_assured: 
     } else if segment.has(RST) {
         track_client_reset(update, segment);
     } else if update.phase == Phase::TIME_WAIT && segment.end == update.numbers.client {
+        // In TIME_WAIT, this field has the client's last timestamp; see `Segment::ends_time_wait`.
         update.numbers.backend = segment.timestamp;
     } else if !update.phase.is_finished() {
         track_client_data(update, segment);
@@ -166,6 +167,7 @@ pub(super) fn track_request(update: &mut Update, segment: &Segment, is_assured: 
 #[inline(always)]
 fn begin_handshake(update: &mut Update, syn: &Segment) {
     let first = syn.seq.wrapping_add(1);
+    // A retransmitted SYN must not undo the backend's SYN-ACK.
     if update.phase == Phase::SYN_RECEIVED && update.numbers.client == first {
         return;
     }
