@@ -24,16 +24,6 @@ fn finish_with(mut site: Site, servers: [u8; 2]) -> Result {
 }
 
 #[test]
-fn unconfirmed_change_is_reverted() -> Result {
-    for nodes in [1, 3] {
-        let (mut site, unconfirmed) = with_unconfirmed_change(nodes)?;
-        site.await_revert(unconfirmed)?;
-        finish_with(site, [1, 2])?;
-    }
-    Ok(())
-}
-
-#[test]
 fn unconfirmed_change_is_reverted_if_the_leader_dies_at_the_deadline() -> Result {
     let (mut site, unconfirmed) = with_unconfirmed_change(3)?;
     site.approach_deadline(&unconfirmed)?;

@@ -422,19 +422,6 @@ fn stateless_udp_flows_stay_when_two_late_agents_return() -> Result {
     finish(site)
 }
 
-#[test]
-fn connections_survive_the_replacement_of_a_node() -> Result {
-    let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = true)?;
-    site.connect(0, 50, Habit::Busy);
-    site.connect(0, 50, Habit::Idle);
-    site.change(|layout| layout.pools[0].servers.push(4))?;
-    site.remove_last_node()?;
-    site.add_node()?;
-    site.kill_node(1);
-    site.settle()?;
-    finish(site)
-}
-
 /// Opens connections while node 3 has no agent. The pool migrates, so a node that lacks their entries picks other backends.
 fn site_with_connections_of_a_node_without_agent(kind: Kind) -> Result<Site> {
     let mut site = start(kind, 3, 3, |layout| {

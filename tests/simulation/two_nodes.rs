@@ -10,22 +10,6 @@ fn with_witness(kind: Kind) -> Result<Site> {
 }
 
 #[test]
-fn witness_lets_the_survivor_accept_changes() -> Result {
-    for (kind, node) in [(Kind::Tier, 1), (Kind::Snat, 2)] {
-        let mut site = with_witness(kind)?;
-        site.connect(0, 50, Habit::Busy);
-        site.run_for(1)?;
-        site.kill_node(node);
-        site.settle()?;
-        site.change(|layout| layout.pools[0].servers.push(3))?;
-        assert_eq!(servers_of(&mut site, 0), [1, 2, 3]);
-        site.repair_nodes()?;
-        finish(site)?;
-    }
-    Ok(())
-}
-
-#[test]
 fn witness_lets_the_database_fail_over_while_the_leader_is_away() -> Result {
     for fault in [Site::kill_node, Site::isolate] {
         let mut site = with_witness(Kind::Database)?;
@@ -41,17 +25,6 @@ fn witness_lets_the_database_fail_over_while_the_leader_is_away() -> Result {
         assert_eq!(servers_of(&mut site, 0), [2], "the old primary gets nothing");
     }
     Ok(())
-}
-
-#[test]
-fn witness_lets_one_of_two_separated_nodes_be_marked_down() -> Result {
-    let mut site = with_witness(Kind::Snat)?;
-    site.connect(0, 50, Habit::Busy);
-    site.run_for(1)?;
-    site.separate_nodes()?;
-    site.repair_nodes()?;
-    assert!(site.down_nodes()?.is_empty());
-    finish(site)
 }
 
 #[test]

@@ -98,7 +98,7 @@ impl Site {
     }
 
     /// Drains the last node, removes it from the cluster, and switches it off. No packet may be lost by that.
-    pub fn remove_last_node(&mut self) -> Result<(), Failure> {
+    pub(super) fn remove_last_node(&mut self) -> Result<(), Failure> {
         let node = NodeId(self.layout.nodes);
         self.drain_node(node.0)?;
         self.world.log(format_args!("n{node} is removed"));
@@ -110,7 +110,7 @@ impl Site {
     }
 
     /// Adds a node with an empty disk, and waits until it serves. No packet may be lost by that.
-    pub fn add_node(&mut self) -> Result<(), Failure> {
+    pub(super) fn add_node(&mut self) -> Result<(), Failure> {
         self.layout.nodes += 1;
         let node = NodeId(self.layout.nodes);
         self.world.log(format_args!("n{node} joins"));

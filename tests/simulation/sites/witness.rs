@@ -43,7 +43,7 @@ impl Site {
     }
 
     /// Returns the nodes that the leader's state marks down.
-    pub fn down_nodes(&mut self) -> Result<Vec<u8>, Failure> {
+    fn down_nodes(&mut self) -> Result<Vec<u8>, Failure> {
         let leader = self.await_leader()?;
         let members = self.world.hosts[usize::from(leader) - 1].seen.members.iter();
         Ok(members.filter(|(_, member)| member.serving_state == ServingState::Down).map(|(id, _)| id.0).collect())
