@@ -5,7 +5,7 @@ use redirector_types::node::NodeId;
 use simulation::network::LinkLoss;
 use simulation::sites::{Habit, Health, Kind, Outcome, Segment, Site};
 
-use crate::scenarios::{Result, finish, start};
+use crate::scenarios::{Result, finish, start, stateful_tier, tier};
 
 /// Returns whether a server gets any of many new connections.
 fn is_used(site: &mut Site, server: u8) -> bool {
@@ -28,7 +28,7 @@ fn seconds_until_used(site: &mut Site, server: u8, shall_be_used: bool) -> Resul
 
 #[test]
 fn flapping_backend_stays_out_longer_each_time() -> Result {
-    let mut site = start(Kind::Tier, 3, 3, |_| {})?;
+    let mut site = tier(3, 3)?;
     site.connect(0, 100, Habit::Busy);
     let mut absences = Vec::new();
     for _ in 0..7 {
@@ -46,7 +46,7 @@ fn flapping_backend_stays_out_longer_each_time() -> Result {
 #[test]
 fn node_with_a_lossy_link_gives_up_its_traffic() -> Result {
     for (nodes, percent) in [(2, 20), (2, 50), (3, 20), (3, 50)] {
-        let mut site = start(Kind::Tier, nodes, 3, |layout| layout.services[0].is_stateful = true)?;
+        let mut site = stateful_tier(nodes, 3)?;
         site.connect(0, 100, Habit::Busy);
         site.connect(0, 50, Habit::Idle);
         // One of these holds the VIP, and one leads.
@@ -62,7 +62,7 @@ fn node_with_a_lossy_link_gives_up_its_traffic() -> Result {
 
 #[test]
 fn loss_on_all_links_is_a_problem_of_the_network() -> Result {
-    let mut site = start(Kind::Tier, 3, 3, |_| {})?;
+    let mut site = tier(3, 3)?;
     site.network().switch_loss = 15;
     site.await_problem(ProblemKind::NetworkFaulty)
 }
@@ -72,7 +72,7 @@ fn loss_on_all_links_is_a_problem_of_the_network() -> Result {
 fn repaired_node_forwards_to_the_peer_that_it_has_often_suspected() -> Result {
     // Each repair comes at another time within a hold-down.
     for seconds in [3, 6, 12, 20] {
-        let mut site = start(Kind::Tier, 2, 3, |_| {})?;
+        let mut site = tier(2, 3)?;
         site.run_with_lossy_link(LinkLoss::both_ways(NodeId(1), 50), seconds)?;
         // Only their entries lead the connections that avoid this backend to their own.
         site.set_health(3, Health::Refusing);
@@ -87,7 +87,7 @@ fn repaired_node_forwards_to_the_peer_that_it_has_often_suspected() -> Result {
 
 #[test]
 fn backend_that_boots_does_not_make_a_lossy_link_look_clean() -> Result {
-    let mut site = start(Kind::Tier, 2, 3, |_| {})?;
+    let mut site = tier(2, 3)?;
     site.set_health(1, Health::Dead);
     site.settle()?;
     site.connect(0, 100, Habit::Busy);
@@ -114,17 +114,15 @@ fn vip_moves_once_if_its_holder_loses_half_of_its_frames() -> Result {
         for (sent, received) in [(50, 0), (0, 50), (50, 50)] {
             // Each delay gives other random losses.
             for steps in 0..6 {
-                let mut site = start(Kind::Tier, nodes, 3, |_| {})?;
+                let mut site = tier(nodes, 3)?;
                 (0..steps).try_for_each(|_| site.step())?;
                 let before = site.vip_moves();
                 let loss = LinkLoss { node: NodeId(node), sent, received };
                 site.run_with_lossy_link(loss, 1)?;
-                flaps.extend((site.vip_moves() - before > 1).then_some((
-                    nodes,
-                    loss,
-                    steps,
-                    site.vip_moves() - before,
-                )));
+                let moves = site.vip_moves() - before;
+                if moves > 1 {
+                    flaps.push((nodes, loss, steps, moves));
+                }
             }
         }
     }

@@ -91,9 +91,7 @@ fn restarts_do_not_end_the_drain_of_a_service_that_was_stateless() -> Result {
     (1..=3).for_each(|node| site.kill_agent(node));
     site.repair_nodes()?;
     // After a reboot, only its peers know.
-    site.kill_node(1);
-    site.settle()?;
-    site.repair_nodes()?;
+    site.reboot_node(1)?;
 
     site.change(|layout| layout.pools[0].draining = [1].into())?;
     site.run_for(40)?;

@@ -6,17 +6,13 @@ use redirector_types::node::NodeId;
 use simulation::network::LinkLoss;
 use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Segment, ServerId, Site};
 
-use crate::scenarios::{Result, finish, start};
+use crate::scenarios::{Result, finish, start, stateful_tier, tier};
 
 /// Interval of the scans of a flow table.
 const SCAN_INTERVAL_S: u64 = 5;
 
 /// The idle timeout of a TCP connection.
 const IDLE_TIMEOUT_S: u64 = 7500;
-
-fn stateful_tier(nodes: u8) -> Result<Site> {
-    start(Kind::Tier, nodes, 3, |layout| layout.services[0].is_stateful = true)
-}
 
 /// Closes all connections, and returns their flows.
 fn close_all(site: &mut Site) -> Vec<Flow> {
@@ -50,7 +46,7 @@ fn rerouted_syn_is_bound_where_its_ack_arrives() -> Result {
 
 #[test]
 fn rerouted_syn_from_a_reused_port_gets_one_backend() -> Result {
-    let mut site = stateful_tier(2)?;
+    let mut site = stateful_tier(2, 3)?;
     site.connect(0, 100, Habit::Busy);
     site.change(|layout| layout.pools[0].servers.push(4))?;
     let flows = close_all(&mut site);
@@ -62,7 +58,7 @@ fn rerouted_syn_from_a_reused_port_gets_one_backend() -> Result {
 
 #[test]
 fn syn_from_a_reused_port_is_not_rerouted_before_its_ack_would_be() -> Result {
-    let mut site = stateful_tier(2)?;
+    let mut site = stateful_tier(2, 3)?;
     site.change(|layout| layout.pools[0].servers.push(4))?;
     assert!(site.connect(0, 100, Habit::Busy).contains(&4));
     site.change(|layout| _ = layout.pools[0].draining.insert(4))?;
@@ -75,7 +71,7 @@ fn syn_from_a_reused_port_is_not_rerouted_before_its_ack_would_be() -> Result {
 /// The agent takes its replicas for its own choices, and has the lower id.
 #[test]
 fn replica_of_a_restarted_agent_loses_against_the_next_connection_from_its_port() -> Result {
-    let mut site = stateful_tier(2)?;
+    let mut site = stateful_tier(2, 3)?;
     assert!(site.connect(0, 100, Habit::Busy).contains(&1));
     site.run_for(1)?;
     site.kill_agent(1);
@@ -132,7 +128,7 @@ fn hops_from_first_node(site: &mut Site) -> usize {
 
 #[test]
 fn replicas_serve_only_while_all_agents_replicate() -> Result {
-    let mut site = stateful_tier(3)?;
+    let mut site = stateful_tier(3, 3)?;
     // The first node of a new cluster is the previous owner of the others' slots, and needs no lease until that ends.
     site.settle()?;
     site.wait(120)?;
@@ -152,7 +148,7 @@ fn replicas_serve_only_while_all_agents_replicate() -> Result {
 /// With five nodes, a node that gives a slot up is no longer in its list.
 #[test]
 fn last_keepalive_at_a_previous_owner_is_replicated() -> Result {
-    let mut site = stateful_tier(5)?;
+    let mut site = stateful_tier(5, 3)?;
     site.connect(0, 100, Habit::Idle);
     let connections = std::mem::take(&mut site.connections);
     site.wait(1500)?;
@@ -192,7 +188,7 @@ fn backend_is_not_drained_by_the_death_of_the_owner_of_its_last_flow() -> Result
 
 #[test]
 fn maglev_entry_that_changes_twice_between_two_scans_keeps_migrating() -> Result {
-    let mut site = start(Kind::Tier, 1, 1, |_| {})?;
+    let mut site = tier(1, 1)?;
     site.change(|layout| layout.pools[0].servers.push(2))?;
     // The migration is about to end, and the last leap has just caused a scan.
     site.wait(IDLE_TIMEOUT_S - 60)?;
@@ -225,7 +221,7 @@ fn forged_handshakes_give_way_to_a_connection_that_needs_an_entry() -> Result {
 
 #[test]
 fn node_with_a_repaired_link_knows_the_next_connections_from_reused_ports() -> Result {
-    let mut site = stateful_tier(3)?;
+    let mut site = stateful_tier(3, 3)?;
     site.connect(0, 100, Habit::Busy);
     site.change(|layout| layout.pools[0].servers.extend([4, 5, 6]))?;
     site.run_with_lossy_link(LinkLoss::both_ways(NodeId(1), 20), 2)?;
@@ -263,7 +259,7 @@ fn node_whose_link_was_blocked_owns_no_flows_before_its_checks_have_recovered() 
 
 #[test]
 fn redispatched_connection_keeps_its_backend_while_it_is_half_closed() -> Result {
-    let mut site = stateful_tier(1)?;
+    let mut site = stateful_tier(1, 3)?;
     let servers = site.while_backend_is_suspect(1, "p0/b1", |site| site.connect(0, 50, Habit::HalfClosed));
     assert!(servers.iter().filter(|server| **server == 1).count() < 5, "{servers:?}");
     site.run_for(40)?;

@@ -2,13 +2,9 @@
 
 use redirector_status::redundancy::Threat;
 use redirector_types::node::NodeId;
-use simulation::sites::{Fault, Habit, Kind, Site, threats};
+use simulation::sites::{Fault, Habit, Kind, threats};
 
-use crate::scenarios::{Result, finish, start};
-
-fn tier(nodes: u8) -> Result<Site> {
-    start(Kind::Tier, nodes, 2, |_| {})
-}
+use crate::scenarios::{Result, finish, start, tier};
 
 #[test]
 fn redundancy_needs_each_threat() -> Result {
@@ -35,7 +31,7 @@ fn next_node_may_die_as_soon_as_the_others_say_redundant() -> Result {
 
 #[test]
 fn dead_node_ends_redundancy_before_it_is_down() -> Result {
-    let mut site = tier(3)?;
+    let mut site = tier(3, 2)?;
     site.kill_node(3);
     site.run_for(3)?;
     assert_eq!(site.threats(1), [Threat::Unreachable(NodeId(3))]);
@@ -45,7 +41,7 @@ fn dead_node_ends_redundancy_before_it_is_down() -> Result {
 /// Other threats hold too, but only these tell the operator what is at stake, and what to do.
 #[test]
 fn lost_disk_of_one_of_two_nodes_is_explained_on_both() -> Result {
-    let mut site = tier(2)?;
+    let mut site = tier(2, 2)?;
     site.inject(Fault::LoseDisk, 2);
     site.run_for(2)?;
     assert!(site.threats(1).iter().any(|threat| matches!(threat, Threat::SinglePointOfFailure(NodeId(1), _))));

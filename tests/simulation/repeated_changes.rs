@@ -3,7 +3,7 @@
 use redirector_config::Protocol;
 use simulation::sites::{Habit, Health, Kind};
 
-use crate::scenarios::{Result, finish, servers_of, start};
+use crate::scenarios::{Result, finish, servers_of, start, tier};
 
 #[test]
 fn removed_backend_gets_no_udp_flows_when_another_one_fails_and_returns() -> Result {
@@ -95,15 +95,13 @@ fn revert_of_an_added_pool_keeps_its_connections() -> Result {
 
 #[test]
 fn booted_node_learns_of_a_backend_that_came_and_went_many_changes_ago() -> Result {
-    let mut site = start(Kind::Tier, 3, 2, |_| {})?;
+    let mut site = tier(3, 2)?;
     site.change(|layout| layout.pools[0].servers.push(3))?;
     assert!(site.connect(0, 50, Habit::Busy).contains(&3));
     for server in 4..10 {
         site.change(|layout| layout.pools[0].servers = vec![1, 2, server])?;
     }
-    site.kill_node(3);
-    site.settle()?;
-    site.repair_nodes()?;
+    site.reboot_node(3)?;
     site.wait(70)?;
     finish(site)
 }

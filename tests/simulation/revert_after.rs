@@ -1,12 +1,12 @@
 //! Single cases of `apply --revert-after`. The steps of the site check which configuration each node runs.
 
-use simulation::sites::{Habit, Health, Kind, Site, Unconfirmed};
+use simulation::sites::{Habit, Health, Site, Unconfirmed};
 
-use crate::scenarios::{Result, finish, servers_of, start};
+use crate::scenarios::{Result, finish, servers_of, tier};
 
 /// Starts a site that replaces backend 1 by backend 3 until the deadline. All three have connections.
 fn with_unconfirmed_change(nodes: u8) -> Result<(Site, Unconfirmed)> {
-    let mut site = start(Kind::Tier, nodes, 2, |_| {})?;
+    let mut site = tier(nodes, 2)?;
     site.connect(0, 50, Habit::Busy);
     let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].servers = vec![2, 3])?;
     assert!(site.connect(0, 50, Habit::Busy).contains(&3));
@@ -49,7 +49,7 @@ fn node_without_a_quorum_reverts_by_itself_and_keeps_its_connections() -> Result
 
 #[test]
 fn node_that_reverts_by_itself_avoids_a_dead_backend_that_it_has_restored() -> Result {
-    let mut site = start(Kind::Tier, 2, 2, |_| {})?;
+    let mut site = tier(2, 2)?;
     let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].draining = [1].into())?;
     site.kill_node(1);
     site.set_health(1, Health::Dead);

@@ -17,8 +17,12 @@ pub(crate) fn start(kind: Kind, nodes: u8, servers: u8, adjust: impl FnOnce(&mut
     Site::start(layout, 1)
 }
 
-fn tier() -> Result<Site> {
-    start(Kind::Tier, 3, 3, |_| {})
+pub(crate) fn tier(nodes: u8, servers: u8) -> Result<Site> {
+    start(Kind::Tier, nodes, servers, |_| {})
+}
+
+pub(crate) fn stateful_tier(nodes: u8, servers: u8) -> Result<Site> {
+    start(Kind::Tier, nodes, servers, |layout| layout.services[0].is_stateful = true)
 }
 
 /// Checks that all open connections still reach their servers.
@@ -88,7 +92,7 @@ fn full_flow_table_denies_no_flow_of_another_service() -> Result {
 
 #[test]
 fn forged_handshakes_make_room_for_real_connections() -> Result {
-    let mut site = start(Kind::Tier, 2, 3, |layout| layout.services[0].is_stateful = true)?;
+    let mut site = stateful_tier(2, 3)?;
     site.change(|layout| layout.pools[0].servers.push(4))?;
     site.connect(0, 200, Habit::Idle);
     site.forge_handshakes(0, 200);
@@ -116,7 +120,7 @@ fn forged_handshakes_leave_no_new_connection_with_a_refusing_backend() -> Result
 
 #[test]
 fn half_closed_connections_get_a_late_response() -> Result {
-    let mut site = tier()?;
+    let mut site = tier(3, 3)?;
     site.change(|layout| layout.pools[0].servers.push(4))?;
     assert!(site.connect(0, 50, Habit::HalfClosed).contains(&4));
     site.run_for(40)?;
@@ -133,7 +137,7 @@ fn half_closed_connections_get_a_late_response() -> Result {
 
 #[test]
 fn replicas_last_as_long_as_a_connection_that_has_become_idle() -> Result {
-    let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = true)?;
+    let mut site = stateful_tier(3, 3)?;
     site.connect(0, 50, Habit::Idle);
     site.wait(HOUR / 2)?;
     site.use_all_connections();
@@ -145,7 +149,7 @@ fn replicas_last_as_long_as_a_connection_that_has_become_idle() -> Result {
 
 #[test]
 fn packet_just_before_the_timeout_keeps_the_replicas() -> Result {
-    let mut site = start(Kind::Tier, 3, 3, |layout| layout.services[0].is_stateful = true)?;
+    let mut site = stateful_tier(3, 3)?;
     site.connect(0, 50, Habit::HalfClosed);
     // Each pause ends at another time between two scans.
     for second in 1..=5 * 28 {
@@ -173,7 +177,7 @@ fn renamed_pool_keeps_its_connections() -> Result {
 
 #[test]
 fn renamed_service_keeps_the_connections_of_its_previous_pool() -> Result {
-    let mut site = tier()?;
+    let mut site = tier(3, 3)?;
     site.connect(0, 100, Habit::Idle);
     site.change(|layout| layout.services[0].pool = layout.add_pool([7, 8]))?;
     site.change(|layout| layout.services[0].name = "renamed".into())?;
@@ -183,7 +187,7 @@ fn renamed_service_keeps_the_connections_of_its_previous_pool() -> Result {
 
 #[test]
 fn backend_is_not_drained_while_idle_connections_may_be_open() -> Result {
-    let mut site = tier()?;
+    let mut site = tier(3, 3)?;
     site.connect(0, 150, Habit::Idle);
     site.change(|layout| layout.pools[0].draining = [1].into())?;
     site.run_for(20)?;
@@ -361,9 +365,7 @@ fn moved_service_keeps_its_connections_on_a_pool_that_is_left_with_udp() -> Resu
 
     // After a reboot, only the committed state shows that the pool has had a TCP service.
     for node in 1..=2 {
-        site.kill_node(node);
-        site.settle()?;
-        site.repair_nodes()?;
+        site.reboot_node(node)?;
     }
     site.change(|layout| layout.pools[0].draining = [1].into())?;
     site.wait(HOUR)?;
@@ -373,15 +375,13 @@ fn moved_service_keeps_its_connections_on_a_pool_that_is_left_with_udp() -> Resu
 
 #[test]
 fn rebooted_node_serves_the_connections_of_a_removed_backend() -> Result {
-    let mut site = tier()?;
+    let mut site = tier(3, 3)?;
     site.connect(0, 100, Habit::Idle);
     site.connect(0, 100, Habit::Busy);
     site.change(|layout| layout.pools[0].servers.truncate(2))?;
     // After the reboots, no node has ever had the backend in its configuration.
     for node in 1..=3 {
-        site.kill_node(node);
-        site.settle()?;
-        site.repair_nodes()?;
+        site.reboot_node(node)?;
     }
     finish(site)
 }
@@ -438,7 +438,7 @@ fn site_with_connections_of_a_node_without_agent(kind: Kind) -> Result<Site> {
 
 #[test]
 fn tracked_service_works_although_a_node_without_agent_lacks_it() -> Result {
-    let mut site = start(Kind::Tier, 3, 3, |_| ())?;
+    let mut site = tier(3, 3)?;
     site.kill_agent(3);
     site.run_for(5)?;
     site.begin_change(|layout| {
@@ -525,7 +525,7 @@ fn restart_of_an_agent_brings_no_dead_backend_back() -> Result {
 /// The node keeps its old Maglev tables until its peers have its flows.
 #[test]
 fn node_that_returns_from_isolation_keeps_avoiding_a_failed_backend() -> Result {
-    let mut site = start(Kind::Tier, 3, 2, |_| {})?;
+    let mut site = tier(3, 2)?;
     site.isolate(2);
     site.run_for(10)?;
     site.set_health(1, Health::Refusing);

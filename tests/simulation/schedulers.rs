@@ -333,9 +333,7 @@ fn connection_survives_23_idle_hours_and_its_node() -> Result {
     let mut idle = std::mem::take(&mut site.connections);
     site.wait(23 * HOUR)?;
     // The second node gets the flows when they are already this old.
-    site.kill_node(2);
-    site.settle()?;
-    site.repair_nodes()?;
+    site.reboot_node(2)?;
     site.kill_node(1);
     site.settle()?;
     for connection in idle.split_off(10) {

@@ -103,9 +103,7 @@ fn connections_survive_the_death_of_each_node_in_turn() -> Result {
 fn node_that_returns_without_maps_binds_no_port_in_use() -> Result {
     let mut site = site(2)?;
     open_connections(&mut site)?;
-    site.kill_node(2);
-    site.settle()?;
-    site.repair_nodes()?;
+    site.reboot_node(2)?;
     site.kill_node(1);
     site.settle()?;
     send_syn_bound_by(&mut site, 2);

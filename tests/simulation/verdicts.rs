@@ -6,7 +6,7 @@ use redirector_status::problem::ProblemKind;
 use redirector_status::verdict::Verdict;
 use simulation::sites::{Habit, Health, Kind, Outcome, Segment};
 
-use crate::scenarios::{HOUR, Result, end_node_faults_with, finish, servers_of, start};
+use crate::scenarios::{HOUR, Result, end_node_faults_with, finish, servers_of, start, stateful_tier, tier};
 
 #[test]
 fn pool_fails_open_only_if_no_backend_passes_and_it_has_no_backup() -> Result {
@@ -26,7 +26,7 @@ fn pool_fails_open_only_if_no_backend_passes_and_it_has_no_backup() -> Result {
 
 #[test]
 fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
-    let mut site = start(Kind::Tier, 1, 1, |_| {})?;
+    let mut site = tier(1, 1)?;
     for (health, expected) in
         [(Health::FailsProbe, "failing open:"), (Health::Filtered, "failing open:"), (Health::Refusing, "down:")]
     {
@@ -41,7 +41,7 @@ fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
 #[test]
 fn flapping_backend_stays_a_problem_between_its_outages_unless_it_was_drained() -> Result {
     for (fault, is_drained) in [(Health::Dead, false), (Health::Refusing, false), (Health::Refusing, true)] {
-        let mut site = start(Kind::Tier, 3, 3, |_| {})?;
+        let mut site = tier(3, 3)?;
         for _ in 0..3 {
             if is_drained {
                 site.begin_change(|layout| layout.pools[0].draining = [1].into())?;
@@ -91,7 +91,7 @@ fn backend_with_another_role_gets_no_client_and_is_no_problem() -> Result {
 #[test]
 fn new_backend_gets_no_client_before_its_role_is_known() -> Result {
     const SLOW_PROBE: &str = "health.probe_selects_role = true\nprobe = { kind = 'tcp', port = 81, interval = '3s' }";
-    let mut site = start(Kind::Tier, 3, 1, |_| {})?;
+    let mut site = tier(3, 1)?;
     (11..=13).for_each(|server| site.set_health(server, Health::FailsProbe));
     // A new pool, a further backend, and the replacement of all.
     for servers in [&[2, 11][..], &[2, 11, 12], &[3, 13]] {
@@ -187,7 +187,7 @@ fn backup_serves_while_all_backends_drain() -> Result {
 #[test]
 fn connections_of_dead_hosts_are_reset_unless_all_hosts_vanish_together() -> Result {
     for (nodes, servers, dead, is_reset) in [(3, 3, 1, true), (3, 1, 1, true), (1, 1, 1, true), (3, 3, 3, false)] {
-        let mut site = start(Kind::Tier, nodes, servers, |layout| layout.services[0].is_stateful = true)?;
+        let mut site = stateful_tier(nodes, servers)?;
         site.connect(0, 30, Habit::Idle);
         let flow = site.connections.iter().find(|one| one.server == 1).expect("b1 has a connection").flow;
         (1..=dead).for_each(|server| site.set_health(server, Health::Dead));

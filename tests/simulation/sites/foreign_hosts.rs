@@ -77,9 +77,7 @@ impl Site {
             self.start_foreign_host()?;
         }
         if self.layout.nodes > 1 && self.world.script.once_in(2) {
-            self.kill_node(node);
-            self.settle()?;
-            self.repair_nodes()?;
+            self.reboot_node(node)?;
         }
         self.stop_foreign_host()
     }

@@ -25,6 +25,13 @@ impl Site {
         }
     }
 
+    /// Cuts the power of a node until the site has settled. Then ends all faults, as [`Self::repair_nodes`] does.
+    pub fn reboot_node(&mut self, node: u8) -> Result<(), Failure> {
+        self.kill_node(node);
+        self.settle()?;
+        self.repair_nodes()
+    }
+
     /// Drains a node, and waits until it owns nothing. No packet may be lost by that.
     pub fn drain_node(&mut self, node: u8) -> Result<(), Failure> {
         self.begin_drain(node);
