@@ -1,6 +1,5 @@
 //! The data plane of a node in memory: the tables, the kernel timer, and the pipeline.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
@@ -41,8 +40,8 @@ use super::path_table::PathTable;
 
 /// The liveness tables, which the agent and the timer share.
 pub struct Board {
-    heartbeat_config: Cell<HeartbeatConfig>,
-    alive: Cell<NodeSet>,
+    heartbeat_config: HeartbeatConfig,
+    alive: NodeSet,
     local_status: Arc<LocalStatus>,
     link_tx: Arc<[LinkTx]>,
     link_rx: Arc<[LinkRx]>,
@@ -54,11 +53,11 @@ pub struct Board {
 
 impl LivenessTables for Board {
     fn heartbeat_config(&self) -> Result<HeartbeatConfig, MapsError> {
-        Ok(self.heartbeat_config.get())
+        Ok(self.heartbeat_config)
     }
 
-    fn set_heartbeat_config(&mut self, watch: &HeartbeatConfig) -> Result<(), MapsError> {
-        self.heartbeat_config.set(*watch);
+    fn set_heartbeat_config(&mut self, config: &HeartbeatConfig) -> Result<(), MapsError> {
+        self.heartbeat_config = *config;
         Ok(())
     }
 
@@ -79,7 +78,7 @@ impl LivenessTables for Board {
     }
 
     fn alive(&self) -> NodeSet {
-        self.alive.get()
+        self.alive
     }
 
     fn tracked_peer(&self, row: usize) -> &TrackedPeerCell {
@@ -87,40 +86,37 @@ impl LivenessTables for Board {
     }
 }
 
-/// Runs the timer's own code on these tables.
-struct Timer<'a>(&'a Board, HeartbeatConfig);
-
-impl PeerLivenessTables for Timer<'_> {
+impl PeerLivenessTables for Board {
     fn heartbeat_config(&self) -> Option<&HeartbeatConfig> {
-        Some(&self.1)
+        Some(&self.heartbeat_config)
     }
 
     fn local_status(&self) -> Option<&LocalStatus> {
-        Some(&self.0.local_status)
+        Some(&self.local_status)
     }
 
     fn timer_state(&self) -> Option<&TimerState> {
-        Some(&self.0.timer_state)
+        Some(&self.timer_state)
     }
 
     fn tracked_peer(&self, index: u32) -> Option<&TrackedPeerCell> {
-        self.0.tracked_peers.get(index as usize)
+        self.tracked_peers.get(index as usize)
     }
 
     fn link_tx(&self, link: u32) -> Option<&LinkTx> {
-        self.0.link_tx.get(link as usize)
+        self.link_tx.get(link as usize)
     }
 
     fn link_rx(&self, link: u32) -> Option<&LinkRx> {
-        self.0.link_rx.get(link as usize)
+        self.link_rx.get(link as usize)
     }
 
     fn peer_latch(&self, node: u8) -> Option<&SuspectLatch> {
-        self.0.latches.get(usize::from(node))
+        self.latches.get(usize::from(node))
     }
 
     fn egress_interface(&self, node: u8) -> Option<&SharedU64> {
-        self.0.peer_egress.get(usize::from(node))
+        self.peer_egress.get(usize::from(node))
     }
 }
 
@@ -189,8 +185,8 @@ impl Plane {
         memory.pools.clear();
         memory.tables.clear();
         let board = Board {
-            heartbeat_config: Cell::default(),
-            alive: Cell::default(),
+            heartbeat_config: HeartbeatConfig::default(),
+            alive: NodeSet::default(),
             local_status: memory.local_status.clone(),
             link_tx: memory.link_tx.clone(),
             link_rx: memory.link_rx.clone(),
@@ -251,27 +247,27 @@ impl Plane {
     /// Runs a timer round, if one is due. Returns the newly suspected peers.
     pub fn tick(&mut self, now: u64) -> Vec<NodeId> {
         self.tables.memory.now.set(now);
-        let watch = self.board.heartbeat_config.get();
-        self.tables.memory.heartbeat_config = watch;
+        self.tables.memory.heartbeat_config = self.board.heartbeat_config;
         if now < self.next_round {
             return Vec::new();
         }
-        let before = self.board.alive.get();
-        let Some(words) = round(&Timer(&self.board, watch), now) else { return Vec::new() };
-        if let Some(timer) = Timer(&self.board, watch).timer_state() {
-            let node = &mut self.tables.memory.desired.node;
-            node.shed_level = shed_level(node, &self.board.local_status, now);
-            node.is_headless = timer.is_headless.load() as u8;
-            node.was_headless = timer.was_headless().into();
-            self.has_peer_event |= timer.has_changes();
-            self.next_round = now + timer.pause.load() + 1;
-        }
+
+        let Some(words) = round(&self.board, now) else { return Vec::new() };
+        let timer = &self.board.timer_state;
+        let node = &mut self.tables.memory.desired.node;
+        node.shed_level = shed_level(node, &self.board.local_status, now);
+        node.is_headless = timer.is_headless.load() as u8;
+        node.was_headless = timer.was_headless().into();
+        self.has_peer_event |= timer.has_changes();
+        self.next_round = now + timer.pause.load() + 1;
+
+        let before = self.board.alive;
         let mut alive = NodeSet { words };
         alive.set(self.me.0, true);
         if alive == before {
             return Vec::new();
         }
-        self.board.alive.set(alive);
+        self.board.alive = alive;
         self.tables.memory.desired.alive = alive;
         let latched = |node: &NodeId| {
             let term = self.board.find_tracked_peer(*node).map_or(0, |(_, admission)| admission.alive_epoch);
@@ -347,19 +343,18 @@ impl Plane {
         &self.tables.memory.desired.slots
     }
 
-    /// Returns the Maglev tables, with the names of pools and backends.
-    pub fn maglev_entries(&self) -> BTreeMap<&str, Vec<(&str, &str, bool)>> {
+    /// Returns the name of the backend for new flows in each Maglev entry of a pool.
+    pub fn maglev_backends(&self, pool_name: &str) -> Option<Vec<&str>> {
         let memory = &self.tables.memory;
-        let name = |id| self.backend(id).unwrap_or_default();
-        let named = |entry: &MaglevEntry| (name(entry.backend()), name(entry.previous_backend()), entry.is_migrating());
-        let pool = |(&id, pool): (&u16, &Pool)| {
-            let maglev_entries = memory.tables.get(&pool.table)?.iter().map(named).collect();
-            Some((memory.desired.registry.name(kind::POOL, u32::from(id))?, maglev_entries))
-        };
-        memory.pools.iter().filter_map(pool).collect()
+        let registry = &memory.desired.registry;
+        let (_, pool) =
+            memory.pools.iter().find(|(id, _)| registry.name(kind::POOL, u32::from(**id)) == Some(pool_name))?;
+        let entries = memory.tables.get(&pool.table)?;
+        Some(entries.iter().map(|entry| self.backend(entry.backend()).unwrap_or_default()).collect())
     }
 
-    /// Returns a digest of [`Self::maglev_entries`]. It runs for each committed state, so it hashes each name only once.
+    /// Returns a digest of the Maglev tables, with names in place of ids. It runs for each committed state, so it hashes
+    /// each name only once.
     pub fn maglev_digest(&self) -> u64 {
         let memory = &self.tables.memory;
         let registry = &memory.desired.registry;

@@ -5,6 +5,7 @@ mod elsewhere;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use clap::ValueEnum;
 use redirector_ebpf::pipeline::admission::LEVEL_MAX;
 use redirector_ebpf::reason::Reason;
 use redirector_node::eligibility::Verdict;
@@ -21,7 +22,7 @@ pub use self::elsewhere::COVERED_ELSEWHERE;
 use crate::host::Host;
 
 /// A set of values of which seeds shall reach each.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Dimension {
     ShedLevel,
     SlotShare,
@@ -46,20 +47,6 @@ macro_rules! variants {
 }
 
 impl Dimension {
-    const ALL: [Self; 11] = [
-        Self::ShedLevel,
-        Self::SlotShare,
-        Self::OwnState,
-        Self::Verdict,
-        Self::PeerState,
-        Self::MemberState,
-        Self::BackendPhase,
-        Self::PathState,
-        Self::Problem,
-        Self::Reason,
-        Self::ServingReplica,
-    ];
-
     /// Returns the number and the name of each value.
     fn values(self) -> Vec<(u8, String)> {
         match self {
@@ -96,7 +83,7 @@ impl Coverage {
     /// Returns the values that no run has reached, and that no list excuses.
     pub fn gaps(&self) -> Vec<String> {
         let mut gaps = Vec::new();
-        for dimension in Dimension::ALL {
+        for &dimension in Dimension::value_variants() {
             for (number, name) in dimension.values() {
                 let is_listed =
                     COVERED_ELSEWHERE.iter().any(|(of, names, _)| *of == dimension && names.contains(&&*name));
@@ -147,20 +134,15 @@ impl Coverage {
 
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for dimension in Dimension::ALL {
+        for &dimension in Dimension::value_variants() {
             let all = dimension.values();
             let reached: Vec<String> = all
                 .iter()
                 .filter_map(|(number, name)| Some(format!("{name} ({})", self.0.get(&(dimension, *number))?)))
                 .collect();
             if !reached.is_empty() {
-                writeln!(
-                    f,
-                    "{dimension:?}, {} of {} reached (seeds): {}",
-                    reached.len(),
-                    all.len(),
-                    reached.join(", ")
-                )?;
+                let list = reached.join(", ");
+                writeln!(f, "{dimension:?}, {} of {} reached (seeds): {list}", reached.len(), all.len())?;
             }
         }
         Ok(())

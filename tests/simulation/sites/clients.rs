@@ -16,7 +16,6 @@ use super::layout::{ServerId, port, server_of};
 use super::replies::{Reply, Tuple};
 use super::{Health, Kind, Site};
 use crate::SECOND;
-use crate::agent::Agent;
 use crate::data_plane::Done;
 use crate::host::Host;
 
@@ -335,11 +334,11 @@ impl Site {
         if self.replugged == Some(host.id) && !self.world.holders().contains(&host.id) {
             return false;
         }
-        let has_withdrawn = host
-            .agent
-            .as_ref()
-            .is_some_and(|agent| agent.unserved.contains(&self.world.vip) || agent.node.record().is_removed);
-        let has_withdrawn = has_withdrawn || host.agent.as_ref().is_some_and(Agent::has_withdrawn_for_its_link);
+        let has_withdrawn = host.agent.as_ref().is_some_and(|agent| {
+            agent.unserved.contains(&self.world.vip)
+                || agent.node.record().is_removed
+                || agent.has_withdrawn_for_its_link()
+        });
         let has_link = ![self.world.segment.unplugged, self.world.segment.dead_nic].contains(&Some(host.id));
         host.forwards() && host.is_serving && !has_withdrawn && has_link
     }

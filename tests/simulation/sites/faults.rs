@@ -10,11 +10,6 @@ impl Site {
         self.world.check_status(&faults);
     }
 
-    /// Returns whether the nodes say that they have recovered from their faults.
-    pub(super) fn reports_recovery(&self) -> bool {
-        self.world.reports_recovery()
-    }
-
     fn faults(&self) -> Faults {
         let mut faults = self.world.node_faults();
         // The host of a removed node stays in the world until a new one replaces it.

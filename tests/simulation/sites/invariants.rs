@@ -84,7 +84,8 @@ impl Site {
     /// Returns the server for new flows of each Maglev entry of a pool.
     pub(super) fn maglev_table(&self, pool: usize) -> Vec<ServerId> {
         let plane = self.running_hosts().find_map(|host| host.plane.as_ref()).expect("a node runs");
-        plane.maglev_entries()[&*self.layout.pools[pool].name].iter().map(|(backend, ..)| server_of(backend)).collect()
+        let backends = plane.maglev_backends(&self.layout.pools[pool].name).expect("the node has the pool");
+        backends.into_iter().map(server_of).collect()
     }
 
     /// A change moves about its fair share of clients.

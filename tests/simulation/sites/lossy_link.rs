@@ -46,7 +46,7 @@ impl Site {
             self.let_udp_flows_move();
             self.slots_disturbed_at = self.world.now;
             let mut agents = self.world.hosts.iter().filter_map(|host| host.agent.as_ref());
-            if self.reports_recovery() && agents.all(|agent| !agent.node.record().is_impaired()) {
+            if self.world.reports_recovery() && agents.all(|agent| !agent.node.record().is_impaired()) {
                 return self.settle();
             }
             self.run_for(1)?;

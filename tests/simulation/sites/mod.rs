@@ -150,7 +150,9 @@ impl Site {
         site.world.heal();
         site.advance(3 * STEP)?;
         site.world.bootstrap();
-        site.advance_until("the cluster is formed", |site| site.reports_recovery() && site.world.now >= SETTLING_TIME)?;
+        site.advance_until("the cluster is formed", |site| {
+            site.world.reports_recovery() && site.world.now >= SETTLING_TIME
+        })?;
         Ok(site)
     }
 

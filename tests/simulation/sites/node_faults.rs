@@ -127,7 +127,7 @@ impl Site {
         self.world.hosts.push(host);
         self.commit_layout()?;
         self.world.start(usize::from(node) - 1);
-        self.advance_until("the node has joined", |site| site.reports_recovery())?;
+        self.advance_until("the node has joined", |site| site.world.reports_recovery())?;
         self.settle()
     }
 
@@ -155,7 +155,7 @@ impl Site {
     pub fn repair_nodes(&mut self) -> Result<(), Failure> {
         self.end_node_faults()?;
         self.settle()?;
-        self.advance_until("the cluster is whole", |site| site.reports_recovery())?;
+        self.advance_until("the cluster is whole", |site| site.world.reports_recovery())?;
         self.replugged = None;
         Ok(())
     }

@@ -9,7 +9,7 @@ use redirector_types::node::NodeId;
 
 use super::{Flow, Kind, Layout, STEP, ServerId, Site};
 use crate::agent::Agent;
-use crate::host::{Host, parse_config};
+use crate::host::parse_config;
 use crate::{Failure, MS, SECOND};
 
 /// The time of `--revert-after`.
@@ -43,7 +43,7 @@ impl Site {
     /// Runs until shortly before the deadline. No node may have reverted by then.
     pub fn approach_deadline(&mut self, unconfirmed: &Unconfirmed) -> Result<(), Failure> {
         self.advance(unconfirmed.deadline.saturating_sub(self.world.now + STEP))?;
-        self.check_running_layout(self.running_hosts()).map_err(|what| self.world.failure(what))
+        self.check_running_layout(|_| true)
     }
 
     /// Lets the deadline pass. Each node with an agent must then run the layout from before the change.
@@ -52,7 +52,7 @@ impl Site {
         self.world.log("the time for the confirmation ends");
         self.edit_layout(|layout| *layout = unconfirmed.before);
         self.run_for(REVERT_TIME_S)?;
-        self.check_running_layout(self.running_hosts()).map_err(|what| self.world.failure(what))
+        self.check_running_layout(|_| true)
     }
 
     /// Confirms a change, and lets its deadline pass. Each node with a quorum must keep it.
@@ -62,8 +62,7 @@ impl Site {
         self.apply_layout(Duration::ZERO)?;
         self.advance(unconfirmed.deadline.saturating_sub(self.world.now))?;
         self.run_for(REVERT_TIME_S)?;
-        let has_quorum = |host: &&Host| host.agent.as_ref().is_some_and(|agent| agent.status().has_quorum);
-        self.check_running_layout(self.running_hosts().filter(has_quorum)).map_err(|what| self.world.failure(what))
+        self.check_running_layout(|agent| agent.status().has_quorum)
     }
 
     /// Ends all faults. The cluster must then commit the layout, and all nodes must run it.
@@ -71,9 +70,9 @@ impl Site {
         self.repair_nodes()?;
         self.layout_before_confirmation = None;
         self.advance_until("no version awaits its confirmation", |site| {
-            site.reports_recovery() && site.running_hosts().all(|host| !host.seen.history.is_unconfirmed())
+            site.world.reports_recovery() && site.running_hosts().all(|host| !host.seen.history.is_unconfirmed())
         })?;
-        self.check_running_layout(self.running_hosts()).map_err(|what| self.world.failure(what))
+        self.check_running_layout(|_| true)
     }
 
     /// Adds a backend or drains one, with `--revert-after`. The leader or `node` may fail before the deadline.
@@ -134,12 +133,14 @@ impl Site {
         })
     }
 
-    /// Checks that these nodes run the pools and services of the layout.
-    fn check_running_layout<'a>(&self, mut hosts: impl Iterator<Item = &'a Host>) -> Result<(), String> {
+    /// Checks that the running agents for which `must_follow` holds have the pools and services of the layout.
+    fn check_running_layout(&mut self, must_follow: impl Fn(&Agent) -> bool) -> Result<(), Failure> {
         let expected = parse_config(&self.layout.text(NodeId(1)));
         let differs = |config: &Config| config.pools != expected.pools || config.services != expected.services;
-        match hosts.find(|host| host.agent.as_ref().is_some_and(|agent| differs(agent.config()))) {
-            Some(host) => Err(format!("n{} runs the wrong configuration\n{}", host.id, self.world.cluster_status())),
+        let is_wrong = |agent: &Agent| must_follow(agent) && differs(agent.config());
+        let wrong = self.running_hosts().find(|host| host.agent.as_ref().is_some_and(is_wrong));
+        match wrong.map(|host| host.id) {
+            Some(node) => Err(self.world.cluster_failure(format!("n{node} runs the wrong configuration"))),
             None => Ok(()),
         }
     }

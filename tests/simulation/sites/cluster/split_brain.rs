@@ -42,7 +42,7 @@ impl Cluster {
         self.use_contested(&flows, CONTEST_TIME)?;
 
         self.site.world.heal();
-        while !self.site.reports_recovery() {
+        while !self.site.world.reports_recovery() {
             self.use_contested(&flows, USE_INTERVAL)?;
             if self.site.world.now - self.site.world.last_disturbance > 60 * SECOND {
                 return Err(self.site.world.cluster_failure("no recovery within a minute after the partition"));

@@ -281,7 +281,7 @@ impl Endpoints {
         self.partitioned_at = None;
         self.site.agents_died_at.clear();
         self.site.world.heal();
-        self.advance_until("the cluster is whole", |site| site.reports_recovery())?;
+        self.advance_until("the cluster is whole", |site| site.world.reports_recovery())?;
         self.site.note_node_trouble("all nodes are repaired");
         self.note_disturbance();
         Ok(())
