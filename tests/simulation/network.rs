@@ -99,9 +99,13 @@ impl Network {
         !self.cuts.contains(&(from, to))
     }
 
+    pub(crate) fn is_open_both_ways(&self, one: NodeId, other: NodeId) -> bool {
+        self.is_open(one, other) && self.is_open(other, one)
+    }
+
     /// Returns whether a node has lost several peers. These may have all copies of a flow.
     pub(crate) fn cuts_off(&self, node: NodeId) -> bool {
-        NodeId::up_to(HOSTS).filter(|peer| !self.is_open(node, *peer) || !self.is_open(*peer, node)).count() > 1
+        NodeId::up_to(HOSTS).filter(|peer| !self.is_open_both_ways(node, *peer)).count() > 1
     }
 
     /// Draws whether the lossy link drops a frame. `None` is a host that is no node.
@@ -140,9 +144,11 @@ impl Network {
         let connection = Some(connection.id);
         // The connection retransmits what is lost.
         let lost = self.loss > 0 && random.below(100) < self.loss;
-        let late =
-            if self.jitter > 0 { random.number() % self.jitter } else { 0 } + if lost { RETRANSMIT_DELAY } else { 0 };
-        let mut at = now + 200_000 + random.number() % 600_000 + late;
+        let jitter = if self.jitter > 0 { random.number() % self.jitter } else { 0 };
+        let mut at = now + 200_000 + random.number() % 600_000 + jitter;
+        if lost {
+            at += RETRANSMIT_DELAY;
+        }
         while self.link_drops(Some(from), Some(to), random) {
             at += RETRANSMIT_DELAY;
         }
@@ -180,11 +186,12 @@ impl Network {
         let pairs = |(&one, _)| lives.keys().filter(move |other| **other > one).map(move |&other| (one, other));
         let both: Vec<(NodeId, NodeId)> = lives.iter().flat_map(pairs).collect();
         let life = |id: NodeId| lives.get(&id).map_or(0, |(life, _)| *life);
+        let runs = |id: NodeId| lives.get(&id).is_some_and(|(_, is_running)| *is_running);
+
         self.connections.retain(|&(one, other), connection| {
-            let well = |id: NodeId| lives.get(&id).is_some_and(|(_, awake)| *awake);
             let open = !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one));
             let same = connection.lives == (life(one), life(other));
-            if same && open && well(one) && well(other) {
+            if same && open && runs(one) && runs(other) {
                 connection.broken_since = None;
                 return true;
             }
@@ -193,13 +200,10 @@ impl Network {
             let replaced = !same && life(one) != 0 && life(other) != 0;
             !replaced && now - since < IDLE_TIMEOUT
         });
+
         for (one, other) in both {
-            if self.connections.contains_key(&(one, other)) {
-                self.redial.remove(&(one, other));
-                continue;
-            }
-            let well = |id: NodeId| lives.get(&id).is_some_and(|(_, awake)| *awake);
-            if !well(one) || !well(other) || !self.is_open(one, other) || !self.is_open(other, one) {
+            let can_connect = runs(one) && runs(other) && self.is_open_both_ways(one, other);
+            if !can_connect || self.connections.contains_key(&(one, other)) {
                 self.redial.remove(&(one, other));
                 continue;
             }

@@ -119,7 +119,7 @@ impl World {
     }
 
     fn is_served(&self, vip: IpAddr) -> bool {
-        let works = |id: NodeId| self.is_on_segment(&self.hosts[usize::from(id) - 1], vip);
+        let works = |id: NodeId| self.is_on_segment(self.host(id), vip);
         self.holders_of(vip).into_iter().any(works) && self.segment.announcer(vip).is_some_and(works)
     }
 

@@ -112,6 +112,10 @@ impl World {
         &self.hosts[usize::from(node) - 1]
     }
 
+    pub(super) fn host_mut(&mut self, node: NodeId) -> &mut Host {
+        &mut self.hosts[usize::from(node) - 1]
+    }
+
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         NodeId::up_to(self.hosts.len() as u8)
     }

@@ -378,7 +378,7 @@ impl Site {
 
     /// Returns the server of the backend that has this id on a node.
     pub(super) fn server_with_id(&self, node: NodeId, backend: u16) -> ServerId {
-        let plane = self.world.hosts[usize::from(node) - 1].plane.as_ref();
+        let plane = self.world.host(node).plane.as_ref();
         server_of(plane.and_then(|plane| plane.backend(backend)).unwrap_or_default())
     }
 

@@ -140,7 +140,7 @@ impl Site {
     /// Returns whether a fault keeps the replies to its source address from a node. Only it may translate their SYN-ACKs.
     fn misses_replies(&self, node: u8) -> bool {
         let is_cut = |holder: u8| !self.world.network.is_open(NodeId(holder), NodeId(node));
-        !self.world.hosts[usize::from(node) - 1].forwards()
+        !self.world.host(NodeId(node)).forwards()
             || self.loses_packets_at(NodeId(node))
             || self.source_holder(node).is_some_and(is_cut)
     }

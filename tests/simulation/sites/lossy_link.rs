@@ -85,7 +85,7 @@ impl Site {
     }
 
     fn check_has_given_up(&mut self, node: NodeId, vip_moves: u64) -> Result<(), Failure> {
-        let what = if self.attracts_clients(&self.world.hosts[usize::from(node) - 1]) {
+        let what = if self.attracts_clients(self.world.host(node)) {
             format!("n{node} keeps its routes")
         } else if self.world.holders().contains(&node) {
             format!("n{node} holds the VIP")

@@ -4,6 +4,7 @@ use std::mem;
 
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::alive;
+use redirector_types::node::NodeId;
 
 use super::Site;
 
@@ -47,7 +48,7 @@ impl Site {
 
     /// Returns whether a node is the previous owner of some slots, by its own table.
     pub fn is_previous_owner(&self, node: u8) -> bool {
-        let plane = self.world.hosts[usize::from(node) - 1].plane.as_ref();
+        let plane = self.world.host(NodeId(node)).plane.as_ref();
         plane.is_some_and(|plane| plane.slots().iter().any(|slot| slot.previous == node))
     }
 }

@@ -17,7 +17,7 @@ impl Site {
     pub fn kill_node(&mut self, node: u8) {
         self.note_node_trouble(format_args!("n{node} dies"));
         let now = self.world.now;
-        self.world.hosts[usize::from(node) - 1].power_off(now);
+        self.world.host_mut(NodeId(node)).power_off(now);
         self.exempt_unreplicated(node);
         self.allow_node_outage(node);
         if self.layout.has_servers_on_nodes() {
@@ -61,7 +61,7 @@ impl Site {
     /// Kills the agent of a node. Its data plane goes on.
     pub fn kill_agent(&mut self, node: u8) {
         self.note_node_trouble(format_args!("the agent of n{node} dies"));
-        self.world.hosts[usize::from(node) - 1].kill_agent();
+        self.world.host_mut(NodeId(node)).kill_agent();
         self.agents_died_at.insert(node, self.world.now);
     }
 
@@ -163,7 +163,7 @@ impl Site {
     /// Ends these faults, and does not wait for the cluster.
     pub fn end_node_faults(&mut self) -> Result<(), Failure> {
         for node in self.world.nodes() {
-            if self.layout.has_servers_on_nodes() && self.world.hosts[usize::from(node) - 1].plane.is_none() {
+            if self.layout.has_servers_on_nodes() && self.world.host(node).plane.is_none() {
                 self.set_health(node.0, Health::Up);
             }
         }

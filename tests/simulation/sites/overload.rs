@@ -107,7 +107,7 @@ impl Site {
     fn run_with_bad_metrics(&mut self, node: NodeId, metrics: &'static [Metric], seconds: u64) -> Result<(), Failure> {
         let names: Vec<&str> = metrics.iter().map(|metric| metric.name).collect();
         self.note_node_trouble(format_args!("n{node} has the bad metrics {names:?}"));
-        self.world.hosts[usize::from(node) - 1].plane.as_mut().expect("the node runs").hardware.bad_metrics = metrics;
+        self.world.host_mut(node).plane.as_mut().expect("the node runs").hardware.bad_metrics = metrics;
         self.run_for(seconds)
     }
 

@@ -168,7 +168,7 @@ impl Site {
 
     /// Lets a node count a reply of a server in mode `nat`, as its gateway.
     pub fn count_reply(&self, gateway: u8, server: ServerId) {
-        let plane = self.world.hosts[usize::from(gateway) - 1].plane.as_ref().expect("the gateway runs");
+        let plane = self.world.host(NodeId(gateway)).plane.as_ref().expect("the gateway runs");
         let backends = plane.tables.memory.desired.backends.keys().copied();
         backends
             .filter(|id| self.server_with_id(NodeId(gateway), *id) == server)

@@ -72,8 +72,7 @@ impl SiteFrom<'_> {
         let (is_reachable, peer) = match Remote::at(host) {
             Remote::Node(node) if node == self.node => return true,
             Remote::Node(peer) => {
-                let is_open = self.network.is_open(self.node, peer) && self.network.is_open(peer, self.node);
-                (is_open && self.running.contains(&peer), Some(peer))
+                (self.network.is_open_both_ways(self.node, peer) && self.running.contains(&peer), Some(peer))
             }
             Remote::Router => (self.has_carrier, None),
             Remote::Server(_) if self.is_cut_from_backends => return false,

@@ -2,6 +2,7 @@
 
 use promises::Exemption;
 use redirector_policy::state::ServingState;
+use redirector_types::node::NodeId;
 
 use super::Site;
 use crate::Failure;
@@ -45,7 +46,7 @@ impl Site {
     /// Returns the nodes that the leader's state marks down.
     fn down_nodes(&mut self) -> Result<Vec<u8>, Failure> {
         let leader = self.await_leader()?;
-        let members = self.world.hosts[usize::from(leader) - 1].seen.members.iter();
+        let members = self.world.host(NodeId(leader)).seen.members.iter();
         Ok(members.filter(|(_, member)| member.serving_state == ServingState::Down).map(|(id, _)| id.0).collect())
     }
 

@@ -156,7 +156,7 @@ impl World {
     /// A connection stays open for some seconds after a cut, but requests on it time out.
     fn can_ask(&self, from: NodeId, to: NodeId) -> bool {
         let network = &self.network;
-        from == to || network.connected(from).contains(&to) && network.is_open(from, to) && network.is_open(to, from)
+        from == to || network.connected(from).contains(&to) && network.is_open_both_ways(from, to)
     }
 }
 

@@ -142,7 +142,7 @@ impl Endpoints {
 
     /// Returns the owner of a flow by the tables of a node. Flows of other owners would only cost time.
     fn owner_of(&self, source: SocketAddrV4, attack: Attack, node: NodeId) -> Option<NodeId> {
-        let plane = self.site.world.hosts[usize::from(node) - 1].plane.as_ref()?;
+        let plane = self.site.world.host(node).plane.as_ref()?;
         let (target, protocol) = match attack {
             Attack::Query => (target(FLOODED_UDP), protocol::UDP),
             Attack::Scan | Attack::Hoard => (target(FLOODED_TCP), protocol::TCP),

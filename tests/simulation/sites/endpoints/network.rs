@@ -75,7 +75,7 @@ impl Endpoints {
         let world = &self.site.world;
         if self.is_backend(packet.source) {
             let holder = world.segment.announcer((*packet.destination.ip()).into())?;
-            let is_open = world.hosts[usize::from(holder) - 1].forwards() && !self.is_unreachable(packet.source);
+            let is_open = world.host(holder).forwards() && !self.is_unreachable(packet.source);
             return is_open.then_some(holder);
         }
         let mut serving = world.hosts.iter().filter(|host| host.forwards() && host.is_serving);
@@ -92,12 +92,8 @@ impl Endpoints {
         };
         if !hostile::is_hostile(client) {
             let protocol = if entered.tcp.is_some() { protocol::TCP } else { protocol::UDP };
-            let world = &mut self.site.world;
-            world.hosts[usize::from(node) - 1].record_assured_flow(
-                &flow_tuple(client, service, protocol),
-                false,
-                world.now,
-            );
+            let now = self.site.world.now;
+            self.site.world.host_mut(node).record_assured_flow(&flow_tuple(client, service, protocol), false, now);
         }
     }
 
