@@ -29,10 +29,8 @@ pub(crate) const MAX_COPY_DELAY: u64 = SECOND;
 /// Time limit for flow sync, in ns. After it, a syncing node serves without the missing flows.
 const SYNC_TIMEOUT: u64 = 10 * SECOND;
 
-/// A sent heartbeat.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SentHeartbeat {
-    /// Its nonce.
     pub nonce: u64,
     /// Send time, by the sender's clock.
     pub at: u64,
@@ -56,7 +54,7 @@ type Vote = (u64, u64);
 pub(crate) struct Checks {
     /// The first violated invariant.
     pub violation: Option<String>,
-    /// The latest events.
+    /// The log of the run. A failure prints its end.
     pub events: Vec<String>,
     /// Unanswered heartbeats, by sender and peer.
     requests: BTreeMap<(NodeId, NodeId), VecDeque<SentHeartbeat>>,

@@ -120,7 +120,6 @@ impl PeerLivenessTables for Board {
     }
 }
 
-/// A data plane.
 pub struct Plane {
     /// All other tables.
     pub tables: SimulatedTables,
@@ -338,7 +337,6 @@ impl Plane {
         count.v4 + count.v6
     }
 
-    /// Returns the slot table.
     pub fn slots(&self) -> &[Slot] {
         &self.tables.memory.desired.slots
     }
@@ -377,7 +375,6 @@ impl Plane {
         hasher.hash_one(digests)
     }
 
-    /// Returns the key of the flow hash.
     pub fn hash_key(&self) -> HashKey {
         self.tables.memory.desired.node.hash_key
     }

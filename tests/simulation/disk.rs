@@ -16,7 +16,6 @@ use redirector_policy::state::{ClusterState, Content, History};
 pub struct Committed {
     /// Its version in the cluster.
     pub version: ConfigVersion,
-    /// What it says.
     pub content: Content,
     /// The versions before it.
     pub history: History,
@@ -85,7 +84,7 @@ impl SimulatedDisk {
         self.rest.borrow_mut().acknowledges_early = true;
     }
 
-    /// Cuts the power.
+    /// Loses the writes that were acknowledged too early.
     pub fn cut_power(&self) {
         if self.rest.borrow().acknowledges_early {
             self.log.borrow_mut().records.clone_from(&self.durable.borrow());

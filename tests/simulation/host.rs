@@ -22,11 +22,9 @@ const MIN_BOOT_TIME: u64 = SECOND;
 /// A host of the cluster.
 #[derive(Default)]
 pub struct Host {
-    /// Node id.
     pub id: NodeId,
     /// Offset of its clock in ns, and its drift in parts per million.
     clock: (u64, i64),
-    /// The disk.
     pub disk: SimulatedDisk,
     /// The data plane. `None` while the host is down.
     pub plane: Option<Plane>,
@@ -62,7 +60,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Creates a host that has never run, with a random clock.
+    /// Creates a host that has never run. Its clock has a random offset, and drifts by up to `fastest` ppm.
     pub fn new(id: NodeId, text: String, fastest: i64, random: &mut Random) -> Self {
         let fast = random.below(2 * fastest as usize + 1) as i64 - fastest;
         let ahead = 1_000_000_000_000 + random.number() % 1_000_000_000_000;
@@ -142,7 +140,6 @@ impl Host {
         self.assured.clear();
     }
 
-    /// Kills the agent.
     pub fn kill_agent(&mut self) {
         self.agent = None;
         self.agent_paused = false;

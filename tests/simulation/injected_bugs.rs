@@ -1,7 +1,6 @@
 //! Known bugs, for tests of the simulation itself. They are in the simulation's own code between the agent's decisions
 //! and the simulated host, so no agent contains them.
 
-/// A bug.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum InjectedBug {
     /// No bug.

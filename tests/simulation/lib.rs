@@ -55,11 +55,9 @@ pub(crate) const fn nanos(time: Duration) -> u64 {
 /// Result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Virtual time, in seconds.
     pub virtual_seconds: u64,
     /// Packets that clients sent.
     pub packets: u64,
-    /// Number of suspicions.
     pub suspicions: u64,
     /// Number of committed configuration changes.
     pub changes: u64,

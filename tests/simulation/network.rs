@@ -14,7 +14,6 @@ const IDLE_TIMEOUT: u64 = 5 * SECOND;
 /// Delay of a retransmission on a connection.
 const RETRANSMIT_DELAY: u64 = 40 * MS;
 
-/// Content of a transmission.
 pub enum Content {
     /// An Ethernet frame.
     Frame(Vec<u8>),
@@ -24,17 +23,13 @@ pub enum Content {
     Batch(u64, Vec<u8>),
     /// The response to a batch.
     Response(u64, Vec<u8>),
-    /// A flow report.
     FlowReport(FlowReport),
 }
 
 /// A transmission on its way.
 pub struct Transmission {
-    /// The sender.
     pub from: NodeId,
-    /// The receiver.
     pub to: NodeId,
-    /// The content.
     pub content: Content,
     /// The connection, or `None` for a frame.
     connection: Option<u64>,
@@ -50,7 +45,6 @@ struct Connection {
 /// The link of one node loses frames.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkLoss {
-    /// The node.
     pub node: NodeId,
     /// Percentage of the frames that it sends.
     pub sent: usize,
@@ -65,7 +59,6 @@ impl LinkLoss {
     }
 }
 
-/// The network.
 #[derive(Default)]
 pub struct Network {
     in_flight: BTreeMap<(u64, u64), Transmission>,
@@ -122,7 +115,6 @@ impl Network {
         self.in_flight.insert((at, self.sent), transmission);
     }
 
-    /// Sends a frame.
     pub fn send_frame(&mut self, from: NodeId, to: NodeId, bytes: &[u8], now: u64, random: &mut Random) {
         if !self.is_open(from, to) || self.loss > 0 && random.below(100) < self.loss {
             return;

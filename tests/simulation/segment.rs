@@ -16,7 +16,6 @@ use super::{SECOND, nanos};
 /// After a boot, a node may wait this long for the flows of its peers, in ns.
 const BOOT_TIME: u64 = 8 * SECOND;
 
-/// The state of the segment.
 #[derive(Default)]
 pub(crate) struct Segment {
     /// The node whose NIC in this segment is dead. Its heartbeats use another one.

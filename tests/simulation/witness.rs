@@ -55,7 +55,6 @@ impl Witness {
         self.starts += 1;
     }
 
-    /// Cuts the power.
     pub(crate) fn power_off(&mut self) {
         self.process = None;
     }

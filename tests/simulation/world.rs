@@ -51,7 +51,9 @@ pub(crate) struct World {
     pub(super) status_checks: StatusChecks,
     pub(super) changes: BTreeMap<u64, Change>,
     bug: InjectedBug,
+    /// Number of agent processes so far.
     lives: u64,
+    /// Number of clients so far. The address of each follows from its number.
     pub(super) opened: u64,
     proposed: u64,
     /// Time of the last event that nodes have to detect.

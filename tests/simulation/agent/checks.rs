@@ -129,7 +129,6 @@ impl RunningProbe {
 
 /// The health checks of a node, and the states of its paths.
 pub struct SimulatedChecks {
-    /// The states of the paths.
     pub states: PathSet<Probe, PathTable>,
     table: PathTable,
     heartbeats: PathMonitorPlan,

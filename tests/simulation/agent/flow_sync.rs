@@ -201,12 +201,10 @@ impl Agent {
         taken.response
     }
 
-    /// Handles a peer's flow report.
     pub fn handle_flow_report(&mut self, from: NodeId, report: FlowReport, now: u64) {
         self.replication.flow_reports.insert(from, report, Time::from_nanos(now));
     }
 
-    /// Handles the response to a batch.
     pub fn handle_batch_response(&mut self, plane: &Plane, from: NodeId, sequence: u64, bytes: &[u8], now: u64) {
         if self.replication.in_flight.remove(&(from, sequence)).is_some() {
             let response = Response::read(bytes, self.config.cluster.id).ok();

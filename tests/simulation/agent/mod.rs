@@ -67,7 +67,6 @@ const LOOK: u64 = 50 * MS;
 /// Time limit for the response to a batch.
 const TIMEOUT: u64 = SECOND;
 
-/// An output of the agent.
 pub enum AgentOutput {
     /// Send a heartbeat frame.
     Heartbeat { to: NodeId, bytes: Vec<u8> },
@@ -95,9 +94,7 @@ pub struct Agent {
     pub life: u64,
     config: Config,
     desired: DesiredTables,
-    /// The state machine of the node.
     pub node: Node,
-    /// Coordinator.
     pub coordinator: Coordinator<SimulatedDisk, u64>,
     pub(crate) checks: SimulatedChecks,
     links: SimulatedLinks,
@@ -140,7 +137,6 @@ struct Due {
 pub struct Start<'a> {
     /// Text of the configuration file.
     pub text: &'a str,
-    /// Disk of the host.
     pub disk: &'a SimulatedDisk,
     /// Time of the host's clock.
     pub now: u64,
@@ -150,7 +146,6 @@ pub struct Start<'a> {
     pub life: u64,
     /// Number of the host's boot.
     pub boot: u64,
-    /// Bug to inject.
     pub bug: InjectedBug,
 }
 
@@ -261,12 +256,10 @@ impl Agent {
         &self.desired.catalog
     }
 
-    /// Returns the Raft status.
     pub fn status(&self) -> RaftStatus {
         self.coordinator.overview().status
     }
 
-    /// Returns whether the node serves.
     pub fn is_serving(&self) -> bool {
         self.node.record().may_serve()
     }

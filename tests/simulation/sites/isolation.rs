@@ -142,7 +142,6 @@ impl Siege {
         Ok(siege)
     }
 
-    /// Kills all agents.
     pub fn kill_agents(&mut self) {
         (1..=self.attack.nodes).for_each(|node| self.site.kill_agent(node));
     }

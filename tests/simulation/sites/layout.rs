@@ -55,7 +55,6 @@ impl Timing {
     const DEFAULT: Self = Self { heartbeat: "standard", timeout: 300 * MS, down_after: "10s", drift_ppm_max: 50 };
 }
 
-/// A site.
 #[derive(Clone, Debug)]
 pub struct Layout {
     pub kind: Kind,

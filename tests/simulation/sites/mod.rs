@@ -156,7 +156,6 @@ impl Site {
         Ok(site)
     }
 
-    /// Runs for some seconds.
     pub fn run_for(&mut self, seconds: u64) -> Result<(), Failure> {
         self.advance(seconds * SECOND)
     }

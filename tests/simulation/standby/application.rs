@@ -16,7 +16,6 @@ use crate::SECOND;
 const TIMEOUTS: Timeouts =
     Timeouts { start: Duration::from_secs(30), keepalive: Duration::from_secs(5), stop: Duration::from_secs(30) };
 
-/// The hooks of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hooks {
     /// The application is started on the active host.

@@ -12,7 +12,6 @@ use crate::sites::Site;
 use crate::sites::layout::Timing;
 use crate::world::World;
 
-/// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Fault {
     /// A host fails and loses its memory.
