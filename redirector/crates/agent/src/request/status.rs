@@ -201,26 +201,13 @@ pub struct BackendsStatus {
     pub configured: Vec<(u16, ConfiguredBackend)>,
 }
 
-/// The configured values of a backend. They are sent as a pair, which agents and clients of other versions expect.
+/// The configured values of a backend.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(from = "(IpAddr, u32)", into = "(IpAddr, u32)")]
 pub struct ConfiguredBackend {
     /// Its address, from the configuration or from DNS.
     pub address: IpAddr,
     /// Its weight, before slow start or health checks change it.
     pub weight: u32,
-}
-
-impl From<(IpAddr, u32)> for ConfiguredBackend {
-    fn from((address, weight): (IpAddr, u32)) -> Self {
-        Self { address, weight }
-    }
-}
-
-impl From<ConfiguredBackend> for (IpAddr, u32) {
-    fn from(backend: ConfiguredBackend) -> Self {
-        (backend.address, backend.weight)
-    }
 }
 
 /// A node's view of the services.
