@@ -61,6 +61,9 @@ impl Args {
         if let Some(kind) = self.kind.and_then(|kind| kind.to_possible_value()) {
             command += &format!(" --kind {}", kind.get_name());
         }
+        if let Some(bug) = self.bug.to_possible_value().filter(|_| self.bug != InjectedBug::None) {
+            command += &format!(" --bug {}", bug.get_name());
+        }
         command
     }
 }
