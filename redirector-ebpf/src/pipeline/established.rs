@@ -28,7 +28,7 @@ use crate::tables::{BackendState, LocalNode, Path, Service, Tables};
 
 /// With source NAT, the owner may send a tickle ACK after this many idle seconds. It resets the connection unless it sees
 /// the client's response.
-const TICKLE_IDLE_MIN_S: u64 = 120;
+pub const TICKLE_IDLE_MIN_S: u64 = 120;
 
 /// The entry of an established flow.
 #[derive(Clone, Copy)]
