@@ -5,6 +5,7 @@
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::{Frame, Packet};
+use redirector_ebpf::pipeline::flow::BucketKind;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
     PacketContext, admission, backend_search, canary, client_sequence, established, hash_fallback, headless, mark,
@@ -117,9 +118,10 @@ extern "C" fn record_redispatched_syn(backend: u32) -> u32 {
 /// Makes room for the current SYN. Not inlined, since it needs stack.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn evict_redundant_flow() -> u32 {
+extern "C" fn evict_redundant_flow(is_spare: u32) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    hash_fallback::evict_redundant_flow(&MapTables::new(&NO_PACKET), context).is_some().into()
+    let bucket = if is_spare == 0 { BucketKind::Main } else { BucketKind::Spare };
+    hash_fallback::evict_redundant_flow(&MapTables::new(&NO_PACKET), context, bucket).is_some().into()
 }
 
 /// Marks the replica of the current packet's flow. Not inlined, so that its branches end here.
@@ -341,8 +343,8 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn evict_redundant_flow(&self, _: &PacketContext) -> bool {
-        evict_redundant_flow() != 0
+    fn evict_redundant_flow(&self, _: &PacketContext, bucket: BucketKind) -> bool {
+        evict_redundant_flow((bucket == BucketKind::Spare).into()) != 0
     }
 
     #[inline(always)]

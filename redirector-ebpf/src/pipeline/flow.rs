@@ -30,6 +30,15 @@ pub struct FlowLocation<'a> {
     tag: u32,
 }
 
+/// One of the two buckets that a new flow may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BucketKind {
+    /// The first choice.
+    Main,
+    /// It takes the flows of main buckets that [overflow](Bucket::overflows).
+    Spare,
+}
+
 /// A flow entry that was found.
 #[derive(Clone, Copy, Debug)]
 pub struct FoundFlow {
@@ -97,6 +106,22 @@ pub fn locate<'a, T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> 
     }
     let index = tables.search_flow_table(packet.v6, hash.flow_bits());
     Ok(FlowLocation { bucket: tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?, index, tag })
+}
+
+/// Returns the location of the flow in one of its buckets of the newest generation, wherever its entry is.
+#[inline(always)]
+pub(super) fn locate_newest<'a, T: Tables>(
+    tables: &'a T,
+    packet: &Packet,
+    hash: FlowHash,
+    kind: BucketKind,
+) -> Option<FlowLocation<'a>> {
+    let newest = tables.flow_layout(packet.v6).newest();
+    let index = match kind {
+        BucketKind::Main => newest.main_bucket(hash.flow_bits()),
+        BucketKind::Spare => newest.spare_bucket(hash.flow_bits()),
+    };
+    Some(FlowLocation { bucket: tables.bucket(packet.v6, index)?, index, tag: hash.tag() })
 }
 
 #[inline(always)]

@@ -2,6 +2,7 @@
 //! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
 
 use super::context::PacketContext;
+use super::flow::BucketKind;
 use super::maglev::MaglevLookup;
 use super::subprograms::Subprograms;
 use super::transmit::Link;
@@ -52,18 +53,23 @@ pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &Packet
 /// Records a SYN that had no room on this backend, in place of a flow that needs its entry less. Returns whether it did.
 #[inline(always)]
 pub(super) fn force_entry<T: Subprograms>(tables: &T, context: &PacketContext, backend: u16) -> bool {
-    tables.record_redispatched_syn(context, backend)
-        || tables.evict_redundant_flow(context) && tables.record_redispatched_syn(context, backend)
+    if tables.record_redispatched_syn(context, backend) {
+        return true;
+    }
+    // A stateless service would have both buckets free for this connection.
+    let has_room = tables.evict_redundant_flow(context, BucketKind::Main)
+        || tables.evict_redundant_flow(context, BucketKind::Spare);
+    has_room && tables.record_redispatched_syn(context, backend)
 }
 
-/// Makes room in a full bucket for a SYN that would go to a failed backend without an entry. It evicts a connection that
+/// Makes room in one of its full buckets for a SYN that would go to a failed backend without an entry. It evicts a connection that
 /// keeps its backend without one. `None` if it has evicted nothing.
 #[inline(always)]
-pub fn evict_redundant_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
-    let location = flow::locate(tables, &context.packet, context.hash).ok()?;
-    if !context.packet.is_syn() || !location.is_full() {
+pub fn evict_redundant_flow<T: Tables>(tables: &T, context: &PacketContext, bucket: BucketKind) -> Option<()> {
+    if !context.packet.is_syn() || !flow::locate(tables, &context.packet, context.hash).ok()?.is_full() {
         return None;
     }
+    let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;
     let mut way = 0;
     while way < WAYS {
         let found = location.flow_at(way);

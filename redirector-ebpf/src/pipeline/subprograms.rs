@@ -2,6 +2,7 @@
 //! program is missing. On the host they are plain calls.
 
 use super::context::PacketContext;
+use super::flow::BucketKind;
 use crate::packet::{Frame, Packet};
 use crate::reason::Verdict;
 use crate::tables::passive_check::{SampleKey, SampleTarget};
@@ -61,7 +62,7 @@ pub trait Subprograms: Tables {
     /// [`distrust_replica`](super::established::distrust_replica).
     fn distrust_replica(&self, context: &PacketContext);
     /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
-    fn evict_redundant_flow(&self, context: &PacketContext) -> bool;
+    fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool;
     /// [`is_snat_backend`](super::snat::is_snat_backend).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).

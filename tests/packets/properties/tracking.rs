@@ -16,6 +16,8 @@ const OLD_CLIENTS: Range<u16> = 1_000..1_080;
 const NEW_CLIENTS: Range<u16> = 2_000..2_080;
 /// More than twice as many flows as the tables of all nodes hold.
 const ATTACKERS: Range<u16> = 10_000..13_000;
+/// Those of them that avoid one backend would fill the spare buckets, but not the whole tables.
+const LATER_ATTACKERS: Range<u16> = 20_000..21_600;
 
 type Segment = fn(Packet) -> Packet;
 const SYN: Segment = Packet::syn;
@@ -114,6 +116,7 @@ fn new_connections_avoid_a_failed_backend_although_the_table_is_full() {
     compare_after(|cluster| {
         send(cluster, ATTACKERS, &[SYN, ACK, ACK]);
         fail_backend(cluster, BackendState::Refusing);
+        send(cluster, LATER_ATTACKERS, &[SYN, ACK, ACK]);
     });
 }
 
@@ -122,8 +125,8 @@ fn new_connections_avoid_a_failed_backend_although_the_table_is_full() {
 fn full_table_resets_no_new_connection_after_a_slot_has_moved() {
     for flood in [&[SYN, ACK][..], &[SYN, ACK, ACK]] {
         let mut cluster = cluster(ForwardMode::Mac, true);
-        for slot in cluster.nodes.iter_mut().flat_map(|tables| &mut tables.desired.slots) {
-            slot.ranks = [1, 2, 3, 0];
+        for tables in &mut cluster.nodes {
+            node::set_ranks(tables, [1, 2, 3, 0]);
         }
         send(&cluster, ATTACKERS, flood);
         for slot in cluster.nodes.iter_mut().flat_map(|tables| &mut tables.desired.slots) {

@@ -12,6 +12,7 @@ pub use frame::MemoryFrame;
 use redirector_ebpf::abi::SOURCE_CELLS;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
+use redirector_ebpf::pipeline::flow::BucketKind;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
     PacketContext, admission, backend_search, canary, client_sequence, established, fast_path, hash_fallback, headless,
@@ -560,8 +561,8 @@ impl Subprograms for MemoryTables {
         established::distrust_replica(self, &context.packet, context.hash);
     }
 
-    fn evict_redundant_flow(&self, context: &PacketContext) -> bool {
-        hash_fallback::evict_redundant_flow(self, context).is_some()
+    fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool {
+        hash_fallback::evict_redundant_flow(self, context, bucket).is_some()
     }
 
     fn is_snat_backend(&self, backend: u16) -> bool {
