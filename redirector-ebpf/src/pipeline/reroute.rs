@@ -9,38 +9,15 @@
 //! the owner that asked. That cannot circle either, since a node records a flow once.
 
 use super::context::PacketContext;
-use super::old_flow::{self, OldFlow, PacketOf};
+use super::flow;
 use super::owner::{Cause, Owners, choose_node, first_alive};
-use super::{flow, redispatch};
-use crate::tables::flow::FlowEntry;
 use crate::tables::path::{REPLICA_DELAY_NS, alive, kind};
 use crate::tables::{BackendState, ForwardedBy, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
-/// The flow's entry here gets the backend that a reused port keeps on that node.
 #[inline(always)]
 pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
-    let target = find(tables, context).unwrap_or(0);
-    if target != 0 && context.follows_ended_connection != 0 {
-        restore_backend(tables, context);
-    }
-    target
-}
-
-/// Undoes the move of a port that is reused at once. Only this node knows that the last connection has ended, so the
-/// other node keeps the old backend. If the two disagreed, this node's replica would later break the connection.
-#[inline(always)]
-fn restore_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
-    let before = FlowEntry(context.entry_before);
-    if before.is_empty() {
-        return None;
-    }
-    let state = BackendState::from_number(tables.backend(before.backend())?.state);
-    let idle_s = before.idle_s(tables.timestamp());
-    if idle_s < old_flow::MIN_IDLE_S && old_flow::rule(state, PacketOf::Syn, Some(idle_s)) == OldFlow::Stays {
-        redispatch::reassign_flow(tables, context, before.backend());
-    }
-    Some(())
+    find(tables, context).unwrap_or(0)
 }
 
 #[inline(always)]
