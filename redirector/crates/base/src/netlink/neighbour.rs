@@ -93,6 +93,16 @@ pub enum Kept {
     NotKept,
 }
 
+impl Neighbour {
+    fn kept(&self) -> Kept {
+        match self.state {
+            NeighbourState::Permanent | NeighbourState::NoArp => Kept::ByOperator,
+            _ if self.managed => Kept::ByKernel,
+            _ => Kept::NotKept,
+        }
+    }
+}
+
 /// Makes the kernel resolve the neighbour's MAC address and refresh it, also without traffic and without the agent. An
 /// interface loses its entries when it goes down or loses its carrier: call again when it is back.
 ///
@@ -100,28 +110,31 @@ pub enum Kept {
 /// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone.
 pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> {
     let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
-    let state = find(&mut connection, index, address).await?.map(|neighbour| neighbour.state);
-    if matches!(state, Some(NeighbourState::Permanent | NeighbourState::NoArp)) {
-        return Ok(Kept::ByOperator);
-    }
+    // The request below would turn a permanent entry into a dynamic one, also one that the operator sets after this lookup.
+    // So an entry that needs nothing is not written, and a missing one is created only if it is still missing.
+    let before = find(&mut connection, index, address).await?;
+    let request = match &before {
+        Some(entry) if entry.kept() != Kept::NotKept && entry.state.is_usable() => return Ok(entry.kept()),
+        Some(_) => Request::put,
+        None => Request::add,
+    };
 
     let mut message = entry(index, address);
     // `Use` sends one request. `ExtLearned` keeps the kernel from deleting the entry of a neighbour that does not
     // respond, after which it would stop refreshing it.
     message.header.flags = NeighbourFlags::Use | NeighbourFlags::ExtLearned;
-    let resolve_once = Request::put("maintain a neighbour entry", RouteNetlinkMessage::NewNeighbour(message.clone()));
+    let resolve_once = request("maintain a neighbour entry", RouteNetlinkMessage::NewNeighbour(message.clone()));
     message.attributes.push(NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed));
-    let manage = Request::put("maintain a neighbour entry", RouteNetlinkMessage::NewNeighbour(message));
-    match connection.query(manage, |_| None::<()>).await {
-        Err(error) if error.is_rejected_with(&[libc::EINVAL, libc::EOPNOTSUPP]) => {
-            connection.query(resolve_once, |_| None::<()>).await?;
-        }
-        other => drop(other?),
+    let manage = request("maintain a neighbour entry", RouteNetlinkMessage::NewNeighbour(message));
+    let mut result = connection.query(manage, |_| None::<()>).await;
+    if result.as_ref().is_err_and(|error| error.is_rejected_with(&[libc::EINVAL, libc::EOPNOTSUPP])) {
+        result = connection.query(resolve_once, |_| None::<()>).await;
     }
-
-    // Kernels before 5.16 may ignore `Managed` without an error, so read the entry back.
-    let managed = find(&mut connection, index, address).await?.is_some_and(|neighbour| neighbour.managed);
-    Ok(if managed { Kept::ByKernel } else { Kept::NotKept })
+    match result {
+        Err(error) if !error.is_rejected_with(&[libc::EEXIST]) => Err(error),
+        // Kernels before 5.16 may ignore `Managed` without an error, so read the entry back.
+        _ => Ok(find(&mut connection, index, address).await?.map_or(Kept::NotKept, |entry| entry.kept())),
+    }
 }
 
 /// Deletes a neighbour entry. A missing entry is no error.

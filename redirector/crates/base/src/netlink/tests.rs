@@ -149,15 +149,21 @@ fn managed_neighbours_are_refreshed_without_traffic() {
 
 #[test]
 #[ignore = "needs root"]
-fn permanent_entries_are_not_changed() {
+fn permanent_entry_stays_also_if_it_is_set_during_a_request() {
     with_veth(|_| async {
-        ip("neighbour add 10.0.0.9 lladdr 02:00:00:00:00:09 dev near nud permanent");
         let index = interface("near").await.expect("it was just made").index;
-        assert_eq!(
-            maintain_neighbour(index, address("10.0.0.9")).await.expect("the request succeeds"),
-            Kept::ByOperator
-        );
-        wait_for("unchanged", |entry| entry.state == NeighbourState::Permanent).await;
+        let maintain = async || maintain_neighbour(index, address(FAR4)).await.expect("the request succeeds");
+        for _ in 0..10 {
+            maintain().await;
+            wait_for("resolved", |entry| entry.address == address(FAR4) && entry.mac.is_some()).await;
+            let operator =
+                thread::spawn(|| ip("neighbour replace 10.0.0.2 lladdr 02:00:00:00:00:09 dev near nud permanent"));
+            while !operator.is_finished() {
+                maintain().await;
+            }
+            assert_eq!(maintain().await, Kept::ByOperator);
+            delete_neighbour(index, address(FAR4)).await.expect("the entry is deleted");
+        }
     });
 }
 

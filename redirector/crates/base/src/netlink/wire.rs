@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{
-    DecodeError, DefaultNla, Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST,
+    DecodeError, DefaultNla, Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
     NetlinkBuffer, NetlinkHeader, NlaBuffer, NlasIterator,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -36,6 +36,11 @@ impl Request {
     /// Creates a request for the entries that match the message.
     pub(super) fn filtered_dump(what: &'static str, message: RouteNetlinkMessage) -> Self {
         Self { is_filtered: true, ..Self::dump(what, message) }
+    }
+
+    /// Creates a request that adds an entry. The kernel rejects it with `EEXIST` if there is one.
+    pub(super) fn add(what: &'static str, message: RouteNetlinkMessage) -> Self {
+        Self { flags: NLM_F_CREATE | NLM_F_EXCL, ..Self::new(what, message) }
     }
 
     /// Creates a request that adds an entry, or replaces it.
