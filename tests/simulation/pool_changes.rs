@@ -29,15 +29,18 @@ fn full_flow_table_breaks_no_connection() -> Result {
         layout.services[0].is_stateful = true;
         layout.flows = 1024;
     })?;
-    site.connect(0, 820, Habit::Idle);
+    site.connect(0, 2_000, Habit::Idle);
     site.use_all_connections();
     site.change(|layout| layout.pools[0].servers.push(3))?;
     for _ in 0..10 {
-        site.connect(0, 100, Habit::Idle);
+        assert!(site.connect(0, 100, Habit::Idle).contains(&3));
         site.step()?;
     }
-    assert_eq!(site.connections.len(), 1820);
-    assert!(site.flows_with_replicas() < 3 * 1820 && site.tracked_flows() >= 1000, "the table never was full");
+    assert_eq!(site.connections.len(), 3_000);
+    assert!(site.flows_with_replicas() < 3 * 2_000 && site.tracked_flows() >= 1_000, "the table never was full");
+    // The connections of the new backend need their replicas, although the peers had no room for them.
+    site.kill_node(3);
+    site.settle()?;
     finish(site)
 }
 

@@ -8,8 +8,8 @@ use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::flow::BucketKind;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, established, hash_fallback, headless, mark,
-    neighbour, passive_check, path, redispatch, reroute, service, slow_path, snat,
+    PacketContext, admission, backend_search, canary, client_sequence, established, flow, hash_fallback, headless,
+    mark, neighbour, passive_check, path, redispatch, reroute, service, slow_path, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::passive_check::{SampleKey, SampleTarget};
@@ -109,10 +109,10 @@ extern "C" fn reassign_flow(backend: u32) -> u32 {
 /// Records the current SYN on this backend. Separate from [`reassign_flow`], since both together need too much stack.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn record_redispatched_syn(backend: u32) -> u32 {
+extern "C" fn replace_handshake(backend: u32) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
     // SAFETY: as above.
-    redispatch::record_redispatched_syn(&MapTables::new(&NO_PACKET), unsafe { &*context }, backend as u16).into()
+    flow::replace_handshake(&MapTables::new(&NO_PACKET), unsafe { &*context }, backend as u16).is_some().into()
 }
 
 /// Makes room for the current SYN. Not inlined, since it needs stack.
@@ -122,6 +122,22 @@ extern "C" fn evict_redundant_flow(is_spare: u32) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
     let bucket = if is_spare == 0 { BucketKind::Main } else { BucketKind::Spare };
     hash_fallback::evict_redundant_flow(&MapTables::new(&NO_PACKET), context, bucket).is_some().into()
+}
+
+/// Checks whether the current packet's flow may evict this entry. Not inlined, since it is rarely needed.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn yields_to_diverted_flow(index: u32) -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    hash_fallback::yields_to_diverted_flow(&MapTables::new(&NO_PACKET), context, index).unwrap_or(false).into()
+}
+
+/// Returns the backend of a flow without its entry; 0: none. Not inlined, so that its branches end here.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn backend_by_hash(v6: u32, index: u32) -> u32 {
+    let tables = MapTables::new(&NO_PACKET);
+    hash_fallback::backend_by_hash(&tables, || tables.record(v6 != 0, index), v6 != 0).unwrap_or(0).into()
 }
 
 /// Marks the replica of the current packet's flow. Not inlined, so that its branches end here.
@@ -273,8 +289,8 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn record_redispatched_syn(&self, _: &PacketContext, backend: u16) -> bool {
-        record_redispatched_syn(backend.into()) != 0
+    fn replace_handshake(&self, _: &PacketContext, backend: u16) -> bool {
+        replace_handshake(backend.into()) != 0
     }
 
     #[inline(always)]
@@ -345,6 +361,16 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn evict_redundant_flow(&self, _: &PacketContext, bucket: BucketKind) -> bool {
         evict_redundant_flow((bucket == BucketKind::Spare).into()) != 0
+    }
+
+    #[inline(always)]
+    fn yields_to_diverted_flow(&self, _: &PacketContext, index: u32) -> bool {
+        yields_to_diverted_flow(index) != 0
+    }
+
+    #[inline(always)]
+    fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16> {
+        Some(backend_by_hash(context.packet.v6.into(), index) as u16).filter(|backend| *backend != 0)
     }
 
     #[inline(always)]

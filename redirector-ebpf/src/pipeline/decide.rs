@@ -172,7 +172,7 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
 }
 
 /// Admits the packet, and updates the flow table. `is_forwarded` returns whether another node forwarded the packet.
-/// Returns false if a new flow cannot be recorded.
+/// `yields_to` is as for [`flow::insert`]. Returns false if a new flow cannot be recorded.
 ///
 /// # Errors
 /// Why the packet is denied.
@@ -184,6 +184,7 @@ pub(super) fn commit<T: Tables>(
     packet: &Packet,
     decision: &Decision<'_>,
     is_forwarded: impl Fn() -> bool,
+    yields_to: impl Fn(u32) -> bool,
 ) -> Result<bool, DenyReason> {
     // A known flow stays known while its packets are denied.
     if let Decision::Known(location, found) = *decision {
@@ -194,7 +195,7 @@ pub(super) fn commit<T: Tables>(
     }
     match *decision {
         Decision::New(location, backend, version) => {
-            return Ok(flow::insert(tables, node, &location, packet, service, backend, version));
+            return Ok(flow::insert(tables, node, &location, packet, service, (backend, version), yields_to));
         }
         Decision::Reopened(location, found, backend) => {
             flow::reopen(tables, &location, found, node, packet, backend);

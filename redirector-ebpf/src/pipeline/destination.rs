@@ -91,7 +91,7 @@ pub(super) fn select_path<T: Subprograms>(
     context.rank = choice.rank;
     if !choice.alive || backend.is_closed_for(id, service, tables) {
         let replacement = Redispatch::from_word(tables.find_redispatch(context));
-        // The new backend must be recorded: in the flow's own entry, else in place of a handshake or a redundant flow.
+        // The new backend must be recorded: in the flow's own entry, else in place of a redundant flow or a handshake.
         let is_moved = replacement != Redispatch::NONE
             && (tables.reassign_flow(context, replacement.backend())
                 || hash_fallback::force_entry(tables, context, replacement.backend()));
@@ -105,6 +105,7 @@ pub(super) fn select_path<T: Subprograms>(
         context.backend = replacement.backend();
         context.path = replacement.path();
         context.rank = replacement.rank();
+        tables.count(Reason::FlowRedispatched);
     }
     Ok(Destination::Backend)
 }

@@ -19,8 +19,8 @@ use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
 use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
 use crate::tables::snat::Binding;
-use crate::tables::{LocalNode, RateLimit, Service, Tables};
-use crate::verifier::barrier_var;
+use crate::tables::{LocalNode, RateLimit, Service, Tables, eviction};
+use crate::verifier::{barrier_index, barrier_var};
 
 /// The location of a flow's entry, existing or new.
 #[derive(Clone, Copy)]
@@ -54,10 +54,10 @@ impl FlowLocation<'_> {
         tuple_index(self.index, found.way)
     }
 
-    /// Returns the flow in one way of the bucket.
+    /// Runs [`eviction::evict_redundant`] on its bucket. `backend_by_hash` gets the index of a record.
     #[inline(always)]
-    pub(super) fn flow_at(&self, way: usize) -> FoundFlow {
-        FoundFlow { way, entry: FlowEntry(self.bucket.word(way).load()) }
+    pub(super) fn evict_redundant(&self, backend_by_hash: impl Fn(u32) -> Option<u16>) -> Option<usize> {
+        eviction::evict_redundant(self.bucket, |way| backend_by_hash(tuple_index(self.index, way)))
     }
 
     /// Marks the flow's entry as [ambiguous](FlowEntry::ambiguous), if it has one.
@@ -81,6 +81,12 @@ impl FlowLocation<'_> {
     #[inline(always)]
     pub fn is_full(&self) -> bool {
         self.bucket.is_full()
+    }
+
+    /// Whether a new flow has room here at most in place of an entry that is [no part of a flood](Bucket::overflows).
+    #[inline(always)]
+    pub(super) fn overflows(&self) -> bool {
+        self.bucket.overflows()
     }
 }
 
@@ -351,7 +357,8 @@ pub(super) fn has_room<T: Tables>(tables: &T, node: &LocalNode, service: u16, lo
     !location.is_full() && (rate == 0 || tables.rate_limit(service, RateLimit::Inserts).is_none_or(allows))
 }
 
-/// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did.
+/// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did. `yields_to`
+/// returns whether the entry at an index must not be evicted.
 #[inline(always)]
 pub fn insert<T: Tables>(
     tables: &T,
@@ -359,8 +366,8 @@ pub fn insert<T: Tables>(
     location: &FlowLocation<'_>,
     packet: &Packet,
     service: &Service,
-    backend: u16,
-    version: u64,
+    (backend, version): (u16, u64),
+    yields_to: impl Fn(u32) -> bool,
 ) -> bool {
     if backend == 0 || matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment) {
         return false;
@@ -369,7 +376,7 @@ pub fn insert<T: Tables>(
         tables.count(Reason::FlowInsertLimit);
         return false;
     }
-    let Some((way, old, ambiguous)) = find_free_way(tables, packet.v6, service, location) else {
+    let Some((way, old, ambiguous)) = find_free_way(tables, packet.v6, service, location, yields_to) else {
         tables.count(Reason::FlowBucketFull);
         return false;
     };
@@ -391,10 +398,11 @@ pub fn insert<T: Tables>(
     true
 }
 
-/// Gives a SYN that [`insert`] had no room for the place of the oldest handshake without a request, however young that
-/// is, or a way that has become empty. `None` if there is none. This is for a connection that would fail without an entry.
+/// Gives a SYN that [`insert`] had no room for a way that has become empty, or else that of the oldest SYN of its service or
+/// of the oldest handshake without a request, however young. `None` if there is none. Without this, a flood would leave new
+/// connections with a backend that has failed.
 #[inline(always)]
-pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> Option<()> {
+pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> Option<()> {
     let location = locate(tables, &context.packet, context.hash).ok()?;
     if location.bucket.has_tag(location.tag) {
         return None;
@@ -405,13 +413,15 @@ pub(super) fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, 
     let mut way = 0;
     while way < WAYS {
         let entry = FlowEntry(location.bucket.word(way).load());
-        let candidate = entry.eviction_priority() << 16 | entry.idle_wrapping(now) << 3 | way as u64;
+        let priority = entry.eviction_priority() + u64::from(entry.is_empty());
+        let candidate = priority << 16 | entry.idle_wrapping(now) << 3 | way as u64;
         best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });
-        way += 1;
+        way = barrier_index(way + 1);
     }
     let way = best as usize & (WAYS - 1);
     let old = FlowEntry(location.bucket.word(way).load());
-    let is_available = old.is_empty() || old.is_handshake_only();
+    let is_own = tables.record(context.packet.v6, tuple_index(location.index, way))?.service == context.service_id();
+    let is_available = old.is_empty() || old.is_handshake_only() || is_own && !old.is_assured();
     if !is_available || !is_within_insert_limit(tables, tables.node()?, context.service_id()) {
         return None;
     }
@@ -443,6 +453,7 @@ fn find_free_way<T: Tables>(
     v6: bool,
     service: &Service,
     location: &FlowLocation<'_>,
+    yields_to: impl Fn(u32) -> bool,
 ) -> Option<(usize, FlowEntry, bool)> {
     let first = preferred(location.tag);
     if FlowEntry(location.bucket.word(first).load()).is_empty() && !location.bucket.has_tag(location.tag) {
@@ -469,5 +480,5 @@ fn find_free_way<T: Tables>(
         return Some(((empty - 1) as usize & (WAYS - 1), FlowEntry(0), ambiguous != 0));
     }
     let (way, entry) = tables.choose_victim(v6, location.index, service.id).confirm(location.bucket)?;
-    Some((way, entry, ambiguous != 0))
+    (!yields_to(tuple_index(location.index, way))).then_some((way, entry, ambiguous != 0))
 }

@@ -1,5 +1,9 @@
 //! Most tracked TCP connections are on the backend that their hash selects, so they work without their entry and without
 //! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
+//!
+//! The entry of such a connection is *redundant*. A connection on another backend is *diverted*, and a stateless service
+//! records only those. So in a full table a diverted connection evicts a redundant one, and never the reverse. The agent
+//! applies the same rule to replicas.
 
 use super::context::PacketContext;
 use super::flow::BucketKind;
@@ -10,10 +14,9 @@ use super::{flow, maglev};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::packet::{PacketKind, protocol};
 use crate::reason::Reason;
-use crate::tables::flow::{FlowEntry, WAYS};
+use crate::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use crate::tables::service::{option, tracking};
-use crate::tables::{BackendState, Path, Service, Tables, service_cache};
-use crate::verifier::barrier_index;
+use crate::tables::{Backend, BackendState, Path, Service, Tables, service_cache};
 
 /// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
 /// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
@@ -38,75 +41,79 @@ fn follows_hash<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> 
 /// Returns the backend for a SYN that had no room in the flow table: the one that its later packets will reach.
 #[inline(always)]
 pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &PacketContext, lookup: &MaglevLookup) -> u16 {
-    let previous = lookup.maglev_entry.previous_backend();
-    if tables.backend(previous).is_some_and(|backend| BackendState::from_number(backend.state).keeps_connections()) {
-        return previous;
-    }
-    // Without an entry, the next segment would count as part of an old connection to the failed backend, and be reset.
     let current = lookup.maglev_entry.backend();
-    if current != previous {
-        force_entry(tables, context, current);
+    let previous = lookup.maglev_entry.previous_backend();
+    if current == previous || force_entry(tables, context, current) {
+        return current;
     }
-    current
+    let is_usable = |backend: Backend| BackendState::from_number(backend.state).keeps_connections();
+    if tables.backend(previous).is_some_and(is_usable) { previous } else { current }
 }
 
-/// Records a SYN that had no room on this backend, in place of a flow that needs its entry less. Returns whether it did.
+/// Records a SYN that had no room as diverted to this backend: in place of a redundant flow, or else of a
+/// handshake. Returns whether it did.
 #[inline(always)]
 pub(super) fn force_entry<T: Subprograms>(tables: &T, context: &PacketContext, backend: u16) -> bool {
-    if tables.record_redispatched_syn(context, backend) {
-        return true;
+    if !context.packet.is_syn() {
+        return false;
     }
     // A stateless service would have both buckets free for this connection.
-    let has_room = tables.evict_redundant_flow(context, BucketKind::Main)
-        || tables.evict_redundant_flow(context, BucketKind::Spare);
-    has_room && tables.record_redispatched_syn(context, backend)
+    if !tables.evict_redundant_flow(context, BucketKind::Main) {
+        tables.evict_redundant_flow(context, BucketKind::Spare);
+    }
+    tables.replace_handshake(context, backend)
 }
 
-/// Makes room in one of its full buckets for a SYN that would go to a failed backend without an entry. It evicts a connection that
-/// keeps its backend without one. `None` if it has evicted nothing.
+/// Evicts a redundant flow from one bucket of the packet's flow, if both are full. `None` if it has evicted nothing.
 #[inline(always)]
-pub fn evict_redundant_flow<T: Tables>(tables: &T, context: &PacketContext, bucket: BucketKind) -> Option<()> {
-    if !context.packet.is_syn() || !flow::locate(tables, &context.packet, context.hash).ok()?.is_full() {
+pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext, bucket: BucketKind) -> Option<()> {
+    if !flow::locate(tables, &context.packet, context.hash).ok()?.overflows() {
         return None;
     }
     let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;
-    let mut way = 0;
-    while way < WAYS {
-        let found = location.flow_at(way);
-        if is_redundant(tables, context.packet.v6, location.index_of(found), found.entry) == Some(true) {
-            flow::remove(&location, found);
-            // This counter shows drains and migrations that the table lacks an open connection.
-            tables.count(Reason::FlowBucketFull);
-            return Some(());
-        }
-        way = barrier_index(way + 1);
-    }
-    None
+    location.evict_redundant(|index| tables.backend_by_hash(context, index))?;
+    // This counter shows drains and migrations that the table lacks an open connection.
+    tables.count(Reason::FlowBucketFull);
+    Some(())
 }
 
-/// Whether the connection with the record at `index` would reach the same backend without its entry.
+/// Whether the packet's new flow must leave the entry at `index` in place, since that flow is diverted. If the new flow
+/// is diverted too, it gets its entry from [`force_entry`].
 #[inline(always)]
-fn is_redundant<T: Tables>(tables: &T, v6: bool, index: u32, entry: FlowEntry) -> Option<bool> {
-    let record = tables.record(v6, index)?;
-    if record.tuple.protocol != protocol::TCP || record.binding.is_bound() {
+pub fn yields_to_diverted_flow<T: Subprograms>(tables: &T, context: &PacketContext, index: u32) -> Option<bool> {
+    let packet = &context.packet;
+    let bucket = tables.bucket(packet.v6, index / WAYS as u32)?;
+    // A bucket that does not overflow has a flood, whose entries must stay evictable.
+    if !context.service.as_ref()?.has_hash_fallback(packet.tuple.protocol) || !bucket.overflows() {
         return Some(false);
     }
-    let tuple = &record.tuple;
+    let entry = FlowEntry(bucket.word(index as usize).load());
+    if entry.expired_by_fine_stamp(&tables.node()?.idle, tables.timestamp()) {
+        return Some(false);
+    }
+    Some(tables.backend_by_hash(context, index)? != entry.backend())
+}
+
+/// Returns the backend that the flow with this record would reach without its entry. `None` if the flow cannot work
+/// without it, or its service is not in the service cache.
+#[inline(always)]
+pub fn backend_by_hash<T: Tables>(tables: &T, record: impl Fn() -> Option<FlowRecord>, v6: bool) -> Option<u16> {
+    let tuple = &record().filter(|record| !record.binding.is_bound())?.tuple;
     let key = &tables.node()?.hash_key;
     let destination_hash = DestinationHash::of(key, tuple, v6);
     let service = match tables.service_cache_set(service_cache::set_of(destination_hash))?.find(tuple, v6) {
         Some(service) => service,
         None => tables.service_cache_set(service_cache::set_of_range(key, tuple, v6))?.find_range(tuple, v6)?,
     };
-    if service.has(option::SCHEDULED) {
-        return Some(false);
+    if !service.has_hash_fallback(tuple.protocol) {
+        return None;
     }
 
     // Looked up again, since the stack has no room to keep them.
     let key = &tables.node()?.hash_key;
-    let tuple = &tables.record(v6, index)?.tuple;
+    let tuple = &record()?.tuple;
     let hash = maglev::entry_hash(service, key, tuple, v6, FlowHash::of(key, tuple, v6));
     let pool = if service.has_override() { tables.pool_override(service.id)?.previous_pool } else { service.pool };
     let lookup = maglev::find(tables, &Service { pool, ..*service }, hash).ok()?;
-    Some(lookup.maglev_entry.previous_backend() == entry.backend())
+    Some(lookup.maglev_entry.previous_backend())
 }

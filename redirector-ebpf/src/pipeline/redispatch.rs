@@ -8,7 +8,6 @@
 use super::context::PacketContext;
 use super::{flow, maglev, path};
 use crate::packet::PacketKind;
-use crate::reason::Reason;
 use crate::tables::service::SUBSTITUTES;
 use crate::tables::{Backend, BackendState, Pool, Service, Tables};
 
@@ -121,23 +120,8 @@ fn substitute<T: Tables>(tables: &T, service: &Service, maglev_entry: u32) -> Op
 pub fn reassign_flow<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> bool {
     let packet = &context.packet;
     let Ok(location) = flow::locate(tables, packet, context.hash) else { return false };
-    let is_moved = match flow::find(tables, &location, packet) {
+    match flow::find(tables, &location, packet) {
         Some(found) if found.is_new_flow(packet, context.backend) => flow::reassign_flow(&location, found, backend),
         _ => false,
-    };
-    if is_moved {
-        tables.count(Reason::FlowRedispatched);
     }
-    is_moved
-}
-
-/// Records a SYN that had no room in the flow table on this backend. Returns whether it succeeded. Without this, a flood
-/// of forged handshakes would leave new connections with a backend that has failed.
-#[inline(always)]
-pub fn record_redispatched_syn<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> bool {
-    let is_recorded = context.packet.is_syn() && flow::replace_handshake(tables, context, backend).is_some();
-    if is_recorded {
-        tables.count(Reason::FlowRedispatched);
-    }
-    is_recorded
 }

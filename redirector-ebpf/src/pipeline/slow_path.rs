@@ -258,7 +258,8 @@ fn serve<T: Subprograms>(
         }
         _ => decision,
     };
-    let is_recorded = match commit(tables, node, service, &context.packet, &update, is_forwarded) {
+    let yields_to = |index| tables.yields_to_diverted_flow(context, index);
+    let is_recorded = match commit(tables, node, service, &context.packet, &update, is_forwarded, yields_to) {
         Ok(is_recorded) => is_recorded,
         Err(deny_reason) => return deny(node, context, deny_reason),
     };
@@ -338,7 +339,8 @@ fn forward_headless<T: Subprograms>(
 ) -> StageResult<Destination> {
     let to = target as u8;
     let is_forwarded = target & headless::FINAL != 0;
-    if let Err(deny_reason) = commit(tables, node, service, &context.packet, &Decision::Forward(to), || is_forwarded) {
+    let decision = Decision::Forward(to);
+    if let Err(deny_reason) = commit(tables, node, service, &context.packet, &decision, || is_forwarded, |_| false) {
         return deny(node, context, deny_reason);
     }
     context.owner = to;

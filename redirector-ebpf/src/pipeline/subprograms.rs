@@ -37,8 +37,8 @@ pub trait Subprograms: Tables {
     fn find_headless_target(&self, context: &PacketContext) -> u32;
     /// [`reassign_flow`](super::redispatch::reassign_flow).
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool;
-    /// [`record_redispatched_syn`](super::redispatch::record_redispatched_syn).
-    fn record_redispatched_syn(&self, context: &PacketContext, backend: u16) -> bool;
+    /// [`replace_handshake`](super::flow::replace_handshake). Returns whether it did.
+    fn replace_handshake(&self, context: &PacketContext, backend: u16) -> bool;
     /// [`handle_neighbour_frame`](super::neighbour::handle_neighbour_frame).
     fn handle_neighbour_frame<F: Frame>(&self, frame: &mut F) -> NeighbourRequest;
     /// [`advertise`](super::neighbour::advertise). Returns false if the frame cannot be resized.
@@ -63,6 +63,10 @@ pub trait Subprograms: Tables {
     fn distrust_replica(&self, context: &PacketContext);
     /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
     fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool;
+    /// [`yields_to_diverted_flow`](super::hash_fallback::yields_to_diverted_flow).
+    fn yields_to_diverted_flow(&self, context: &PacketContext, index: u32) -> bool;
+    /// [`backend_by_hash`](super::hash_fallback::backend_by_hash) for the record at `index` in the packet's flow table.
+    fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16>;
     /// [`is_snat_backend`](super::snat::is_snat_backend).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).

@@ -55,6 +55,26 @@ impl Victim {
     }
 }
 
+/// Empties the entry of a [redundant](crate::pipeline::hash_fallback) flow, an established one last. `backend_by_hash`
+/// returns the backend that the flow in a way would reach without its entry. Returns the way; `None` if nothing was evicted.
+#[inline(always)]
+pub fn evict_redundant(bucket: &Bucket, backend_by_hash: impl Fn(usize) -> Option<u16>) -> Option<usize> {
+    // Priority and victim of the best candidate are one number, so that one comparison is enough.
+    let mut best = 0;
+    let mut way = 0;
+    while way < WAYS {
+        let backend = backend_by_hash(way);
+        let entry = FlowEntry(bucket.word(way).load());
+        if backend == Some(entry.backend()) {
+            let victim = u64::from(entry.version()) * WAYS as u64 + way as u64;
+            best = barrier_var(entry.0, best.max((entry.eviction_priority() + 1) << u32::BITS | victim));
+        }
+        way = barrier_index(way + 1);
+    }
+    let (way, entry) = if best == 0 { None } else { Victim(best as u32).confirm(bucket) }?;
+    bucket.word(way).compare_exchange(entry.0, 0).then_some(way)
+}
+
 /// The best candidate so far; 0: none. Its rank is one number, so that one comparison is enough.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Candidate(u32);

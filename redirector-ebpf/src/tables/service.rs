@@ -2,7 +2,7 @@
 
 use super::no_padding;
 use crate::flow_hash::{DestinationHash, FlowHash, HashKey};
-use crate::packet::Tuple;
+use crate::packet::{Tuple, protocol};
 use crate::verifier::barrier_var;
 
 /// Configuration of a VIP.
@@ -140,6 +140,12 @@ impl Service {
     #[inline(always)]
     pub const fn is_stateful(&self) -> bool {
         self.tracking & tracking::STATEFUL != 0
+    }
+
+    /// Whether its flows of this protocol [can work without an entry](crate::pipeline::hash_fallback).
+    #[inline(always)]
+    pub const fn has_hash_fallback(&self, flow_protocol: u8) -> bool {
+        flow_protocol == protocol::TCP && !self.has(option::SCHEDULED) && self.tracking & tracking::SNAT == 0
     }
 
     /// Whether it has a [`PoolOverride`].

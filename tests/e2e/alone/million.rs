@@ -89,7 +89,7 @@ fn fill(cluster: &Cluster, service: &str, backend: &str, vip: Ipv4Addr) -> Resul
         let src = Address::v4(client.to_be());
         let tuple = Tuple { src, dst, sport: 40_000_u16.to_be(), dport: HTTP_PORT.to_be(), protocol: protocol::TCP };
         let record = FlowRecord { tuple, service, since: now, version: 1, binding: Binding::NONE };
-        let copy = FlowInsert { record: &record, v6: false, idle: &node.idle, now };
+        let copy = FlowInsert { record: &record, v6: false, idle: &node.idle, now, backend_by_hash: &|_, _| None };
         filled += usize::from(maps.flows.insert(&node.hash_key, &copy, entry, |_| false) == InsertResult::Inserted);
         if filled == FLOWS {
             return Ok(());

@@ -2,6 +2,7 @@
 
 use fixtures::node;
 use fixtures::packet::{Packet, tcp};
+use redirector_ebpf::pipeline::hash_fallback;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::alive;
 
@@ -29,5 +30,12 @@ fn redispatched_connection_evicts_one_that_follows_its_hash() {
             }
         }
         assert!(kernel.counted(Reason::FlowBucketFull) > 1_000, "the table never was full");
+
+        // The agent must agree with XDP about which flows are redundant.
+        let key = &host.desired.node.hash_key;
+        for flow in kernel.maps.flows.iter(key) {
+            let expected = hash_fallback::backend_by_hash(&host, || Some(flow.record), flow.v6);
+            assert!(expected.is_some() && kernel.maps.backend_by_hash(key, &flow.record, flow.v6) == expected);
+        }
     }
 }

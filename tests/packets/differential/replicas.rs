@@ -59,7 +59,13 @@ impl SmallTable {
         let dst = self.vip;
         let tuple = node::tuple((src.ip(), src.port()), (dst.ip(), dst.port()), protocol::TCP);
         let record = FlowRecord { tuple, service: 1, since: at, version: 1, binding: Binding::NONE };
-        let copy = FlowInsert { record: &record, v6: self.vip.is_ipv6(), idle: &self.idle, now: self.now };
+        let copy = FlowInsert {
+            record: &record,
+            v6: self.vip.is_ipv6(),
+            idle: &self.idle,
+            now: self.now,
+            backend_by_hash: &|_, _| None,
+        };
         let state = FlowState::Established;
         let entry = |tag| FlowEntry::first(tag, backend, state, false, at).refreshed(state, assured, at);
         self.maps.flows.insert(&self.hash_key, &copy, entry, |_| may_replace)

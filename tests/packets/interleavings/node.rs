@@ -182,7 +182,13 @@ impl Cpu {
         let place = place.expect("the flow has a port");
         let seen = ports.state_at(replica.record.binding.member(), place);
 
-        let insert = FlowInsert { record: &replica.record, v6: replica.v6, idle: &node.idle, now };
+        let insert = FlowInsert {
+            record: &replica.record,
+            v6: replica.v6,
+            idle: &node.idle,
+            now,
+            backend_by_hash: &|_, _| None,
+        };
         if tables.flows.insert(&node.hash_key, &insert, |_| replica.entry, |_| true) == InsertResult::Full {
             return false;
         }

@@ -202,15 +202,19 @@ fn table_that_is_80_per_cent_full_records_nearly_all_flows() {
 #[test]
 fn connection_without_room_goes_where_its_later_packets_go() {
     for (state, expected) in [
-        (BackendState::Active, "l2/a"),
-        (BackendState::Draining, "l2/a"),
-        (BackendState::Unreachable, "l2/b"),
-        (BackendState::Rehashed, "l2/b"),
+        (BackendState::Active, "l2/b"),
+        (BackendState::Draining, "l2/b"),
+        (BackendState::Unreachable, "l2/c"),
+        (BackendState::Rehashed, "l2/c"),
     ] {
         let mut tables = small();
         let mut random = Random::new(10);
-        (0..100).for_each(|_| _ = connect(&tables, &flow(&mut random, false)));
-        let [previous, current, expected] = ["l2/a", "l2/b", expected].map(|name| node::backend(&tables, name));
+        // These connections are established on a third backend, so they keep their entries.
+        for packet in (0..100).map(|_| flow(&mut random, false)) {
+            connect(&tables, &packet);
+            node::send(&tables, &packet.bytes());
+        }
+        let [previous, current, expected] = ["l2/b", "l2/c", expected].map(|name| node::backend(&tables, name));
         node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
         tables.desired.overlay.states.insert(BackendId(previous), state);
         assert_eq!(connect(&tables, &flow(&mut random, false)), [expected; 2], "{state:?}");

@@ -14,10 +14,13 @@ use redirector_policy::backend::BackendId;
 /// Ports of the clients that connect before and after the hardship.
 const OLD_CLIENTS: Range<u16> = 1_000..1_080;
 const NEW_CLIENTS: Range<u16> = 2_000..2_080;
+/// So many of these connect during the handshake of each new client.
+const OVERLAPPING: u16 = 8;
+const OTHER_CLIENTS: Range<u16> = 3_000..3_000 + 80 * OVERLAPPING;
 /// More than twice as many flows as the tables of all nodes hold.
 const ATTACKERS: Range<u16> = 10_000..13_000;
 /// Those of them that avoid one backend would fill the spare buckets, but not the whole tables.
-const LATER_ATTACKERS: Range<u16> = 20_000..21_600;
+const LATER_ATTACKERS: Range<u16> = 20_000..21_000;
 
 type Segment = fn(Packet) -> Packet;
 const SYN: Segment = Packet::syn;
@@ -59,14 +62,23 @@ fn compare_after(hardship: impl Fn(&mut Cluster)) {
             let mut outcomes = send(&cluster, OLD_CLIENTS, &[SYN, ACK, ACK, DATA]);
             assert!(outcomes.iter().all(|(_, reason, _)| *reason == Reason::Served), "{mode:?}: {outcomes:?}");
             hardship(&mut cluster);
-            outcomes.extend(send(&cluster, NEW_CLIENTS, &[SYN, ACK, ACK]));
+            for (new, other) in NEW_CLIENTS.zip(OTHER_CLIENTS.step_by(OVERLAPPING.into())) {
+                outcomes.extend(send(&cluster, new..new + 1, &[SYN]));
+                outcomes.extend(send(&cluster, other..other + OVERLAPPING, &[SYN, ACK]));
+                outcomes.extend(send(&cluster, new..new + 1, &[ACK, ACK]));
+            }
             for clients in [OLD_CLIENTS, NEW_CLIENTS] {
                 outcomes.extend(send(&cluster, clients, &[DATA, ACK, FIN, ACK]));
             }
             outcomes
         });
         for (tracked, stateless) in tracked.iter().zip(&stateless) {
-            assert_eq!(tracked, stateless, "{mode:?}");
+            // A full table leaves the reset of a dead backend's connection to the backend that has replaced it.
+            let has_lost_its_backend = OLD_CLIENTS.contains(&stateless.0) && stateless.1 != Reason::Served;
+            assert!(
+                tracked == stateless || has_lost_its_backend,
+                "{mode:?}: {tracked:?}, but {stateless:?} without tracking"
+            );
         }
     }
 }
@@ -100,24 +112,28 @@ fn node_serves_for_owners_that_it_has_not_resolved() {
 }
 
 /// Takes backend `a` out of the pool.
-fn fail_backend(cluster: &mut Cluster, state: BackendState) {
+fn remove_backend(cluster: &mut Cluster, state: BackendState) {
     for tables in &mut cluster.nodes {
-        let [failed, other] = ["pool/a", "pool/b"].map(|name| node::backend(tables, name));
-        tables.paths_off.insert(tables.desired.backends[&failed].paths[0], alive::OFF);
-        tables.desired.overlay.states.insert(BackendId(failed), state);
-        for entry in tables.tables.values_mut().flatten().filter(|entry| entry.backend() == failed) {
-            *entry = MaglevEntry::new(other, failed, true);
+        let [removed, other] = ["pool/a", "pool/b"].map(|name| node::backend(tables, name));
+        if state != BackendState::Draining {
+            tables.paths_off.insert(tables.desired.backends[&removed].paths[0], alive::OFF);
+        }
+        tables.desired.overlay.states.insert(BackendId(removed), state);
+        for entry in tables.tables.values_mut().flatten().filter(|entry| entry.backend() == removed) {
+            *entry = MaglevEntry::new(other, removed, true);
         }
     }
 }
 
 #[test]
-fn new_connections_avoid_a_failed_backend_although_the_table_is_full() {
-    compare_after(|cluster| {
-        send(cluster, ATTACKERS, &[SYN, ACK, ACK]);
-        fail_backend(cluster, BackendState::Refusing);
-        send(cluster, LATER_ATTACKERS, &[SYN, ACK, ACK]);
-    });
+fn new_connections_avoid_a_failed_or_draining_backend_although_the_table_is_full() {
+    for state in [BackendState::Draining, BackendState::Refusing, BackendState::Unreachable] {
+        compare_after(|cluster| {
+            send(cluster, ATTACKERS, &[SYN, ACK, ACK]);
+            remove_backend(cluster, state);
+            send(cluster, LATER_ATTACKERS, &[SYN, ACK, ACK]);
+        });
+    }
 }
 
 /// The previous owner has room, so it would take a connection without an entry for one of the dead backend.
@@ -132,7 +148,7 @@ fn full_table_resets_no_new_connection_after_a_slot_has_moved() {
         for slot in cluster.nodes.iter_mut().flat_map(|tables| &mut tables.desired.slots) {
             slot.previous = 3;
         }
-        fail_backend(&mut cluster, BackendState::Unreachable);
+        remove_backend(&mut cluster, BackendState::Unreachable);
 
         let outcomes = send(&cluster, NEW_CLIENTS, &[SYN, ACK, DATA]);
         assert!(outcomes.iter().all(|(_, reason, _)| *reason == Reason::Served), "{outcomes:?}");

@@ -102,9 +102,9 @@ impl FlowSync for FlowReplication {
 }
 
 /// Flow tables that acknowledge copies without storing them.
-struct DiscardingFlows(Mapped);
+struct DiscardingFlows<'a>(Mapped<'a>);
 
-impl Flows for DiscardingFlows {
+impl Flows for DiscardingFlows<'_> {
     fn places(&self) -> u64 {
         self.0.places()
     }

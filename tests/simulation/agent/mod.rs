@@ -31,6 +31,7 @@ use redirector_config::{Config, ConfigVersion, Key};
 use redirector_dataplane::flows::inquiry::Inquiries;
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::packet::headers::Mac;
+use redirector_ebpf::pipeline::hash_fallback;
 use redirector_health::path_frame;
 use redirector_health::path_frame::FrameAddresses;
 use redirector_node::addresses::floating::HostEligibility;
@@ -269,9 +270,14 @@ impl Agent {
         std::mem::take(&mut self.outputs)
     }
 
-    fn flows(plane: &Plane) -> Mapped {
+    fn flows(plane: &Plane) -> Mapped<'_> {
         let memory = &plane.tables.memory;
-        Mapped { tables: memory.flows.clone(), hash_key: memory.desired.node.hash_key, idle: memory.desired.node.idle }
+        Mapped {
+            tables: &memory.flows,
+            hash_key: memory.desired.node.hash_key,
+            idle: memory.desired.node.idle,
+            backend_by_hash: Box::new(|record, v6| hash_fallback::backend_by_hash(memory, || Some(*record), v6)),
+        }
     }
 
     /// Runs all tasks that are due. `connected` are the agents with a connection to this one.

@@ -117,7 +117,8 @@ fn balance<F: Frame, T: Subprograms>(
             return None;
         }
         let decision = Decision::Untracked(backend);
-        if let Err(deny_reason) = commit(tables, node, service, packet, &decision, || is_forwarded(tables, packet)) {
+        let is_forwarded = || is_forwarded(tables, packet);
+        if let Err(deny_reason) = commit(tables, node, service, packet, &decision, is_forwarded, |_| false) {
             return deny(tables, service, packet, deny_reason);
         }
         (target, link)

@@ -48,8 +48,10 @@ fn serve<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, service: &Service,
         if service.has(option::SCHEDULED) || service.tracking & tracking::SNAT != 0 {
             return None;
         }
-        // The slow path decides where a connection goes that needs an entry and cannot get one.
-        if needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, service.id, location) {
+        // The slow path decides which flow yields in a full table, and where a connection goes that lacks its entry.
+        if location.overflows()
+            || needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, service.id, location)
+        {
             return None;
         }
         if service.has_override() {
@@ -66,7 +68,7 @@ fn serve<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, service: &Service,
     }
 
     // From here on, packet and tables are changed, so the fast path must finish the packet.
-    let is_recorded = match commit(tables, node, service, packet, &decision, is_forwarded) {
+    let is_recorded = match commit(tables, node, service, packet, &decision, is_forwarded, |_| false) {
         Ok(is_recorded) => is_recorded,
         Err(deny_reason) => return deny(tables, service, packet, deny_reason),
     };

@@ -170,7 +170,13 @@ impl Node {
 
     fn store_entry(&self, flow: &Flow) {
         let node = &self.0.desired.node;
-        let copy = FlowInsert { record: &flow.record, v6: false, idle: &node.idle, now: self.0.now.get() };
+        let copy = FlowInsert {
+            record: &flow.record,
+            v6: false,
+            idle: &node.idle,
+            now: self.0.now.get(),
+            backend_by_hash: &|_, _| None,
+        };
         self.0.flows.insert(&node.hash_key, &copy, |_| flow.entry, |_| true);
     }
 

@@ -1,18 +1,15 @@
 //! State that the threads of replication share.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use aya::maps::{Array, MapData};
 use parking_lot::{Mutex, RwLock};
 use redirector_base::error::with_causes;
 use redirector_base::waker::ThreadWaker;
-use redirector_dataplane::flows::FlowTables;
-use redirector_dataplane::maps::{open_array, open_registry, read};
+use redirector_dataplane::maps::{Maps, read};
 use redirector_ebpf::tables::LocalNode;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
@@ -58,8 +55,7 @@ pub(super) struct Shared {
     /// Set when names may have changed.
     pub(super) has_new_names: AtomicBool,
     pub(super) settings: RwLock<Arc<MapSettings>>,
-    pub(super) tables: Arc<FlowTables>,
-    pub(super) directory: PathBuf,
+    pub(super) maps: Maps,
     pub(super) stopping: AtomicBool,
     /// Set with a wake-up of the sender, so that it ticks soon.
     pub(super) has_work: AtomicBool,
@@ -82,12 +78,17 @@ impl Shared {
     }
 
     /// Returns the flow tables with the current idle timeouts.
-    pub(super) fn flows(&self, settings: &MapSettings) -> Mapped {
-        Mapped { tables: self.tables.clone(), hash_key: self.own.hash_key, idle: settings.idle }
+    pub(super) fn flows(&self, settings: &MapSettings) -> Mapped<'_> {
+        Mapped {
+            tables: &self.maps.flows,
+            hash_key: self.own.hash_key,
+            idle: settings.idle,
+            backend_by_hash: Box::new(|record, v6| self.maps.backend_by_hash(&self.own.hash_key, record, v6)),
+        }
     }
 
     pub(super) fn reload_settings(&self) {
-        match read_settings(&self.directory) {
+        match read_settings(&self.maps) {
             Ok((settings, _)) => *self.settings.write() = Arc::new(settings),
             Err(error) => {
                 tracing::error!("cannot read names and idle timeouts from the maps: {}", with_causes(&error));
@@ -97,9 +98,7 @@ impl Shared {
 }
 
 /// Reads names, idle timeouts and the description of this node from the maps.
-pub(super) fn read_settings(directory: &Path) -> Result<(MapSettings, LocalNode), MapsError> {
-    let node: Array<MapData, LocalNode> = open_array(directory, "LOCAL_NODE")?;
-    let node = node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-    let names = open_registry(directory)?;
-    Ok((MapSettings { names, idle: node.idle }, node))
+pub(super) fn read_settings(maps: &Maps) -> Result<(MapSettings, LocalNode), MapsError> {
+    let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    Ok((MapSettings { names: maps.registry()?, idle: node.idle }, node))
 }

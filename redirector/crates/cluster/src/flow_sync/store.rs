@@ -1,9 +1,8 @@
 //! Access to the flow tables for replication. Tests use their own implementation.
 
 use std::ops::Range;
-use std::sync::Arc;
 
-use redirector_dataplane::flows::{FlowInsert, FlowTables, InsertResult, Ports};
+use redirector_dataplane::flows::{BackendByHash, FlowInsert, FlowTables, InsertResult, Ports};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
 use redirector_tables::flows::Flow;
@@ -48,16 +47,18 @@ pub trait Flows {
 }
 
 /// The pinned flow tables, and the settings of this node that they need.
-pub struct Mapped {
+pub struct Mapped<'a> {
     /// Memory-mapped tables.
-    pub tables: Arc<FlowTables>,
+    pub tables: &'a FlowTables,
     /// Key of the flow hash.
     pub hash_key: HashKey,
     /// Idle timeouts in seconds, by flow state.
     pub idle: [u32; 8],
+    /// Decides which flow yields in a full table.
+    pub backend_by_hash: Box<BackendByHash<'a>>,
 }
 
-impl Flows for Mapped {
+impl Flows for Mapped<'_> {
     fn places(&self) -> u64 {
         self.tables.places()
     }
@@ -82,12 +83,9 @@ impl Flows for Mapped {
         entry: &dyn Fn(u32) -> FlowEntry,
         should_replace: &dyn Fn(&Flow) -> bool,
     ) -> InsertResult {
-        self.tables.insert(
-            &self.hash_key,
-            &FlowInsert { record, v6, idle: &self.idle, now: now.as_nanos() },
-            entry,
-            should_replace,
-        )
+        let backend_by_hash = &self.backend_by_hash;
+        let copy = FlowInsert { record, v6, idle: &self.idle, now: now.as_nanos(), backend_by_hash };
+        self.tables.insert(&self.hash_key, &copy, entry, should_replace)
     }
 
     fn idle(&self) -> &[u32; 8] {

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::ThreadWaker;
 use redirector_base::worker;
-use redirector_dataplane::flows::FlowTables;
+use redirector_dataplane::maps::Maps;
 use redirector_tables::error::MapsError;
 use redirector_transport::quic::{Incoming, Transport};
 use redirector_types::node::{NodeId, name};
@@ -66,7 +66,8 @@ pub fn start(
     transport: Transport,
     inbox: mpsc::Receiver<Incoming>,
 ) -> Result<Replication, StartError> {
-    let (settings, node) = read_settings(directory)?;
+    let maps = Maps::open(directory)?;
+    let (settings, node) = read_settings(&maps)?;
     // Zero means that the incarnation is unknown.
     let incarnation = getrandom::u64()? | 1;
     let own = Identity { node: NodeId(node.id), cluster: node.cluster, incarnation, hash_key: node.hash_key };
@@ -83,8 +84,7 @@ pub fn start(
         peers: Mutex::default(),
         has_new_names: AtomicBool::new(false),
         settings: RwLock::new(Arc::new(settings)),
-        tables: Arc::new(FlowTables::open(directory)?),
-        directory: directory.to_owned(),
+        maps,
         stopping: AtomicBool::new(false),
         has_work: AtomicBool::new(false),
         waker: ThreadWaker::default(),
@@ -118,7 +118,7 @@ fn read_events(shared: &Shared, mut ring: Ring, events: &Sender<FlowChange>, sto
     while !shared.is_stopping() {
         ring.wait(stop);
         thread::sleep(pace.delay(Time::now()));
-        let count = ring.drain(events, &shared.waker, &shared.event_counts, &shared.tables, &shared.own.hash_key);
+        let count = ring.drain(events, &shared.waker, &shared.event_counts, &shared.maps.flows, &shared.own.hash_key);
         pace.record(count, shared.peers.lock().len() as u32, Time::now());
     }
 }

@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use redirector_ebpf::flow_hash::HashKey;
+use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
-use redirector_ebpf::tables::eviction::{Eviction, FlowTable, Victim};
+use redirector_ebpf::tables::eviction::{self, Eviction, FlowTable, Victim};
 use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
 use redirector_tables::flows::Flow;
 
@@ -83,7 +83,41 @@ impl<R: CompactRecord> Table<R> {
         let is_no_better = old.is_handshake_only()
             && (new.is_handshake_only() || !new.is_open())
             && self.record(index * WAYS + way).is_some_and(|record| record.service == service);
-        if is_no_better || is_being_written(old, copy.now) { Err(NoFreeWay::Full) } else { Ok((way, old)) }
+        if is_no_better || is_being_written(old, copy.now) || self.yields_to_diverted_flow(index, way, copy) {
+            return Err(NoFreeWay::Full);
+        }
+        Ok((way, old))
+    }
+
+    /// As [`hash_fallback::yields_to_diverted_flow`](redirector_ebpf::pipeline::hash_fallback::yields_to_diverted_flow).
+    fn yields_to_diverted_flow(&self, index: usize, way: usize, copy: &FlowInsert<'_>) -> bool {
+        let Some(bucket) = self.shared_bucket(index).filter(|bucket| bucket.overflows()) else { return false };
+        let entry = FlowEntry(bucket.word(way).load());
+        !entry.expired(copy.idle, copy.now)
+            && self.backend_by_hash(index, way, copy).is_some_and(|backend| backend != entry.backend())
+            && (copy.backend_by_hash)(copy.record, copy.v6).is_some()
+    }
+
+    fn backend_by_hash(&self, bucket: usize, way: usize, copy: &FlowInsert<'_>) -> Option<u16> {
+        if is_being_written(FlowEntry(self.word(bucket, way)?.load()), copy.now) {
+            return None;
+        }
+        (copy.backend_by_hash)(&self.record(bucket * WAYS + way)?, copy.v6)
+    }
+
+    /// Evicts a redundant flow from one of the full buckets of a copy, if that is diverted. Returns whether it did.
+    fn make_room_if_diverted(&self, key: &HashKey, new: FlowEntry, copy: &FlowInsert<'_>) -> bool {
+        if (copy.backend_by_hash)(copy.record, copy.v6).is_none_or(|backend| backend == new.backend()) {
+            return false;
+        }
+        let evict = |index: usize| {
+            let bucket = self.shared_bucket(index).filter(|bucket| bucket.overflows())?;
+            let way = eviction::evict_redundant(bucket, |way| self.backend_by_hash(index, way, copy))?;
+            self.recount(index * WAYS + way);
+            Some(())
+        };
+        let flow_bits = FlowHash::of(key, &copy.record.tuple, copy.v6).flow_bits();
+        self.layout().newest().buckets_of(flow_bits).into_iter().any(|index| evict(index as usize).is_some())
     }
 
     fn insert(
@@ -104,6 +138,7 @@ impl<R: CompactRecord> Table<R> {
                     match self.find_free_way(bucket, new, copy) {
                         Ok((way, old)) => (way, old, ambiguous, InsertResult::Inserted),
                         Err(NoFreeWay::Contended) => continue,
+                        Err(NoFreeWay::Full) if self.make_room_if_diverted(key, new, copy) => continue,
                         Err(NoFreeWay::Full) => break,
                     }
                 }
@@ -159,7 +194,13 @@ pub struct FlowInsert<'a> {
     pub idle: &'a [u32; 8],
     /// Monotonic time in nanoseconds.
     pub now: u64,
+    /// It is called only if the flow's buckets are full.
+    pub backend_by_hash: &'a BackendByHash<'a>,
 }
+
+/// Returns the backend that a flow would [reach without its entry](redirector_ebpf::pipeline::hash_fallback), given its
+/// record and whether it is IPv6. `None` if it cannot work without one.
+pub type BackendByHash<'a> = dyn Fn(&FlowRecord, bool) -> Option<u16> + 'a;
 
 impl FlowTables {
     /// Returns the number of positions in the tables of both families.

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::Path as FilePath;
 use std::sync::Arc;
 
-pub use insert::{FlowInsert, InsertResult};
+pub use insert::{BackendByHash, FlowInsert, InsertResult};
 pub use ports::{PortHolder, PortUsage, Ports};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;

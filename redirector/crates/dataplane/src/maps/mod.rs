@@ -1,6 +1,7 @@
 //! The pinned maps with their types. The only place that assigns types to map names.
 
 mod cluster_tables;
+mod hash_fallback;
 pub mod held_vips;
 pub mod in_memory;
 pub mod install;
@@ -276,14 +277,6 @@ impl Maps {
             Err(source) => Err(read("SLOTS")(source)),
         }
     }
-}
-
-/// As [`Maps::registry`], for a thread that needs no other map. `directory` has the pins.
-///
-/// # Errors
-/// Fails if a map cannot be opened or read.
-pub fn open_registry(directory: &FilePath) -> Result<Registry, MapsError> {
-    read_registry(&open_data(directory, "NAMES")?, &open_data(directory, "BACKENDS")?, &open_data(directory, "PATHS")?)
 }
 
 fn read_registry(names: &MapData, backends: &MapData, paths: &MapData) -> Result<Registry, MapsError> {

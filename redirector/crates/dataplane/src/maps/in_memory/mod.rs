@@ -15,9 +15,9 @@ use redirector_ebpf::packet::{Address, Frame, Packet, Tuple};
 use redirector_ebpf::pipeline::flow::BucketKind;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, established, fast_path, hash_fallback, headless,
-    mark, nat, neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service, slow_path, snat,
-    transmit_packet,
+    PacketContext, admission, backend_search, canary, client_sequence, established, fast_path, flow, hash_fallback,
+    headless, mark, nat, neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service,
+    slow_path, snat, transmit_packet,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
@@ -508,8 +508,8 @@ impl Subprograms for MemoryTables {
         reroute::find_reroute_target(self, context)
     }
 
-    fn record_redispatched_syn(&self, context: &PacketContext, backend: u16) -> bool {
-        redispatch::record_redispatched_syn(self, context, backend)
+    fn replace_handshake(&self, context: &PacketContext, backend: u16) -> bool {
+        flow::replace_handshake(self, context, backend).is_some()
     }
 
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool {
@@ -563,6 +563,14 @@ impl Subprograms for MemoryTables {
 
     fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool {
         hash_fallback::evict_redundant_flow(self, context, bucket).is_some()
+    }
+
+    fn yields_to_diverted_flow(&self, context: &PacketContext, index: u32) -> bool {
+        hash_fallback::yields_to_diverted_flow(self, context, index).unwrap_or(false)
+    }
+
+    fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16> {
+        hash_fallback::backend_by_hash(self, || self.record(context.packet.v6, index), context.packet.v6)
     }
 
     fn is_snat_backend(&self, backend: u16) -> bool {
