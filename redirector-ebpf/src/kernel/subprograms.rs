@@ -74,9 +74,10 @@ extern "C" fn is_served_here() -> u32 {
 
 /// Looks up the last connection of the current packet's tuple. Not inlined, since it needs stack.
 #[inline(never)]
-fn follows_ended_connection(ctx: &XdpContext) -> u32 {
+#[unsafe(no_mangle)]
+extern "C" fn follows_ended_connection() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    client_sequence::follows_ended_connection(&MapTables::new(ctx), &context.packet).into()
+    client_sequence::follows_ended_connection(&MapTables::new(&NO_PACKET), &context.packet).unwrap_or(false).into()
 }
 
 /// Finds the node to which the current packet is rerouted. Not inlined, since it needs stack.
@@ -265,7 +266,7 @@ impl Subprograms for MapTables<'_> {
 
     #[inline(always)]
     fn follows_ended_connection(&self, _: &Packet) -> u8 {
-        follows_ended_connection(self.ctx) as u8
+        follows_ended_connection() as u8
     }
 
     #[inline(always)]

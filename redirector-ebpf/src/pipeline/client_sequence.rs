@@ -4,14 +4,15 @@
 
 use super::context::PacketContext;
 use super::destination::Destination;
+use super::flow;
 use super::old_flow::MIN_IDLE_S;
 use super::reply::Reply;
 use crate::flow_hash::FlowHash;
 use crate::packet::headers::Tcp;
 use crate::packet::{Frame, Packet, PacketKind, protocol, tcp};
-use crate::tables::Tables;
 use crate::tables::client_sequence::{ClientSequence, SequenceCell};
 use crate::tables::path::alive;
+use crate::tables::{BackendState, Tables};
 
 /// A retransmission begins at most so many bytes before the client's next sequence number.
 const WINDOW: u32 = 1 << 24;
@@ -49,14 +50,21 @@ pub(super) fn record_backend_fin<T: Tables>(tables: &T, flow_bits: u64) {
     }
 }
 
-/// Returns whether the packet is a SYN, and the last connection of its tuple has certainly ended.
+/// Returns whether the packet is a SYN, and the last connection of its tuple has certainly ended, on a backend that is no
+/// longer active.
 #[inline(always)]
-pub fn follows_ended_connection<T: Tables>(tables: &T, packet: &Packet) -> bool {
+pub fn follows_ended_connection<T: Tables>(tables: &T, packet: &Packet) -> Option<bool> {
     if !packet.is_syn() {
-        return false;
+        return Some(false);
     }
-    let known = find_cell(tables, packet).and_then(|(flow, cell)| cell.load(flow));
-    known.is_some_and(|known| known.has_ended && is_recent(known, tables.timestamp().seconds as u32))
+    let (hash, cell) = find_cell(tables, packet)?;
+    let known = cell.load(hash)?;
+    if !known.has_ended || !is_recent(known, tables.timestamp().seconds as u32) {
+        return Some(false);
+    }
+    // An active backend may only lack a path from here. A peer that gets the rerouted SYN would keep that backend.
+    let found = flow::find(tables, &flow::locate(tables, packet, hash).ok()?, packet)?;
+    Some(tables.backend(found.entry.backend())?.state != BackendState::Active as u32)
 }
 
 #[inline(always)]

@@ -10,7 +10,7 @@
 //! | down, unreachable; fenced | moves | reset | moves | moves |
 //! | down, rehashed | moves | moves | moves | moves |
 //!
-//! A SYN also moves at once if the last connection of its tuple has [certainly ended](super::client_sequence).
+//! A SYN need not wait for those 3 s if the last connection of its tuple has [certainly ended](super::client_sequence).
 //!
 //! With source NAT, the agent writes a rehashed backend as unreachable.
 //!

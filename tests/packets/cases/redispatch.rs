@@ -249,6 +249,28 @@ fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
     stays(&tables, "as node 2 has chosen", &packet, "l2/a", &[]);
 }
 
+/// Node 2 has not seen the FIN, so it keeps the backend.
+#[test]
+fn port_that_is_reused_on_a_reroute_keeps_its_backend() {
+    let mut tables = owner_without(&[]);
+    node::set_ranks(&mut tables, [1, 2, 0, 0]);
+    let packet = tcp_of(&tables, HTTPS, "l2/a", 0).sized(0);
+    stays(&tables, "SYN", &packet.clone().syn(), "l2/a", &[Reason::FlowInserted]);
+    let [old, new] = ["l2/a", "l2/b"].map(|name| backend(&tables, name));
+    set_maglev_entries(&mut tables, "l2", MaglevEntry::new(new, old, true));
+
+    take_down(&mut tables, "l2/a");
+    tables.desired.alive.set(2, false);
+    send(&tables, &packet.bytes());
+    send(&tables, &packet.clone().flags(|tcp| tcp.fin = true).bytes());
+    ALL.iter().for_each(|name| take_down(&mut tables, name));
+    tables.desired.alive.set(2, true);
+    assert_eq!(send(&tables, &packet.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
+
+    tables.paths_off.clear();
+    stays(&tables, "as node 2 has chosen", &packet, "l2/a", &[]);
+}
+
 #[test]
 fn connection_is_rerouted_unless_its_backend_is_down() {
     for (state, expected) in [

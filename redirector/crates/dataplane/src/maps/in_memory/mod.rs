@@ -497,7 +497,7 @@ impl Subprograms for MemoryTables {
     }
 
     fn follows_ended_connection(&self, packet: &Packet) -> u8 {
-        client_sequence::follows_ended_connection(self, packet).into()
+        client_sequence::follows_ended_connection(self, packet).unwrap_or(false).into()
     }
 
     fn find_pool(&self, context: &PacketContext) -> u16 {
