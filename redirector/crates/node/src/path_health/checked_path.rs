@@ -81,9 +81,14 @@ impl<P: SharedProbe> CheckedPath<P> {
 
         // A restart of a drained backend is no fault.
         if self.is_in_maintenance {
-            self.checks().for_each(|check| check.update(ProbeStateMachine::forget_outages));
+            self.forget_outages();
         }
         self.is_in_maintenance = desired.catalog.backends.get(&backend).is_some_and(|spec| !spec.admin.is_active());
+    }
+
+    /// Forgets the outages of its checks so far, so that they do not count as flapping.
+    pub(super) fn forget_outages(&self) {
+        self.checks().for_each(|check| check.update(ProbeStateMachine::forget_outages));
     }
 
     /// Returns whether all L4 checks of its host time out.

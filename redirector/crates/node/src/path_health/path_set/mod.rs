@@ -310,6 +310,12 @@ impl<P: SharedProbe, M: PathTables> PathChecks for PathSet<P, M> {
         self.passive.ejected_by_peers.clone_from(ejected);
     }
 
+    fn forget_outages_of_links(&self, checks: &CheckResults) {
+        let is_explained =
+            |path: &&CheckedPath<P>| checks.has_link_fault || checks.behind_faulty_links.contains(&path.backend);
+        self.with_ids(&self.unsteady).filter(is_explained).for_each(CheckedPath::forget_outages);
+    }
+
     fn count_nat_replies<'a>(
         &mut self,
         catalog: &'a Catalog,
