@@ -398,7 +398,7 @@ pub fn insert<T: Tables>(
     true
 }
 
-/// Gives a SYN that [`insert`] had no room for a way that has become empty, or else that of the oldest SYN of its service or
+/// Gives a flow that [`insert`] had no room for a way that has become empty, or else that of the oldest SYN of its service or
 /// of the oldest handshake without a request, however young. `None` if there is none. Without this, a flood would leave new
 /// connections with a backend that has failed.
 #[inline(always)]
@@ -426,7 +426,7 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
         return None;
     }
     // The clock is read again each time, since the stack has no room to keep its value.
-    let entry = FlowEntry::first(location.tag, backend, FlowState::SynSent, false, tables.timestamp());
+    let entry = FlowEntry::first(location.tag, backend, first_state(&context.packet), false, tables.timestamp());
     let service = context.service.as_ref()?.id;
     if !location.bucket.word(way).compare_exchange(old.0, entry.0) {
         return None;

@@ -2,8 +2,8 @@
 //! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
 //!
 //! The entry of such a connection is *redundant*. A connection on another backend is *diverted*, and a stateless service
-//! records only those. So in a full table a diverted connection evicts a redundant one, and never the reverse. The agent
-//! applies the same rule to replicas.
+//! records only those. So in a full table a diverted connection evicts a redundant one, and never the reverse. So does a
+//! flow that has no hash to fall back on, such as one with source NAT. The agent applies the same rules to replicas.
 
 use super::context::PacketContext;
 use super::flow::BucketKind;
@@ -38,36 +38,47 @@ fn follows_hash<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> 
     Some(!maglev::find(tables, service, hash).ok()?.maglev_entry.is_migrating())
 }
 
-/// Returns the backend for a SYN that had no room in the flow table: the one that its later packets will reach.
+/// Returns the backend for a new flow that had no room in the flow table: the one that its later packets will reach.
 #[inline(always)]
 pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &PacketContext, lookup: &MaglevLookup) -> u16 {
     let current = lookup.maglev_entry.backend();
     let previous = lookup.maglev_entry.previous_backend();
-    if current == previous || force_entry(tables, context, current) {
+    if current == previous || !context.packet.is_syn() {
+        let has_fallback =
+            context.service.is_none_or(|service| service.has_hash_fallback(context.packet.tuple.protocol));
+        if !has_fallback && make_room(tables, context) {
+            tables.replace_handshake(context, current);
+        }
         return current;
     }
     let is_usable = |backend: Backend| BackendState::from_number(backend.state).keeps_connections();
-    if tables.backend(previous).is_some_and(is_usable) { previous } else { current }
+    let stays = !force_entry(tables, context, current) && tables.backend(previous).is_some_and(is_usable);
+    if stays { previous } else { current }
 }
 
-/// Records a SYN that had no room as diverted to this backend: in place of a redundant flow, or else of a
-/// handshake. Returns whether it did.
+/// Records a SYN that had no room as diverted to this backend: in place of a redundant flow, or else of a handshake.
+/// Returns whether it did.
 #[inline(always)]
 pub(super) fn force_entry<T: Subprograms>(tables: &T, context: &PacketContext, backend: u16) -> bool {
     if !context.packet.is_syn() {
         return false;
     }
-    // A stateless service would have both buckets free for this connection.
-    if !tables.evict_redundant_flow(context, BucketKind::Main) {
-        tables.evict_redundant_flow(context, BucketKind::Spare);
-    }
+    make_room(tables, context);
     tables.replace_handshake(context, backend)
+}
+
+/// Evicts a redundant flow from either bucket of the packet's flow, since a stateless service would leave both free.
+/// Returns whether it did.
+#[inline(always)]
+fn make_room<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
+    tables.evict_redundant_flow(context, BucketKind::Main) || tables.evict_redundant_flow(context, BucketKind::Spare)
 }
 
 /// Evicts a redundant flow from one bucket of the packet's flow, if both are full. `None` if it has evicted nothing.
 #[inline(always)]
 pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext, bucket: BucketKind) -> Option<()> {
-    if !flow::locate(tables, &context.packet, context.hash).ok()?.overflows() {
+    let opens_no_flow = matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment);
+    if opens_no_flow || !flow::locate(tables, &context.packet, context.hash).ok()?.overflows() {
         return None;
     }
     let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;

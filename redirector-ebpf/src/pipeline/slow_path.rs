@@ -265,7 +265,7 @@ fn serve<T: Subprograms>(
     };
     context.has_new_entry &= is_recorded;
     let backend = match decision {
-        Decision::New(..) if !is_recorded && context.packet.is_syn() => {
+        Decision::New(..) if !is_recorded && context.is_new_flow => {
             hash_fallback::backend_without_entry(tables, context, &lookup)
         }
         Decision::Untracked(backend) | Decision::Reopened(_, _, backend) | Decision::New(_, backend, _) => backend,

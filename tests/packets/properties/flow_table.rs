@@ -154,7 +154,10 @@ fn full_bucket_serves_flow_untracked_and_expired_entry_is_replaced() {
 
 #[test]
 fn services_of_a_similar_size_evict_no_established_flow_of_each_other() {
-    let tables = with_buckets(64);
+    let mut tables = with_buckets(64);
+    // So the connections need their entries, like the UDP flows.
+    let [current, previous] = ["l2/a", "l2/b"].map(|name| node::backend(&tables, name));
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
     let mut random = Random::new(12);
     let mut untracked = 0;
     for datagrams in [false, true].repeat(600) {
@@ -176,6 +179,21 @@ fn services_of_a_similar_size_evict_no_established_flow_of_each_other() {
 /// Opens a connection within the same millisecond. Returns the backends of its SYN and of its ACK.
 fn connect(tables: &MemoryTables, packet: &Packet) -> [u16; 2] {
     [packet.clone().syn(), packet.clone()].map(|packet| node::send(tables, &packet.bytes()).context.backend)
+}
+
+#[test]
+fn flows_that_need_their_entries_get_those_of_connections_that_follow_their_hash() {
+    let tables = with_buckets(64);
+    let mut random = Random::new(13);
+    for packet in (0..2_000).map(|_| flow(&mut random, false)) {
+        connect(&tables, &packet);
+        node::send(&tables, &packet.bytes());
+    }
+    for packet in (0..400).map(|_| flow(&mut random, true)) {
+        node::send(&tables, &packet.bytes());
+        advance_ms(&tables, 2);
+        assert!(node::send(&tables, &packet.bytes()).context.has_flow_entry);
+    }
 }
 
 #[test]

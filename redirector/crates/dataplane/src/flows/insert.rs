@@ -105,9 +105,9 @@ impl<R: CompactRecord> Table<R> {
         (copy.backend_by_hash)(&self.record(bucket * WAYS + way)?, copy.v6)
     }
 
-    /// Evicts a redundant flow from one of the full buckets of a copy, if that is diverted. Returns whether it did.
-    fn make_room_if_diverted(&self, key: &HashKey, new: FlowEntry, copy: &FlowInsert<'_>) -> bool {
-        if (copy.backend_by_hash)(copy.record, copy.v6).is_none_or(|backend| backend == new.backend()) {
+    /// Evicts a redundant flow from one of the full buckets of a copy, if that needs its entry. Returns whether it did.
+    fn make_room(&self, key: &HashKey, new: FlowEntry, copy: &FlowInsert<'_>) -> bool {
+        if (copy.backend_by_hash)(copy.record, copy.v6) == Some(new.backend()) {
             return false;
         }
         let evict = |index: usize| {
@@ -138,7 +138,7 @@ impl<R: CompactRecord> Table<R> {
                     match self.find_free_way(bucket, new, copy) {
                         Ok((way, old)) => (way, old, ambiguous, InsertResult::Inserted),
                         Err(NoFreeWay::Contended) => continue,
-                        Err(NoFreeWay::Full) if self.make_room_if_diverted(key, new, copy) => continue,
+                        Err(NoFreeWay::Full) if self.make_room(key, new, copy) => continue,
                         Err(NoFreeWay::Full) => break,
                     }
                 }
