@@ -31,14 +31,15 @@ fn full_flow_table_breaks_no_connection() -> Result {
     })?;
     site.connect(0, 2_000, Habit::Idle);
     site.use_all_connections();
-    site.change(|layout| layout.pools[0].servers.push(3))?;
-    for _ in 0..10 {
-        assert!(site.connect(0, 100, Habit::Idle).contains(&3));
+    site.change(|layout| layout.pools[0].draining = [2].into())?;
+    for _ in 0..4 {
+        assert_eq!(site.connect(0, 100, Habit::Idle), [1; 100]);
+        site.use_all_connections();
         site.step()?;
     }
-    assert_eq!(site.connections.len(), 3_000);
+    assert_eq!(site.connections.len(), 2_400);
     assert!(site.flows_with_replicas() < 3 * 2_000 && site.tracked_flows() >= 1_000, "the table never was full");
-    // The connections of the new backend need their replicas, although the peers had no room for them.
+    // The connections that have avoided the draining backend need their replicas, although the peers were full.
     site.kill_node(3);
     site.settle()?;
     finish(site)

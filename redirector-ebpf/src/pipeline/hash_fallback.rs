@@ -16,7 +16,7 @@ use crate::packet::{PacketKind, protocol};
 use crate::reason::Reason;
 use crate::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use crate::tables::service::{option, tracking};
-use crate::tables::{Backend, BackendState, Path, Service, Tables, service_cache};
+use crate::tables::{BackendState, Path, Service, Tables, service_cache};
 
 /// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
 /// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
@@ -51,8 +51,12 @@ pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &Packet
         }
         return current;
     }
-    let is_usable = |backend: Backend| BackendState::from_number(backend.state).keeps_connections();
-    let stays = !force_entry(tables, context, current) && tables.backend(previous).is_some_and(is_usable);
+    let state = || tables.backend(previous).map(|backend| BackendState::from_number(backend.state));
+    // An active backend is as good as the new one. Otherwise forged handshakes would evict real flows after each change.
+    if state() == Some(BackendState::Active) {
+        return previous;
+    }
+    let stays = !force_entry(tables, context, current) && state().is_some_and(BackendState::keeps_connections);
     if stays { previous } else { current }
 }
 

@@ -107,7 +107,8 @@ impl<R: CompactRecord> Table<R> {
 
     /// Evicts a redundant flow from one of the full buckets of a copy, if that needs its entry. Returns whether it did.
     fn make_room(&self, key: &HashKey, new: FlowEntry, copy: &FlowInsert<'_>) -> bool {
-        if (copy.backend_by_hash)(copy.record, copy.v6) == Some(new.backend()) {
+        // A handshake may be forged, and a flood of them would evict all real flows.
+        if new.is_handshake_only() || (copy.backend_by_hash)(copy.record, copy.v6) == Some(new.backend()) {
             return false;
         }
         let evict = |index: usize| {
