@@ -93,7 +93,8 @@ impl<R: CompactRecord> Table<R> {
     fn yields_to_diverted_flow(&self, index: usize, way: usize, copy: &FlowInsert<'_>) -> bool {
         let Some(bucket) = self.shared_bucket(index).filter(|bucket| bucket.overflows()) else { return false };
         let entry = FlowEntry(bucket.word(way).load());
-        !entry.expired(copy.idle, copy.now)
+        !entry.is_assured()
+            && !entry.expired(copy.idle, copy.now)
             && self.backend_by_hash(index, way, copy).is_some_and(|backend| backend != entry.backend())
             && (copy.backend_by_hash)(copy.record, copy.v6).is_some()
     }
