@@ -28,7 +28,7 @@ pub(super) fn commands() -> Vec<Command> {
         change(1, 5, Step::Release { successor: Some(NodeId(2)) }),
         change(2, 6, Step::Claim { claim: 8, copy: CopyId(22) }),
         change(1, 7, Step::Expire),
-        change(1, 8, Step::Recover { claim: 9, copy: CopyId(33) }),
+        change(1, 8, Step::Recover { claim: 9, copy: CopyId(33), floor: Some(POSITION) }),
     ]
 }
 

@@ -466,7 +466,8 @@ impl Instance {
 
         let mut copies = self.copies.1.clone();
         copies.insert(me, (copy, files));
-        recoverable(view, &copies).is_ok_and(|nodes| nodes.contains(&me)).then_some(Step::Recover { claim, copy })
+        let is_recoverable = recoverable(view, &copies).is_ok_and(|nodes| nodes.contains(&me));
+        is_recoverable.then_some(Step::Recover { claim, copy, floor: files.position })
     }
 
     /// Returns how long a free lease is left to better instances. `None` if this one cannot serve.

@@ -109,8 +109,8 @@ pub struct Change {
 pub enum Step {
     /// Makes the instance the holder, with a new fencing token.
     Claim { claim: u64, copy: CopyId },
-    /// The same for a copy that is not in sync, but [recoverable](super::recoverable).
-    Recover { claim: u64, copy: CopyId },
+    /// The same for a copy that is not in sync, but [recoverable](super::recoverable). Its position is the new floor.
+    Recover { claim: u64, copy: CopyId, floor: Option<Position> },
     /// Removes an unreachable holder that this instance cannot replace. So the group gets no traffic, and counts as
     /// down.
     Expire,
@@ -177,10 +177,12 @@ impl GroupRecord {
         match &change.step {
             _ if change.revision != self.revision => return Err(Refusal::Outdated),
             &Step::Claim { claim, copy } => self.claim(index, Holder { node, claim }, copy)?,
-            &Step::Recover { claim, copy } => {
+            &Step::Recover { claim, copy, floor } => {
                 // A forced promotion that was interrupted must still begin its lineage.
                 if self.origin != Origin::Forced {
                     self.origin = Origin::Recovered;
+                    // The next recovery waits for no other host, so it must notice if this disk is restored meanwhile.
+                    self.floor = floor;
                 }
                 self.in_sync.clear();
                 self.set_holder(index, Holder { node, claim }, copy);
