@@ -27,7 +27,7 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     for &node in ranks[..rank].iter().filter(|node| view.members.contains(node)) {
         let has_failed = has_failed(view, me, node);
         let is_out = has_failed || view.ineligible.contains(node.0);
-        if !is_out && !view.without_agent.contains(node.0) {
+        if !is_out && !view.without_agent.contains(node.0) && !waits_for_node_without_agent(view, me, node, ranks) {
             return ShouldHold::Other;
         }
         all_are_out &= is_out;
@@ -35,6 +35,15 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     }
     // Clients may have the address of the failed node, and a node without an agent announces nothing.
     if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
+}
+
+/// Returns whether a peer is cut off from a better node that has no agent. It cannot know that this node will take no
+/// VIP, so it takes none either.
+fn waits_for_node_without_agent(view: &ClusterLiveness, me: NodeId, peer: NodeId, ranks: &[NodeId]) -> bool {
+    let mut better = ranks.iter().copied().take_while(|node| *node != peer);
+    better.any(|node| {
+        view.without_agent.contains(node.0) && suspects(view, me, peer, node) && !has_failed(view, me, node)
+    })
 }
 
 /// Returns the node that watches whether the holder of a VIP answers: the first successor that gets its heartbeats.

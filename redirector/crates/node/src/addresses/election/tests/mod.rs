@@ -347,6 +347,21 @@ fn only_nodes_that_can_act_keep_this_one_from_holding() {
 }
 
 /// Node 4 may still answer for the VIP, but clients have the address of node 1.
+/// Node 1 has failed, and node 2 has no agent.
+#[test]
+fn peer_that_waits_for_a_node_without_an_agent_is_passed_over() {
+    for (seen_by_3, expected) in [(&[2, 3, 4, 5][..], ShouldHold::Other), (&[3, 4, 5], ShouldHold::Mine)] {
+        let view = ClusterLiveness {
+            members: NodeId::up_to(5).collect(),
+            alive: nodes(2..=5),
+            peers: [(NodeId(3), nodes(seen_by_3.iter().copied())), (NodeId(5), nodes(2..=5))].into(),
+            without_agent: nodes([2]),
+            ..all_alive()
+        };
+        assert_eq!(should_hold(&view, NodeId(4), &[1, 2, 3, 4, 5].map(NodeId)), expected);
+    }
+}
+
 #[test]
 fn failed_holder_is_replaced_although_a_node_without_an_agent_answers() {
     let mut machine = machine(&[1, 4, 2, 3, 5], Standby);
