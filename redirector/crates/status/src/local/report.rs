@@ -1,10 +1,13 @@
 //! What a node reports to its peers, so that each can tell whether the cluster is redundant.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use redirector_ebpf::tables::NodeSet;
 use redirector_node::flow_sync::FlowSyncStatus;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_policy::state::ClusterState;
-use redirector_types::node::NodeId;
+use redirector_tables::desired::DesiredTables;
+use redirector_types::node::{NodeId, name};
 
 use super::{FloatingFacts, NodeFacts};
 use crate::problem::abbreviate;
@@ -37,19 +40,32 @@ impl NodeFacts<'_> {
         if self.node.record().verdict.is_link_fault() {
             failures.push("has a faulty link".to_owned());
         }
-        if let Some(backends) = abbreviate(&self.unreached_backends()) {
-            // A server that responds is only waiting for its hold-down, or has failed a probe from this node.
-            let mut suspects = self.node.backends().policy.suspects();
-            failures.push(if suspects.all(|(_, failure)| failure.verdict.does_server_respond()) {
-                format!("does not use {backends}, whose checks have failed there")
-            } else {
-                format!("does not reach {backends}")
-            });
-        }
-        if let Some(vips) = abbreviate(&self.temporarily_held_vips()) {
-            failures.push(format!("holds {vips} until the planned holder answers"));
+        failures.extend(self.backend_failure());
+        for (holder, vips) in self.temporarily_held_vips() {
+            failures.extend(abbreviate(&vips).map(|vips| format!("holds {vips} until {} answers", name(holder))));
         }
         failures
+    }
+
+    /// Describes the backends for which this node depends on its peers.
+    fn backend_failure(&self) -> Option<String> {
+        let backends = abbreviate(&self.unreached_backends())?;
+        let suspects: Vec<_> = self.node.backends().policy.suspects().collect();
+        if suspects.iter().any(|(_, failure)| !failure.verdict.does_server_respond()) {
+            return Some(format!("does not reach {backends}"));
+        }
+
+        // A server that responds is only waiting for its hold-down, or has failed a probe from this node. It would keep its
+        // connections without the peers, so nothing is at risk while new ones have another backend.
+        let DesiredTables { catalog, overlay, .. } = self.desired;
+        let names: BTreeSet<_> = suspects.iter().map(|(backend, _)| &backend.name).collect();
+        let pools: BTreeSet<_> = suspects.iter().filter_map(|(backend, _)| backend.pool).collect();
+        let has_other_backends = pools.into_iter().all(|pool| {
+            catalog
+                .backends_of(pool)
+                .any(|(id, other)| !overlay.states.contains_key(&id) && !names.contains(&other.name))
+        });
+        (!has_other_backends).then(|| format!("does not use {backends}, whose checks have failed there"))
     }
 
     /// Describes why floating VIPs may have no second node.
@@ -63,13 +79,14 @@ impl NodeFacts<'_> {
         }
     }
 
-    fn temporarily_held_vips(&self) -> Vec<String> {
-        let mut vips = Vec::new();
+    /// Returns the VIPs that this node holds in place of others, by their planned holders.
+    fn temporarily_held_vips(&self) -> BTreeMap<NodeId, Vec<String>> {
+        let mut vips: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         for (vip, ranks) in self.node.reconciler().followed().iter().flat_map(|state| &state.vips) {
             let planned = ranks.iter().find(|node| self.view.can_take_over(**node));
             let is_held = vip.parse().is_ok_and(|vip| self.held_vips.contains(&vip));
-            if is_held && planned.is_some_and(|holder| *holder != self.config.node.id) {
-                vips.push(vip.clone());
+            if let Some(&holder) = planned.filter(|holder| is_held && **holder != self.config.node.id) {
+                vips.entry(holder).or_default().push(vip.clone());
             }
         }
         vips
