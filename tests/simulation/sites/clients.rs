@@ -172,7 +172,7 @@ impl Site {
             may_count_as_old: self.do_unknown_flows_count_as_old(flow.service),
             assured_at: (!self.is_udp(flow)).then_some(now),
             sent_at: now,
-            guaranteed_since: self.guarantees.begin(now),
+            guaranteed_since: self.begin_guarantee(),
             is_checked: true,
         };
         // One datagram is enough to ask for a stream.
@@ -265,7 +265,7 @@ impl Site {
         let assures =
             now > connection.opened_at + if is_reply { SECOND } else { 0 } && !self.may_restart_unnoticed(flow);
         let assured_at = connection.assured_at.or(assures.then_some(now));
-        let guaranteed_since = connection.guaranteed_since.or(self.guarantees.begin(now));
+        let guaranteed_since = connection.guaranteed_since.or(self.begin_guarantee());
         match outcome {
             Outcome::Reached(_) if reconnects => {
                 *self.sockets.reconnects.entry(flow).or_default() += 1;

@@ -161,9 +161,11 @@ impl World {
             cut_off = cut_off.and(self.nodes().min_by_key(|node| self.has_quorum(*node)));
         }
         broken.extend(cut_off);
+        // The peers serve for such a node, so the cluster is rightly reported as not redundant.
+        let has_dead_side = self.segment.dead_nic.is_some() || self.hosts.iter().any(|host| host.is_cut_from_backends);
         Faults {
             broken: broken.into_iter().map(name).collect(),
-            affected: BTreeSet::new(),
+            affected: has_dead_side.then(|| "cluster".to_owned()).into_iter().collect(),
             is_diffuse: self.faults > 1 || self.network.loss > 0 || cut_off.is_none() && !cuts.is_empty(),
         }
     }

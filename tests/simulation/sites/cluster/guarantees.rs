@@ -37,14 +37,14 @@ pub(crate) struct Guarantees {
     strayed: BTreeMap<Flow, NodeId>,
 }
 
-impl Guarantees {
-    /// Returns the start of the guarantee for a connection that works now.
-    pub(crate) fn begin(&self, now: u64) -> Option<u64> {
-        (!self.are_suspended).then_some(now)
-    }
-}
-
 impl Site {
+    /// Returns the start of the guarantee for a connection whose last packet has worked. The nodes that say `redundant` cannot
+    /// know a connection that only the other side of a partition has seen.
+    pub(crate) fn begin_guarantee(&self) -> Option<u64> {
+        let is_on_other_side = self.layout.kind == Kind::Cluster && self.world.network.cuts_off(self.last_node());
+        (!self.guarantees.are_suspended && !is_on_other_side).then_some(self.world.now)
+    }
+
     /// Asks the nodes whether they are redundant despite their faults.
     pub(super) fn review_guarantees(&mut self) {
         // In a storm, a node may suspect a peer at any moment.
