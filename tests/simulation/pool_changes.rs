@@ -2,7 +2,7 @@
 
 use redirector_config::Protocol;
 use redirector_policy::backend::record::BackendPhase;
-use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Segment};
+use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Segment, Site};
 
 use crate::scenarios::{Result, finish, servers_of, start};
 
@@ -101,6 +101,38 @@ fn restarts_do_not_end_the_drain_of_a_service_that_was_stateless() -> Result {
     site.run_for(40)?;
     assert_eq!(site.phase(0, 1), Some(BackendPhase::Draining));
     finish(site)
+}
+
+fn reboot(site: &mut Site, nodes: &[u8]) -> Result {
+    nodes.iter().for_each(|node| site.kill_node(*node));
+    site.run_for(2)?;
+    site.repair_nodes()
+}
+
+#[test]
+fn drain_waits_only_if_connections_may_have_lost_all_entries() -> Result {
+    for (nodes, stopped_agents, rebooted, expected) in [
+        (3, &[][..], &[1][..], BackendPhase::Drained),
+        (3, &[1], &[1], BackendPhase::Draining),
+        (3, &[], &[1, 2, 3], BackendPhase::Draining),
+        (1, &[], &[1], BackendPhase::Draining),
+    ] {
+        let mut site = start(Kind::Tier, nodes, 2, |layout| layout.services[0].is_stateful = true)?;
+        stopped_agents.iter().for_each(|node| site.kill_agent(*node));
+        site.run_for(2)?;
+        reboot(&mut site, rebooted)?;
+        // No node that has seen the fault is left afterwards.
+        (1..=nodes).try_for_each(|node| reboot(&mut site, &[node]))?;
+
+        site.change(|layout| layout.pools[0].draining = [1].into())?;
+        site.run_for(20)?;
+        assert_eq!(
+            site.phase(0, 1),
+            Some(expected),
+            "{nodes} nodes, {stopped_agents:?} stopped, {rebooted:?} rebooted"
+        );
+    }
+    Ok(())
 }
 
 #[test]

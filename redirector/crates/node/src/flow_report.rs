@@ -14,6 +14,10 @@ use serde::{Deserialize, Serialize};
 /// How long a peer's report is valid. Empty reports are not sent.
 const VALID_FOR: Duration = Duration::from_secs(5);
 
+/// A report is assumed to be this old when it arrives. Otherwise a time that nodes repeat to each other would advance
+/// with each delay and each rounding, and never expire.
+const DELAY_MAX: Duration = Duration::from_secs(5);
+
 /// The report of one node. It has names, since each node has its own ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowReport {
@@ -22,6 +26,10 @@ pub struct FlowReport {
     /// For how many seconds it expects untracked connections on them, by pool and backend.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub untracked_for_s: BTreeMap<String, BTreeMap<String, u32>>,
+    /// How many seconds ago any node may last have lost entries of open connections. Each node repeats what it hears, so
+    /// this survives their reboots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_flows_ago_s: Option<u32>,
     /// What its passive check has ejected.
     pub ejections: Vec<Ejection>,
     /// Total of the replies that it has translated in mode `nat`, by pool and backend. Backends without any are left out.
@@ -74,6 +82,14 @@ impl PeerFlowReports {
     pub(crate) fn untracked_for(&self, peer: NodeId, backend: &BackendName, now: Time) -> Option<Duration> {
         let seconds = *self.recent(peer, now)?.untracked_for_s.get(&backend.pool)?.get(&backend.backend)?;
         Some(Duration::from_secs(seconds.into()))
+    }
+
+    /// Returns the last time at which flows were lost, as far as the peers know.
+    pub(crate) fn lost_flows_at(&self) -> Option<Time> {
+        let times = self.0.values().filter_map(|(arrived_at, report)| {
+            Some(*arrived_at - DELAY_MAX - Duration::from_secs(report.lost_flows_ago_s?.into()))
+        });
+        times.max()
     }
 
     /// Returns the ejections that any peer has lately reported.

@@ -101,6 +101,8 @@ pub struct Peer {
     pub admitted: bool,
     /// Whether its agent was active at its last reply. The state does not show that while the peer syncs.
     pub has_agent: bool,
+    /// Whether it may have failed with flows that it has not replicated: its agent or this one was not running.
+    pub(crate) has_failed_unreplicated: bool,
     /// Number of suspicions.
     pub suspicions: u64,
     /// Number of suspicions after which the same incarnation came back: the peer had not failed.
@@ -120,6 +122,7 @@ impl Peer {
             since: now,
             admitted: false,
             has_agent: true,
+            has_failed_unreplicated: false,
             suspicions: 0,
             false_suspicions: 0,
             was_suspected: false,
@@ -177,6 +180,7 @@ impl Peer {
     pub fn adopt(&mut self, incarnation: u32, was_suspected: bool) {
         self.admitted = !was_suspected;
         self.was_suspected = was_suspected;
+        self.has_failed_unreplicated = was_suspected;
         self.incarnation = incarnation;
         self.state = if was_suspected { PeerState::Suspect } else { PeerState::Alive };
     }
@@ -184,6 +188,7 @@ impl Peer {
     fn suspected(&mut self, now: Time) {
         self.admitted = false;
         self.was_suspected = true;
+        self.has_failed_unreplicated |= !self.has_agent;
         self.responds_since = None;
         self.suspicions += 1;
         self.damping.record_failure(now, HOLD_DOWN, HOLD_DOWN_MAX);

@@ -137,6 +137,7 @@ impl Node {
         let untracked_at = &context.liveness.local_status().untracked_at;
         let drains = &mut self.backends.drains;
         drains.inherit(Some(Time::from_nanos(untracked_at.load())).filter(|at| *at != Time::ZERO));
+        drains.note_lost_flows(self.controller.lost_flows_at().max(reports.lost_flows_at()));
         self.outputs.extend(drains.step(&input, now).into_iter().map(Output::Event));
         untracked_at.store(drains.untracked_at(now).unwrap_or(Time::ZERO).as_nanos());
 
@@ -146,7 +147,9 @@ impl Node {
     }
 
     fn send_flow_report(&mut self, catalog: &Catalog, nat_replies: &[(&BackendName, u64)], now: Time) {
-        let mut report = FlowReport::default();
+        let since_loss = self.backends.drains.time_since_lost_flows(catalog, now);
+        let mut report =
+            FlowReport { lost_flows_ago_s: since_loss.map(|time| time.as_secs() as u32), ..FlowReport::default() };
         for &(name, count) in nat_replies {
             // An empty pool tells the peers that this node has counted, and is not the gateway.
             let pool = report.nat_replies.entry(name.pool.clone()).or_default();

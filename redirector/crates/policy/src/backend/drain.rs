@@ -85,12 +85,10 @@ pub struct BackendDrains {
     scan: DrainScan,
     /// When `scan` ended.
     scanned_at: Time,
-    /// When this node's flow tables have last lost open flows.
+    /// When open connections may last have lost their only entry, on any node.
     lost_flows_at: Option<Time>,
     /// When each pool last had a stateless TCP service. Its idle connections stay untracked if it becomes stateful.
     stateless_at: BTreeMap<PoolId, Time>,
-    /// The [`Self::untracked_at`] of the previous agent. It applies to all pools.
-    inherited_untracked_at: Option<Time>,
     /// The mode of each pool at the last step.
     modes: BTreeMap<PoolId, Mode>,
     /// The live peers of the last step.
@@ -340,8 +338,7 @@ impl BackendDrains {
         let rules = input.overlay.pool_rules(input.catalog, pool).filter(|rules| rules.mode != Mode::Snat)?;
         let began = drain.switched_at?;
         // A full table leaves connections of stateful services untracked too.
-        let untracked_at =
-            self.lost_flows_at.max(self.stateless_at.get(&pool).copied()).max(self.inherited_untracked_at);
+        let untracked_at = self.lost_flows_at.max(self.stateless_at.get(&pool).copied());
         let has_lost_flows = untracked_at.is_some_and(|at| began < at + rules.migration_time());
         let may_have_any =
             self.scan.in_maglev_tables.contains(&id) && (rules.has_untracked_connections || has_lost_flows);
@@ -352,14 +349,25 @@ impl BackendDrains {
     /// Returns when a stateful service may last have had connections without an entry. `now` is the time of the last step.
     pub fn untracked_at(&self, now: Time) -> Option<Time> {
         let became_stateful_at = self.stateless_at.values().copied().filter(|at| *at < now).max();
-        became_stateful_at.max(self.lost_flows_at).max(self.inherited_untracked_at)
+        became_stateful_at.max(self.lost_flows_at)
     }
 
     /// Continues with the [`Self::untracked_at`] of the previous agent. It has no effect after the first step.
     pub fn inherit(&mut self, untracked_at: Option<Time>) {
         if self.modes.is_empty() {
-            self.inherited_untracked_at = untracked_at;
+            self.note_lost_flows(untracked_at);
         }
+    }
+
+    /// Records a time at which open connections may have lost their only entry. It applies to all pools.
+    pub fn note_lost_flows(&mut self, at: Option<Time>) {
+        self.lost_flows_at = self.lost_flows_at.max(at);
+    }
+
+    /// Returns how long ago flows were lost, for the peers. `None` if that cannot delay a drain any more.
+    pub fn time_since_lost_flows(&self, catalog: &Catalog, now: Time) -> Option<Duration> {
+        let time = now - self.lost_flows_at?;
+        catalog.pools.values().any(|pool| time < pool.rules.migration_time()).then_some(time)
     }
 
     /// Records a scan of the flow tables. `is_incomplete`: they have lost open flows since the last one.

@@ -4,6 +4,7 @@
 mod eligibility;
 mod events;
 mod headless;
+mod lost_flows;
 mod port_sync;
 mod readiness;
 mod replica_lease;
@@ -27,6 +28,7 @@ use siphasher::sip128::SipHasher24 as SipHasher128;
 
 pub use self::events::ContactLoss;
 use self::headless::HeadlessPeers;
+use self::lost_flows::LostFlows;
 use self::port_sync::{PortSync, quarantine_boot_range};
 use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState};
 use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
@@ -72,6 +74,7 @@ pub struct LivenessController {
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
     headless: HeadlessPeers,
+    lost_flows: LostFlows,
     events: Vec<Event>,
 }
 
@@ -151,6 +154,7 @@ impl LivenessController {
             0 => {
                 let next = (host.next_incarnation)()?;
                 quarantine_boot_range(maps.local_status(), &desired.node, next, host.time);
+                self.lost_flows.has_rebooted = !next.is_first;
                 next.number
             }
             incarnation => incarnation,
@@ -312,6 +316,7 @@ impl LivenessController {
         committed: CommittedView<'_>,
         time: Time,
     ) {
+        self.update_lost_flows(committed, time);
         self.update_peers(maps, delivered, committed, time);
         self.update_record(maps, delivered, committed, time);
         self.update_lacks_flows(maps, delivered, time);
