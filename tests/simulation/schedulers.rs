@@ -192,6 +192,9 @@ fn connections_keep_their_backends_when_the_scheduler_changes() -> Result {
             site.change(|layout| layout.services[0].scheduler = scheduler)?;
             site.run_for(75)?;
         }
+        // With new maps, a node must still find the flows in the slot of their VIP.
+        site.reboot_node(1)?;
+        assert_eq!(site.nodes_with_shared_slots(), 3);
         assert_eq!(site.overridden_services(), 1);
         site.connections.clear();
         site.wait(3 * HOUR)?;

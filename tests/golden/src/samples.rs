@@ -71,7 +71,10 @@ pub fn commands() -> Vec<Command> {
         Command::SetPanicMode(named("web", 33)),
         Command::SetPreviousPools {
             version: ConfigVersion(3),
-            previous_pools: named("www", Some(PreviousPoolUpdate { pool: "web".to_owned(), has_override: true })),
+            previous_pools: named(
+                "www",
+                Some(PreviousPoolUpdate { pool: "web".to_owned(), has_override: true, was_scheduled: true }),
+            ),
         },
         join(NodeId(2)),
         join(NodeId(4)),

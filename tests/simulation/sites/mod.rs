@@ -379,6 +379,12 @@ impl Site {
         plane.map_or(0, |plane| plane.tables.memory.desired.overlay.pool_overrides.len())
     }
 
+    /// Returns the number of running nodes on which some service's flows share a slot.
+    pub fn nodes_with_shared_slots(&self) -> usize {
+        let planes = self.running_hosts().filter_map(|host| host.plane.as_ref());
+        planes.filter(|plane| !plane.tables.memory.desired.services_with_shared_slots().is_empty()).count()
+    }
+
     /// Returns whether the replies of backends are simulated.
     fn has_replies(&self) -> bool {
         self.layout.kind == Kind::Snat

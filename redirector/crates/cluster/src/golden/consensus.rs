@@ -194,6 +194,7 @@ fn report_keeps_its_format() {
         versions: SupportedVersions::new(1, 2),
         turn: None,
         overridden: named("www", true),
+        formerly_scheduled: ["www".to_owned()].into(),
     };
     let mut golden = Golden::default();
     golden.message(Kind::Report, &report);

@@ -48,6 +48,8 @@ struct OverrideProgress {
     has_cause: bool,
     /// Whether the cluster has committed the override. If so, only the cluster may end it.
     is_committed: bool,
+    /// Whether the service has lost a scheduler, and keeps its shared slot until the override ends.
+    was_scheduled: bool,
     /// Since when there has been neither a cause nor a displaced flow.
     quiet_since: Option<Time>,
     can_end: bool,
@@ -105,6 +107,12 @@ impl OverrideTracker {
                 progress.resume(before);
             }
 
+            // A node that has booted since the change would otherwise look for the flows at other owners than its peers.
+            if state.previous_pools.get(&service.name).is_some_and(|committed| committed.was_scheduled) {
+                overlay.scheduled.insert(id);
+            }
+            progress.was_scheduled = !service.is_scheduled && overlay.scheduled.contains(&id);
+
             let backup = catalog.pools[&service.pool].backup.filter(|backup| *backup != progress.previous);
             let next = PoolOverride {
                 previous_pool: progress.previous.0,
@@ -150,6 +158,12 @@ impl OverrideTracker {
         let all = self.progress.iter();
         all.filter_map(|(id, progress)| Some((catalog.services.get(id)?.name.clone(), progress.can_end))).collect()
     }
+
+    /// Returns the names of the services that have lost a scheduler during their override.
+    pub(super) fn formerly_scheduled(&self, catalog: &Catalog) -> BTreeSet<String> {
+        let those = self.progress.iter().filter(|(_, progress)| progress.was_scheduled);
+        those.filter_map(|(id, _)| Some(catalog.services.get(id)?.name.clone())).collect()
+    }
 }
 
 impl OverrideProgress {
@@ -174,6 +188,7 @@ impl OverrideProgress {
             own: service.pool,
             has_cause: choice.is_on_backup || !choice.substitutes.is_empty() || service.canary.is_some(),
             is_committed: committed.map_or(installed.is_some(), |committed| committed.has_override),
+            was_scheduled: false,
             quiet_since: None,
             can_end: false,
         }

@@ -32,9 +32,11 @@ impl Planner {
         let mut previous_pools: BTreeMap<_, _> = removed.map(|service| (service.clone(), None)).collect();
         for (service, pool) in pools {
             let update = match state.previous_pools.get(service) {
-                None => Some(PreviousPoolUpdate { pool: pool.clone(), has_override: false }),
-                Some(previous) if !state.pools.contains_key(&previous.pool) => {
-                    Some(PreviousPoolUpdate { pool: pool.clone(), has_override: previous.has_override })
+                None => Some(PreviousPoolUpdate { pool: pool.clone(), has_override: false, was_scheduled: false }),
+                Some(&PreviousPool { pool: ref removed, has_override, was_scheduled, .. })
+                    if !state.pools.contains_key(removed) =>
+                {
+                    Some(PreviousPoolUpdate { pool: pool.clone(), has_override, was_scheduled })
                 }
                 Some(previous) => self.plan_previous_pool(state, service, previous, pool, now),
             };
@@ -67,18 +69,30 @@ impl Planner {
         pool: &str,
         now: Time,
     ) -> Option<PreviousPoolUpdate> {
-        if !previous.has_override {
-            let is_reported =
-                state.members.keys().any(|id| self.can_end_override(*id, service, previous, now).is_some());
-            return is_reported.then(|| PreviousPoolUpdate { pool: previous.pool.clone(), has_override: true });
+        let reports = state.members.keys().filter_map(|id| self.report_since(*id, previous, now));
+        let was_scheduled =
+            previous.was_scheduled || reports.clone().any(|report| report.formerly_scheduled.contains(service));
+        if !previous.has_override || was_scheduled != previous.was_scheduled {
+            let is_reported = reports.clone().any(|report| report.overridden.contains_key(service));
+            return is_reported.then(|| PreviousPoolUpdate {
+                pool: previous.pool.clone(),
+                has_override: true,
+                was_scheduled,
+            });
         }
-        let can_end = state.present_nodes().all(|id| self.can_end_override(id, service, previous, now) == Some(true));
-        can_end.then(|| PreviousPoolUpdate { pool: pool.to_owned(), has_override: previous.pool != pool })
+        let can_end = state.present_nodes().all(|id| {
+            self.report_since(id, previous, now).is_some_and(|report| report.overridden.get(service) == Some(&true))
+        });
+        let has_override = previous.pool != pool;
+        can_end.then(|| PreviousPoolUpdate {
+            pool: pool.to_owned(),
+            has_override,
+            was_scheduled: was_scheduled && has_override,
+        })
     }
 
-    /// Returns `None` if the node has no override for the service, or has not installed the last step.
-    fn can_end_override(&self, id: NodeId, service: &str, previous: &PreviousPool, now: Time) -> Option<bool> {
-        let report = self.report(id, now).filter(|report| report.installed >= previous.since)?;
-        report.overridden.get(service).copied()
+    /// Returns a node's report, if the node has installed the last step.
+    fn report_since(&self, id: NodeId, previous: &PreviousPool, now: Time) -> Option<&NodeReport> {
+        self.report(id, now).filter(|report| report.installed >= previous.since)
     }
 }

@@ -64,6 +64,9 @@ pub struct NodeReport {
     pub turn: Option<TurnReport>,
     /// The services with a pool override, and whether it could end each.
     pub overridden: BTreeMap<String, bool>,
+    /// Those of them that have lost a scheduler.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub formerly_scheduled: BTreeSet<String>,
 }
 
 /// Reports by the names of pool and backend. A missing backend has the default report.
@@ -174,6 +177,7 @@ impl Default for NodeReport {
             next_key: None,
             turn: None,
             overridden: BTreeMap::new(),
+            formerly_scheduled: BTreeSet::new(),
         }
     }
 }

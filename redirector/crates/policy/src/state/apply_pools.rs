@@ -212,8 +212,8 @@ pub(super) fn set_previous(
     let all = Arc::make_mut(&mut state.previous_pools);
     for (service, update) in updates.clone() {
         match update {
-            Some(PreviousPoolUpdate { pool, has_override }) => {
-                all.insert(service, PreviousPool { pool, has_override, since })
+            Some(PreviousPoolUpdate { pool, has_override, was_scheduled }) => {
+                all.insert(service, PreviousPool { pool, has_override, was_scheduled, since })
             }
             None => all.remove(&service),
         };

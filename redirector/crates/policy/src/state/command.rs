@@ -153,6 +153,8 @@ pub struct ConfigChange {
 pub struct PreviousPoolUpdate {
     pub pool: String,
     pub has_override: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_scheduled: bool,
 }
 
 /// A step of one pool in [`Command::PoolSteps`].

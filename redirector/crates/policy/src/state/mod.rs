@@ -160,6 +160,9 @@ pub struct PreviousPool {
     pub pool: String,
     /// Whether all nodes track its flows.
     pub has_override: bool,
+    /// Whether it has lost a scheduler during the override, so that its flows still share the slot of their VIP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_scheduled: bool,
     /// Log index of the last change.
     pub since: LogIndex,
 }

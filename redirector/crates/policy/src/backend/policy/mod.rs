@@ -113,6 +113,7 @@ impl BackendPolicy {
             backends: self.reports.clone(),
             abstains: self.findings.abstains,
             overridden: self.overrides.report(&self.catalog),
+            formerly_scheduled: self.overrides.formerly_scheduled(&self.catalog),
             ..report
         }
     }

@@ -228,7 +228,7 @@ fn returning_node_gets_slots_only_with_their_flows() {
 #[test]
 fn returning_node_serves_only_with_the_pool_overrides_of_its_peers() {
     let mut world = World::of(2);
-    let previous = PreviousPool { pool: "web".into(), has_override: false, since: LogIndex(1) };
+    let previous = PreviousPool { pool: "web".into(), has_override: false, was_scheduled: false, since: LogIndex(1) };
     world.state.previous_pools = BTreeMap::from([("web".to_owned(), previous)]).into();
     world.settle();
     let override_pools = |world: &mut World, id| world.report(id).overridden.insert("web".into(), false);
