@@ -2,8 +2,9 @@
 //! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
 //!
 //! The entry of such a connection is *redundant*. A connection on another backend is *diverted*, and a stateless service
-//! records only those. So in a full table a diverted connection evicts a redundant one, and never the reverse. So does a
-//! flow that has no hash to fall back on, such as one with source NAT. The agent applies the same rules to replicas.
+//! records only those. So in a full table a diverted connection evicts a redundant one. So does a flow that has no hash to
+//! fall back on, such as one with source NAT. A redundant connection evicts a diverted one only if that looks forged: it has
+//! sent nothing since its handshake. The agent applies the same rules to replicas.
 
 use super::context::PacketContext;
 use super::flow::BucketKind;

@@ -13,13 +13,14 @@ use super::connection_count::{self, entry_word};
 use super::context::PacketContext;
 use super::destination::{Destination, reject};
 use super::old_flow::MIN_IDLE_S;
+use super::owner::{Cause, Owners, choose_node};
 use super::subprograms::Subprograms;
 use super::{backend_search, flow, fragment, owner, path, snat, verdict};
 use crate::packet::{Frame, Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult, Verdict};
-use crate::tables::Tables;
 use crate::tables::flow::{FlowEntry, FlowState};
 use crate::tables::service::option;
+use crate::tables::{ForwardedBy, Tables};
 use crate::verifier::barrier_ref;
 
 /// How long the end of a handshake may wait for room, in nanoseconds. Linux repeats its SYN-ACK for the last time after
@@ -44,9 +45,15 @@ pub(super) fn keeps_open(packet: &Packet, entry: FlowEntry) -> bool {
 /// Schedules and counts the packet's flow. Then sends the packet, and counts the verdict.
 #[inline(always)]
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
-    if schedule(tables, context) == Err(Reason::BackendsFull) {
-        tables.count(Reason::BackendsFull);
-        context.backend = 0;
+    match schedule(tables, context) {
+        Err(Reason::BackendsFull) => {
+            tables.count(Reason::BackendsFull);
+            context.backend = 0;
+        }
+        Err(Reason::FlowBucketFull) if forward_unrecorded_syn(tables, barrier_ref(context)).is_some() => {
+            return tables.transmit(frame, context);
+        }
+        _ => {}
     }
     let context = barrier_ref(context);
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
@@ -63,6 +70,23 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
     }
     let context = barrier_ref(context);
     if snat::is_needed(tables, context) { tables.snat(frame, context) } else { tables.transmit(frame, context) }
+}
+
+/// Sends a SYN that got no entry to the node that will get the later segments of its unknown flow. That node may have an
+/// outdated copy of the port's last connection, and would send them to another backend. `None`: this node serves it.
+#[inline(always)]
+fn forward_unrecorded_syn<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
+    let is_whole_syn = context.packet.is_syn() && matches!(context.packet.kind, PacketKind::Unfragmented);
+    if !is_whole_syn || snat::is_needed(tables, context) {
+        return None;
+    }
+    let me = tables.node()?.id;
+    let owners = Owners::of(tables.slot(context.slot)?, tables.alive()?, me);
+    let target = |cause| choose_node(cause, &owners, context.forwarded_by(tables)).target();
+    context.owner = target(Cause::UnknownFlow).or_else(|| target(Cause::AfterHeadless))?;
+    context.backend = 0;
+    context.destination = Destination::Node(ForwardedBy::forwarded_final(me), Reason::ForwardedFinal).word();
+    Some(())
 }
 
 /// Returns the rejection for a packet whose flow has no room, or why the packet is dropped.
@@ -84,7 +108,8 @@ fn queue_or_reject<T: Tables>(tables: &T, context: &PacketContext) -> StageResul
 /// Writes the packet's backend and path to its context.
 ///
 /// # Errors
-/// [`Reason::BackendsFull`] if the flow has no room. With any other error, the packet keeps its backend.
+/// [`Reason::BackendsFull`] if no backend has room for the flow, and [`Reason::FlowBucketFull`] if the flow table has none
+/// for a new one. With any error but the first, the packet keeps its backend.
 #[inline(always)]
 fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
     context.schedule.service = context.service.ok_or(Reason::TablesMissing)?;
@@ -99,7 +124,11 @@ fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageRes
     let Some(index) = flow::find_exactly(tables, &location, &context.packet) else {
         // Without an entry, its later packets will follow the hash.
         note_unrecorded_flow(tables, barrier_ref(context));
-        return if context.is_new_flow { check_limit(tables, context.backend) } else { Ok(()) };
+        if !context.is_new_flow {
+            return Ok(());
+        }
+        check_limit(tables, context.backend)?;
+        return Err(Reason::FlowBucketFull);
     };
     context.schedule.flow_index = index;
     if opens_flow(tables, barrier_ref(context)) {

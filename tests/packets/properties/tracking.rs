@@ -6,6 +6,7 @@ use fixtures::cluster::{Cluster, ForwardMode, configuration};
 use fixtures::node;
 use fixtures::packet::{Packet, tcp};
 use fixtures::random::Random;
+use redirector_config::Scheduler;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
@@ -152,5 +153,25 @@ fn full_table_resets_no_new_connection_after_a_slot_has_moved() {
 
         let outcomes = send(&cluster, NEW_CLIENTS, &[SYN, ACK, DATA]);
         assert!(outcomes.iter().all(|(_, reason, _)| *reason == Reason::Served), "{outcomes:?}");
+    }
+}
+
+/// The next owner has closed entries of the same ports, on other backends than their hash selects.
+#[test]
+fn scheduled_connection_without_room_has_one_backend_despite_outdated_copies() {
+    let mut cluster = Cluster::new(3, ForwardMode::Mac);
+    for (me, tables) in (1..).zip(&mut cluster.nodes) {
+        let mut config = configuration(me, 3, ForwardMode::Mac);
+        config.services[0].scheduler = Scheduler::RoundRobin;
+        config.map_sizes.flows4 = if me == 1 { 256 } else { 16_384 };
+        *tables = node::tables(&config);
+        node::set_ranks(tables, [2, 1, 0, 0]);
+    }
+    send(&cluster, OLD_CLIENTS, &[SYN, ACK, ACK, FIN]);
+    cluster.nodes.iter_mut().for_each(|tables| node::set_ranks(tables, [1, 2, 0, 0]));
+    send(&cluster, ATTACKERS, &[SYN, ACK, ACK]);
+
+    for segments in send(&cluster, OLD_CLIENTS, &[SYN, ACK, ACK]).chunks(3) {
+        assert!(segments.iter().all(|segment| *segment == segments[0] && segment.1 == Reason::Served), "{segments:?}");
     }
 }
