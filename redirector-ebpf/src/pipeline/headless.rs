@@ -7,8 +7,8 @@
 //! | the packet | goes to |
 //! |---|---|
 //! | belongs to a TCP connection in the flow table | its backend: no peer may have a copy |
-//! | comes from a client | another owner of its slot |
-//! | comes from another node | another owner, as final |
+//! | comes from a client | the next owner of its slot |
+//! | comes from another node | the same owner, as final |
 //! | is final | back to its sender |
 //!
 //! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_headless).

@@ -7,9 +7,9 @@
 //! | `FirstFragment` | the owner, as final | the same, unless the owner sent it | |
 //! | `UnknownFlow` | the previous owner, as final | the owner, or else the previous owner, as final | |
 //! | `NoBinding` | another owner, as final | the same | |
-//! | `AfterHeadless` | another owner, as final | the same, or else its sender | |
+//! | `AfterHeadless` | the next owner, as final | the same, or else its sender | |
 //! | `NoPath` | another owner, as final | the same, or else its sender | its sender, if it made a new entry |
-//! | `Headless` | another owner | another owner, or else its sender, as final | its sender |
+//! | `Headless` | the next owner | the next owner, or else its sender, as final | its sender |
 //!
 //! In an empty cell, or if no such node is alive, this node serves the packet.
 //!
@@ -111,6 +111,16 @@ impl<'a> Owners<'a> {
         sender
     }
 
+    /// Returns the first other live node in the slot's list, or else `sender`. It may be the sender: if the choice depended
+    /// on it, a connection that the router moves before it has replicas would reach a node that does not know it.
+    #[inline(always)]
+    fn next_owner(&self, sender: u8) -> u8 {
+        match self.other_owner(0) {
+            0 => self.if_alive(sender),
+            node => node,
+        }
+    }
+
     /// Returns the node if it is alive; otherwise 0.
     #[inline(always)]
     fn if_alive(&self, node: u8) -> u8 {
@@ -149,7 +159,7 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
 
         Cause::Headless if is_final => forward_final(owners.if_alive(sender)),
         Cause::Headless if is_from_client => forward(owners.other_owner(0)),
-        Cause::Headless => forward_final(owners.if_alive(owners.other_owner(sender))),
+        Cause::Headless => forward_final(owners.next_owner(sender)),
 
         // The owner has asked the previous owner about a flow that was new to both, and may reach its backend.
         Cause::NoPath { has_new_entry: true, is_paused } if is_final && (is_paused || slot.previous == me) => {
@@ -161,7 +171,7 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
         Cause::FirstFragment if !owners.is_own() && owner != sender => ForwardFinal(owner),
         Cause::UnknownFlow if !is_from_client && owners.is_candidate(owner, sender) => ForwardFinal(owner),
         Cause::UnknownFlow if owners.is_candidate(slot.previous, sender) => ForwardFinal(slot.previous),
-        Cause::AfterHeadless if owner == me => forward_final(owners.if_alive(owners.other_owner(sender))),
+        Cause::AfterHeadless if owner == me => forward_final(owners.next_owner(sender)),
         Cause::NoBinding => forward_final(owners.other_owner(0)),
         Cause::FirstFragment | Cause::UnknownFlow | Cause::AfterHeadless => Serve,
     }
@@ -198,14 +208,14 @@ mod tests {
             (Cause::UnknownFlow, 1, [ForwardFinal(4), ForwardFinal(4), Serve]),
             (Cause::UnknownFlow, 3, [ForwardFinal(4), ForwardFinal(1), Serve]),
             (Cause::NoBinding, 1, [ForwardFinal(2), ForwardFinal(2), Serve]),
-            (Cause::AfterHeadless, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
+            (Cause::AfterHeadless, 1, [ForwardFinal(2), ForwardFinal(2), Serve]),
             (Cause::AfterHeadless, 3, [Serve, Serve, Serve]),
             (NO_PATH, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
             (NO_PATH, 4, [ForwardFinal(1), ForwardFinal(1), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 4, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
             (PAUSED_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
-            (Cause::Headless, 1, [Forward(2), ForwardFinal(3), ForwardFinal(2)]),
+            (Cause::Headless, 1, [Forward(2), ForwardFinal(2), ForwardFinal(2)]),
         ] {
             assert_eq!(decisions(cause, me, &[1, 2, 3, 4]), expected, "{cause:?} on node {me}");
         }
