@@ -252,6 +252,9 @@ impl AddressHolder {
         // peer.
         self.announcements.skips_repetitions = view.own_link == OwnLink::NoReplies;
         self.floating.handle_view(&view, now);
+        if self.election.replaces_watcher(&view) {
+            self.watch.replace_watcher(now);
+        }
         let actions = self.election.handle_view(view, now);
         self.queue(actions, now);
     }

@@ -11,6 +11,8 @@ use redirector_types::time::Time;
 
 /// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(200);
+/// The same for the first rounds of a node that replaces another watcher.
+const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 /// Unanswered probes in a row after which a VIP is unreachable. Default heartbeats notice a death much sooner.
 const MISSES: u8 = 4;
 /// Time from the round before the first unanswered probe until a VIP is unreachable.
@@ -38,18 +40,27 @@ pub(crate) struct HolderWatch {
     unanswered: BTreeMap<IpAddr, u8>,
     /// Position of the next VIP to ask for.
     cursor: usize,
+    /// Number of rounds that are left with the short interval.
+    short_rounds: u8,
     due: Time,
 }
 
 impl HolderWatch {
     /// Creates a watch without open probes.
     pub(crate) fn new(now: Time) -> Self {
-        Self { unanswered: BTreeMap::new(), cursor: 0, due: now }
+        Self { unanswered: BTreeMap::new(), cursor: 0, short_rounds: 0, due: now }
     }
 
     /// Returns when the next round is due.
     pub(crate) fn due(&self) -> Time {
         self.due
+    }
+
+    /// Replaces another watcher. The holder may have been silent for long, or that watcher may have held its VIPs, so
+    /// clients must not wait for the usual rounds again.
+    pub(crate) fn replace_watcher(&mut self, now: Time) {
+        self.short_rounds = MISSES;
+        self.due = now;
     }
 
     /// Forgets the open probes of a VIP: a node has answered, or they could not be sent.
@@ -59,9 +70,12 @@ impl HolderWatch {
 
     /// Runs a round for the VIPs that this node watches now.
     pub(crate) fn run_round(&mut self, watched: &BTreeSet<IpAddr>, now: Time) -> Round {
-        self.due = now + INTERVAL;
+        let is_short = self.short_rounds > 0;
+        self.short_rounds = self.short_rounds.saturating_sub(1);
+        self.due = now + if is_short { SHORT_INTERVAL } else { INTERVAL };
         self.unanswered.retain(|vip, _| watched.contains(vip));
-        let added = if self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };
+        // Batches in short rounds would exceed the rate that a switch accepts.
+        let added = if !is_short && self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };
         for vip in watched.iter().cycle().skip(self.cursor).take(added) {
             self.unanswered.entry(*vip).or_default();
         }
@@ -110,6 +124,16 @@ mod tests {
     #[test]
     fn all_vips_of_an_unreachable_holder_are_found() {
         assert_eq!(watch(|_, last| last % 2 == 1).1, (0..100).step_by(2).collect());
+    }
+
+    #[test]
+    fn new_watcher_finds_a_silent_holder_within_one_usual_round() {
+        let start = Time::from_secs(1000);
+        let mut watch = HolderWatch::new(start);
+        watch.replace_watcher(start);
+        while watch.run_round(&[IpAddr::from([192, 0, 2, 1])].into(), watch.due()).unreachable.is_empty() {
+            assert!(watch.due() < start + INTERVAL);
+        }
     }
 
     #[test]

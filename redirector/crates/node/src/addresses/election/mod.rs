@@ -46,7 +46,7 @@ use redirector_types::time::Time;
 
 pub use self::rules::ShouldHold;
 pub use self::rules::should_hold;
-use self::rules::{has_new_failure, has_quorum, is_first_only_without_agent, may_be_unannounced, watcher};
+use self::rules::{has_new_failure, has_quorum, holder, is_first_only_without_agent, may_be_unannounced, watcher};
 use super::liveness::{ClusterLiveness, Eligibility};
 
 /// Number of probes that must time out before a VIP counts as free.
@@ -356,6 +356,16 @@ impl VipStateMachine {
         let standby = self.vips.iter().filter(|(_, (_, state))| *state == VipState::Standby);
         let watched = standby.filter(|(_, (ranks, _))| watcher(&self.view, self.me, ranks) == Some(self.me));
         watched.map(|(vip, _)| *vip).collect()
+    }
+
+    /// Returns whether the next view makes this node watch a holder in place of another node.
+    pub(crate) fn replaces_watcher(&self, next: &ClusterLiveness) -> bool {
+        let Self { me, view, .. } = self;
+        self.vips.values().any(|(ranks, _)| {
+            watcher(next, *me, ranks) == Some(*me)
+                && watcher(view, *me, ranks).is_some_and(|before| before != *me)
+                && holder(view, *me, ranks) == holder(next, *me, ranks)
+        })
     }
 
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.

@@ -46,13 +46,17 @@ fn waits_for_node_without_agent(view: &ClusterLiveness, me: NodeId, peer: NodeId
     })
 }
 
+/// Returns the first node that is not out.
+pub(super) fn holder(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Option<NodeId> {
+    let mut members = ranks.iter().copied().filter(|node| view.members.contains(node));
+    members.find(|node| !has_failed(view, me, *node) && !view.ineligible.contains(node.0))
+}
+
 /// Returns the node that watches whether the holder of a VIP answers: the first successor that gets its heartbeats.
 ///
 /// A successor that is cut off from the holder would take over a working VIP, and could not forward to the holder.
 pub(super) fn watcher(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Option<NodeId> {
-    let holder = ranks.iter().copied().find(|node| {
-        view.members.contains(node) && !has_failed(view, me, *node) && !view.ineligible.contains(node.0)
-    })?;
+    let holder = holder(view, me, ranks)?;
     let able = ranks.iter().copied().filter(|node| *node == me || view.can_take_over(*node));
     able.skip(1).find(|node| !suspects(view, me, *node, holder))
 }
