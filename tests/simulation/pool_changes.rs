@@ -136,6 +136,24 @@ fn drain_waits_only_if_connections_may_have_lost_all_entries() -> Result {
 }
 
 #[test]
+fn planned_reboot_does_not_delay_a_drain() -> Result {
+    let mut site = start(Kind::Tier, 3, 2, |layout| layout.services[0].is_stateful = true)?;
+    site.drain_node(1)?;
+    site.kill_agent(1);
+    site.run_for(2)?;
+    site.kill_node(1);
+    site.run_for(2)?;
+    site.start_node(1);
+    site.run_for(5)?;
+    site.undrain_node(1)?;
+
+    site.change(|layout| layout.pools[0].draining = [1].into())?;
+    site.run_for(20)?;
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+    Ok(())
+}
+
+#[test]
 fn drain_waits_for_the_clients_that_respond_and_for_no_others() -> Result {
     for (kind, habit) in [(Kind::Tier, Habit::HalfClosed), (Kind::Nat, Habit::Idle), (Kind::Snat, Habit::Idle)] {
         let mut site = start(kind, 2, 2, |layout| layout.services[0].is_stateful = true)?;

@@ -109,7 +109,8 @@ impl Wait {
             Err(format!(
                 "it has had no active flow for {QUIET:?}, but may have idle connections that no node tracks. It keeps \
                  draining, and counts as drained in {}. To stop it sooner, check that `ss -t` there lists no client. \
-                 Such connections come from a service with `stateful = false`, or from a full flow table",
+                 Such connections come from a service with `stateful = false`, from a full flow table, or from \
+                 nodes that failed before their flows had copies",
                 duration(untracked_ms)
             ))
         })

@@ -180,7 +180,6 @@ impl Peer {
     pub fn adopt(&mut self, incarnation: u32, was_suspected: bool) {
         self.admitted = !was_suspected;
         self.was_suspected = was_suspected;
-        self.has_failed_unreplicated = was_suspected;
         self.incarnation = incarnation;
         self.state = if was_suspected { PeerState::Suspect } else { PeerState::Alive };
     }

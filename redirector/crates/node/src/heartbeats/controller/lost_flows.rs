@@ -3,8 +3,12 @@
 //! Such a connection usually keeps working by its hash. But no node counts it while it is idle, so a drain must not take
 //! its backend for empty.
 
+use std::collections::BTreeSet;
+
 use redirector_ebpf::abi::RANKS;
-use redirector_policy::state::MemberState;
+use redirector_policy::state::{ClusterState, MemberState};
+use redirector_tables::liveness::LivenessTables;
+use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::{CommittedView, LivenessController};
@@ -13,6 +17,8 @@ use super::{CommittedView, LivenessController};
 pub(super) struct LostFlows {
     /// Whether this host has lost its maps, and the cluster has not marked it up since.
     pub(super) has_rebooted: bool,
+    /// The peers that were up before this node.
+    peers_with_flows: BTreeSet<NodeId>,
     at: Option<Time>,
 }
 
@@ -22,26 +28,40 @@ impl LivenessController {
         self.lost_flows.at
     }
 
-    /// Must run before the peers follow the same state. If all nodes have rebooted, the first one that is marked up then sees
-    /// no live peer.
-    pub(super) fn update_lost_flows(&mut self, committed: CommittedView<'_>, time: Time) {
+    pub(super) fn update_lost_flows(&mut self, maps: &impl LivenessTables, committed: CommittedView<'_>, time: Time) {
         let CommittedView::Applied(state) = committed else { return };
+        let has_lost_peer = self.has_lost_unreplicated_peer(state);
+        if self.serves_without_old_flows(maps, state, time) || has_lost_peer {
+            self.lost_flows.at = Some(time);
+        }
+    }
+
+    /// Returns whether a peer has just failed with flows that only it knew.
+    fn has_lost_unreplicated_peer(&mut self, state: &ClusterState) -> bool {
+        let mut has_lost_one = false;
         for id in &self.allowed {
             let has_failed =
                 self.detector.peer_mut(*id).is_some_and(|peer| std::mem::take(&mut peer.has_failed_unreplicated));
             // A drained node opens no flows, and one that is down has failed before this agent stopped.
-            if has_failed && state.members.get(id).is_some_and(|member| member.state() == MemberState::Up) {
-                self.lost_flows.at = Some(time);
-            }
+            has_lost_one |= has_failed && state.members.get(id).is_some_and(|member| member.state() == MemberState::Up);
         }
+        has_lost_one
+    }
 
-        if state.is_up_as(self.me, self.incarnation) && std::mem::take(&mut self.lost_flows.has_rebooted) {
-            let peers = self.detector.peers();
-            let copies = RANKS.min(1 + peers.len());
-            let nodes_without_flows = 1 + peers.values().filter(|peer| !peer.admitted).count();
-            if nodes_without_flows >= copies {
-                self.lost_flows.at = Some(time);
-            }
+    /// Returns whether this node has just been marked up after a reboot, although too few peers have kept their maps to
+    /// have a copy of each flow. After a reboot of all nodes, that holds for the first one that is marked up.
+    fn serves_without_old_flows(&mut self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> bool {
+        if !self.lost_flows.has_rebooted {
+            return false;
         }
+        if !state.is_up_as(self.me, self.incarnation) {
+            let up =
+                self.live_links(maps, time).filter(|(node, rx)| state.is_up_as(*node, rx.incarnation.load() as u32));
+            self.lost_flows.peers_with_flows = up.map(|(node, _)| node).collect();
+            return false;
+        }
+        self.lost_flows.has_rebooted = false;
+        let nodes = 1 + self.detector.peers().len();
+        nodes >= self.lost_flows.peers_with_flows.len() + RANKS.min(nodes)
     }
 }

@@ -209,6 +209,7 @@ impl LivenessController {
             if tracked_peer.alive_epoch != 0 {
                 let incarnation = maps.tracked_peer(row).incarnation.load() as u32;
                 peer.adopt(incarnation, !maps.is_marked_alive(node));
+                peer.has_failed_unreplicated = self.readiness.served && !peer.admitted;
             }
         }
     }
@@ -316,7 +317,7 @@ impl LivenessController {
         committed: CommittedView<'_>,
         time: Time,
     ) {
-        self.update_lost_flows(committed, time);
+        self.update_lost_flows(maps, committed, time);
         self.update_peers(maps, delivered, committed, time);
         self.update_record(maps, delivered, committed, time);
         self.update_lacks_flows(maps, delivered, time);
