@@ -105,7 +105,8 @@ impl Site {
 
     fn drain(&self, wait: &str) -> Result<()> {
         for pool in &self.cluster.config.pool {
-            self.cluster.run_ok("n1", &["drain", &format!("{}/b1", pool.name), "--wait", wait])?;
+            let backend = format!("{}/{}", pool.name, pool.backend[0].name);
+            self.cluster.run_ok("n1", &["drain", &backend, "--wait", wait])?;
         }
         Ok(())
     }
@@ -187,6 +188,18 @@ mod long {
         ensure_for(Duration::from_secs(15), || site.has_flows_left(1).map(drop))?;
         shell(&site.cluster.lab, "c1", "echo 0 > /proc/sys/net/ipv4/tcp_rfc1337")?;
         respond_and_close(waiting)?;
+        site.drain("3m")
+    }
+
+    #[test]
+    fn drain_of_a_renamed_backend_waits_for_its_old_connections() -> Result<()> {
+        let mut site = Site::start("renamed", &["l2", "snat"], "hash")?;
+        let idle = site.open()?;
+        site.cluster.config.pool.iter_mut().for_each(|pool| pool.backend[0].name += "-new");
+        site.cluster.apply()?;
+        site.drain("0s")?;
+        ensure_for(Duration::from_secs(15), || site.has_flows_left(1).map(drop))?;
+        respond_and_close(idle)?;
         site.drain("3m")
     }
 

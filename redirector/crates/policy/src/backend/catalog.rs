@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use redirector_config::{DownAction, Mode};
+use redirector_ebpf::packet::Address;
 
 /// Index of a backend in this node's maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -118,6 +119,17 @@ pub struct BackendSpec {
     pub admin: AdminState,
     /// Where it runs, relative to the nodes.
     pub location: Location,
+    /// Where its packets go. A renamed backend has the same server as the removed one that keeps its old flows.
+    pub server: Server,
+}
+
+/// The end of a backend's first path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Server {
+    /// Id of the next hop.
+    pub next_hop: u32,
+    /// The destination of a tunnel or of NAT, with its port. Otherwise zero.
+    pub remote: (Address, u16),
 }
 
 /// The name of a backend in the whole cluster. It is shown as `web/b1`.

@@ -1,6 +1,6 @@
 //! Progress of draining backends: flows left on this node and on all nodes, and the timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use redirector_config::{DownAction, Mode};
@@ -200,6 +200,13 @@ impl Drain {
         self.flows = sum;
     }
 
+    /// Adds what is left on a removed backend with the same server.
+    fn include(&mut self, removed: &Self) {
+        self.flows = self.flows.saturating_add(removed.flows);
+        self.untracked_until = self.untracked_until.max(removed.untracked_until);
+        self.empty_since = self.empty_since.filter(|_| removed.empty_since.is_some());
+    }
+
     fn status(&self, now: Time) -> DrainStatus {
         let time_left = self.timeout.filter(|_| !self.is_over).map(|timeout| self.time_left(timeout, now));
         let untracked_for = self.untracked_until.map(|until| until - now);
@@ -311,7 +318,12 @@ impl BackendDrains {
 
         let mut before = std::mem::take(&mut self.all);
         let mut events = Vec::new();
-        for (&id, backend) in input.catalog.backends.iter().filter(|(_, backend)| !backend.admin.is_active()) {
+        // Removed backends come first, since a renamed one must wait for the flows under its old name.
+        let mut backends: Vec<_> =
+            input.catalog.backends.iter().filter(|(_, backend)| !backend.admin.is_active()).collect();
+        backends.sort_by_key(|(_, backend)| backend.admin != AdminState::Removed);
+        let mut removed: HashMap<_, Vec<BackendId>> = HashMap::new();
+        for (&id, backend) in backends {
             let mut drain = before.remove(&id).unwrap_or_else(|| Drain::new(backend, now));
             drain.configure(id, backend, input, now);
             drain.own_untracked_until = self.untracked_until(id, &drain, input).filter(|until| now < *until);
@@ -319,6 +331,12 @@ impl BackendDrains {
             drain.count(self.scan.served.get(&id).copied(), input, now);
             if had_flows && is_count_outdated {
                 drain.empty_since = None;
+            }
+            let old_names = removed.entry((backend.pool, backend.server)).or_default();
+            if backend.admin == AdminState::Removed {
+                old_names.push(id);
+            } else if !drain.is_over {
+                old_names.iter().for_each(|old| drain.include(&self.all[old]));
             }
 
             let state = drain.state(now);

@@ -8,7 +8,8 @@ use redirector_ebpf::tables::Backend;
 use redirector_ebpf::tables::names::kind as name_kind;
 use redirector_ebpf::tables::path::kind;
 use redirector_policy::backend::catalog::{
-    AdminState, BackendId, BackendName, BackendSpec, Catalog, Location, PoolId, PoolSpec, ServiceId, ServiceSpec,
+    AdminState, BackendId, BackendName, BackendSpec, Catalog, Location, PoolId, PoolSpec, Server, ServiceId,
+    ServiceSpec,
 };
 
 use super::DesiredTables;
@@ -66,11 +67,14 @@ impl DesiredTables {
         let (pool, backend) = name.split_once('/')?;
         // By name, since another pool may have got the id of a removed one.
         let pool_id = self.registry.id(name_kind::POOL, pool).map(|id| id as u16);
+        let entry = self.registry.backends.get(&id.0)?;
+        let path = self.registry.paths.get(&entry.paths[0]).copied().unwrap_or_default();
         Some(BackendSpec {
             name: BackendName { pool: pool.to_owned(), backend: backend.to_owned() },
             pool: pool_id.filter(|id| self.pools.contains_key(id)).map(PoolId),
             admin,
-            location: self.location(self.registry.backends.get(&id.0)?),
+            location: self.location(entry),
+            server: Server { next_hop: path.neighbour, remote: (path.remote, path.remote_port) },
         })
     }
 

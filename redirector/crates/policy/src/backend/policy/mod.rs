@@ -188,7 +188,7 @@ mod tests {
     use redirector_config::{DownAction, Mode};
 
     use super::*;
-    use crate::backend::catalog::{BackendName, BackendSpec, Location, PoolId, PoolRules, PoolSpec};
+    use crate::backend::catalog::{BackendName, BackendSpec, Location, PoolId, PoolRules, PoolSpec, Server};
     use crate::backend::findings::{CheckResults, ClusterView};
     use crate::backend::verdict::BackendVerdict;
 
@@ -216,6 +216,7 @@ mod tests {
             pool: Some(PoolId(1)),
             admin: AdminState::Active { weight: 1 },
             location: Location::Direct,
+            server: Server::default(),
         };
         let ids = [1, 2, 3].map(BackendId);
         let pool = PoolSpec {
