@@ -26,8 +26,8 @@ pub struct FlowReport {
     /// For how many seconds it expects untracked connections on them, by pool and backend.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub untracked_for_s: BTreeMap<String, BTreeMap<String, u32>>,
-    /// How many seconds ago any node may last have lost entries of open connections. Each node repeats what it hears, so
-    /// this survives their reboots.
+    /// Seconds since open connections may last have lost their entries, on any node. Nodes relay this value, so it
+    /// survives their reboots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_flows_ago_s: Option<u32>,
     /// What its passive check has ejected.

@@ -10,7 +10,7 @@
 //!
 //! - It has no vote.
 //! - It is out if probes time out, or if another better node has failed.
-//! - The same holds for a peer behind it that does not hear it, since that peer would wait for it.
+//! - A lower-ranked peer that is cut off from it would wait for it, so that peer is treated in the same way.
 //! - A draining node holds its VIPs while no other node can take them.
 //! - Its replies to probes do not prove that clients have left a failed holder. So the successor of a failed node takes
 //!   the VIP anyway, unless it has heard a peer announce it.

@@ -1,7 +1,7 @@
 //! Notices when failures of nodes may have destroyed all entries of a connection.
 //!
-//! Such a connection usually keeps working by its hash. But no node counts it while it is idle, so a drain must not take
-//! its backend for empty.
+//! Such a connection usually keeps working by its hash. But no node counts it while it is idle, so a drain must not
+//! report its backend as empty.
 
 use std::collections::BTreeSet;
 
