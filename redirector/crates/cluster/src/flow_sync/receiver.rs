@@ -286,16 +286,15 @@ impl FlowReceiver {
             is_closed: matches!(copy.state, FlowState::Closing | FlowState::Reset),
             is_handshake_only: copy.state == FlowState::HANDSHAKE_ONLY,
         };
-        let my_origin = self.replicas.origin(&copy.key);
-        let is_my_copy = self.is_copy_of_present_origin(my_origin.node, self.own.node, from, copy);
         // The flow table calls `should_replace` only if it has the flow already.
         let merged = Cell::new(MergeDecision::Update);
         let should_replace = |flow: &Flow| {
+            let my_origin = self.replicas.origin(&copy.key, flow.entry);
             let mine = FlowClaim {
                 node: self.own.node,
                 origin: my_origin.node,
                 version: my_origin.version(flow.record.version),
-                is_copy: is_my_copy,
+                is_copy: self.is_copy_of_present_origin(my_origin.node, self.own.node, from, copy),
                 backend: flow.entry.backend(),
                 idle: flow.entry.idle_s(now.as_nanos()),
                 is_closed: flow.entry.state() == FlowState::Closing,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use foldhash::fast::{FixedState, RandomState};
-use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, seconds_between};
+use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, FlowState, seconds_between};
 use redirector_ebpf::tables::snat::Binding;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -180,30 +180,25 @@ impl ReplicatedFlows {
         flow.round = self.round.load(Ordering::Relaxed);
     }
 
-    /// Returns who chose the flow's backend. This node, unless a peer sent the flow.
-    pub(crate) fn origin(&self, key: &FlowKey) -> Origin {
-        self.part(key).get(key).map_or(Origin::new(self.me), |flow| self.origin_of(&flow))
-    }
-
-    fn origin_of(&self, flow: &Flow) -> Origin {
-        match flow.origin {
-            NodeId::NONE => Origin { node: self.me, is_replacement: true },
-            node => Origin::new(node),
+    /// Returns who chose the backend of the flow's `entry`. This node, unless a peer sent the flow.
+    pub(crate) fn origin(&self, key: &FlowKey, entry: FlowEntry) -> Origin {
+        let Some(flow) = self.part(key).get(key) else { return Origin::new(self.me) };
+        // The packet path changes the entry before its event arrives here. If the new connection counted as the old
+        // origin's choice, that node's late copy of the old connection would replace it.
+        let has_chosen_again =
+            entry.backend() != flow.backend && (entry.is_assured() || entry.state() == FlowState::SynSent);
+        if has_chosen_again || flow.origin == NodeId::NONE {
+            Origin { node: self.me, is_replacement: true }
+        } else {
+            Origin::new(flow.origin)
         }
     }
 
     /// Returns the copy that `node` has, if it is known.
     pub(crate) fn replica_at(&self, key: &FlowKey, node: NodeId) -> Option<PeerCopy> {
-        self.replica_and_origin(key, node).0
-    }
-
-    /// Returns the results of [`ReplicatedFlows::replica_at`] and [`ReplicatedFlows::origin`] with one lookup.
-    pub(crate) fn replica_and_origin(&self, key: &FlowKey, node: NodeId) -> (Option<PeerCopy>, Origin) {
         let generation = self.generation(node);
-        let Some(flow) = self.part(key).get(key) else { return (None, Origin::new(self.me)) };
-        let copy = flow.copies.iter().find(|copy| copy.node == node && copy.generation == generation);
-        let replica = copy.map(NodeCopy::unpack);
-        (replica, self.origin_of(&flow))
+        let flow = self.part(key).get(key)?;
+        flow.copies.iter().find(|copy| copy.node == node && copy.generation == generation).map(NodeCopy::unpack)
     }
 
     /// Records the copy that `node` has. If too many nodes have copies, the oldest record is dropped, and that node may
@@ -255,7 +250,6 @@ impl ReplicatedFlows {
 #[cfg(test)]
 mod tests {
     use redirector_ebpf::packet::Tuple;
-    use redirector_ebpf::tables::flow::FlowState;
 
     use super::*;
     use crate::flow_sync::FlowBytes;
@@ -312,12 +306,23 @@ mod tests {
         replicas.record_received(key(20), 7, NodeId(3));
         round();
         assert_eq!(replicas.len(), 6);
-        assert_eq!((replicas.origin(&key(0)).node, replicas.origin(&key(20)).node), (NodeId(1), NodeId(3)));
-        replicas.record_local(key(20), 7);
-        assert_eq!(replicas.origin(&key(20)).node, NodeId(3));
-        replicas.record_local(key(20), 8);
-        assert_eq!(replicas.origin(&key(20)).node, NodeId(1));
-        assert_eq!([0, 20].map(|port| replicas.origin(&key(port)).version(7)), [7, 8]);
+    }
+
+    #[test]
+    fn new_backend_is_a_later_choice_of_this_node_even_before_its_event() {
+        let replicas = ReplicatedFlows::new(NodeId(1), 1);
+        let origin = |backend, state| {
+            let origin = replicas.origin(&key(0), FlowEntry::first(1, backend, state, false, 0));
+            (origin.node.0, origin.version(7))
+        };
+        assert_eq!(origin(4, FlowState::SynSent), (1, 7));
+        replicas.record_received(key(0), 4, NodeId(3));
+        replicas.record_local(key(0), 4);
+        assert_eq!(origin(4, FlowState::SynSent), (3, 7));
+        assert_eq!(origin(5, FlowState::Midstream), (3, 7), "a pickup only follows the hash");
+        assert_eq!(origin(5, FlowState::SynSent), (1, 8));
+        replicas.record_local(key(0), 5);
+        assert_eq!(origin(5, FlowState::SynSent), (1, 8));
     }
 
     #[test]

@@ -88,7 +88,7 @@ impl FlowSender {
             let wanted = waiting.is_correction
                 || peer.wanted.contains(self.slot(&key))
                 || self.view.extra_replica_services.contains(&flow.record.service);
-            let (replica, origin) = self.replicas.replica_and_origin(&key, to);
+            let replica = self.replicas.replica_at(&key, to);
             if !wanted || !needs_update(flows, &flow, replica, now) {
                 continue;
             }
@@ -103,6 +103,7 @@ impl FlowSender {
             };
             let service = names.name(kind::SERVICE, u32::from(flow.record.service)).unwrap_or_default();
             let backend = names.name(kind::BACKEND, u32::from(flow.entry.backend())).unwrap_or_default();
+            let origin = self.replicas.origin(&key, flow.entry);
             match writer.push(&copy_of(key, &flow, origin, port_place, now), service, backend) {
                 Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, flow.binding(), now))),
                 Err(PushError::InvalidName | PushError::InvalidState) => peer.handle_miss(waiting, now),

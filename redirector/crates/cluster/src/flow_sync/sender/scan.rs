@@ -54,7 +54,7 @@ impl FlowSender {
         // One sender is enough for an extra replica. But the owners of a VIP get the packets of its scheduled flows, and
         // after an isolation only the node that opened such a flow has it.
         let may_own_vip = peer.wanted.contains(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask()));
-        self.view.owner(slot) == self.own.node || may_own_vip && self.replicas.origin(key).node == self.own.node
+        self.view.owner(slot) == self.own.node || may_own_vip && self.is_own_choice(key, flow)
     }
 
     /// Checks part of the flow table, so that each flow is checked a few times within the shortest idle timeout. Sends
@@ -112,7 +112,7 @@ impl FlowSender {
         self.replicas.record_local(key, flow.entry.backend());
         let is_outside = self.view.is_outside(slot, self.own.node);
 
-        if is_outside && !self.owns_scheduled_vip(&key, flow) && self.replicas.origin(&key).node != self.own.node {
+        if is_outside && !self.owns_scheduled_vip(&key, flow) && !self.is_own_choice(&key, flow) {
             return;
         }
         // Only three replicas per flow are recorded. So a node outside the ranks refreshes only the first owner, which
@@ -131,6 +131,10 @@ impl FlowSender {
                 peer.push(Pending::new(key, now));
             }
         }
+    }
+
+    fn is_own_choice(&self, key: &FlowKey, flow: &Flow) -> bool {
+        self.replicas.origin(key, flow.entry).node == self.own.node
     }
 
     /// Returns whether this node owns the flow's VIP as a whole. It may then be the only node that sees the flow's packets.

@@ -213,6 +213,17 @@ fn reused_ports_keep_the_backend_of_the_new_connection() {
     }
 }
 
+#[test]
+fn late_copy_of_a_closed_connection_does_not_replace_one_whose_event_still_waits() {
+    let mut world = World::new(2);
+    world.record(NodeId(1), 0, 1, FlowState::Established);
+    world.run(5 * SECOND);
+    world.close(NodeId(1), 0);
+    world.record_unheard(NodeId(2), 0, 2);
+    world.run(SECOND);
+    assert_eq!([1, 2].map(|node| world.backend(NodeId(node), 0)), [Some("pool/b2"); 2]);
+}
+
 /// A copy may miss a flow's last packets. So it must not decide a conflict, for or against a flow.
 #[test]
 fn copies_follow_the_node_that_serves_the_flow() {
