@@ -4,7 +4,7 @@ use redirector_config::Protocol;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::node::NodeId;
 use simulation::network::LinkLoss;
-use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Segment, ServerId, Site};
+use simulation::sites::{Fault, Flow, Habit, Health, Kind, Outcome, Segment, ServerId, Site};
 
 use crate::scenarios::{Result, finish, start, stateful_tier, tier};
 
@@ -255,6 +255,20 @@ fn node_whose_link_was_blocked_owns_no_flows_before_its_checks_have_recovered() 
         site.step()?;
     }
     finish(site)
+}
+
+#[test]
+fn vip_of_a_silent_holder_stays_served_while_the_node_that_stands_in_drains() -> Result {
+    for stand_in in [2, 3] {
+        let mut site = tier(3, 3)?;
+        site.connect(0, 20, Habit::Busy);
+        site.inject(Fault::DeadNic, 1);
+        site.run_for(5)?;
+        site.begin_drain(stand_in);
+        site.run_for(5)?;
+        finish(site)?;
+    }
+    Ok(())
 }
 
 #[test]

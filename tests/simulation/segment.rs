@@ -68,8 +68,7 @@ impl World {
                 // The advertisement goes to all hosts (RFC 4861, section 7.2.4).
                 self.announce(holder, vip);
             } else if self.hears(holder, at, vip) {
-                self.deliver_claim(at, reply(vip));
-                break;
+                self.deliver_claim(at, Claim { peer: Some(self.hosts[holder].id), ..reply(vip) });
             }
         }
         self.probe_foreign_host(at, vip);
@@ -103,7 +102,7 @@ impl World {
         }
         for other in 0..self.hosts.len() {
             if self.hears(at, other, vip) {
-                self.deliver_claim(other, Claim { is_broadcast: true, ..reply(vip) });
+                self.deliver_claim(other, Claim { peer: Some(id), is_broadcast: true, ..reply(vip) });
             }
         }
     }
@@ -156,7 +155,7 @@ impl World {
     }
 }
 
-/// Returns a node's reply to a probe.
+/// Returns the reply of an unknown host to a probe.
 pub(super) fn reply(vip: IpAddr) -> Claim {
-    Claim { vip, foreign_host: None, is_on_own_interface: true, is_broadcast: false }
+    Claim { vip, peer: None, foreign_host: None, is_on_own_interface: true, is_broadcast: false }
 }

@@ -329,8 +329,8 @@ impl Cluster {
 
     /// Returns the MAC addresses that the peers have reported.
     pub(super) fn reported_macs(&self) -> ReportedMacs {
-        let peers = self.peer_versions.last_known().values();
-        peers.flat_map(|peer| peer.macs.iter().map(|mac| (*mac, peer.addresses.clone()))).collect()
+        let peers = self.peer_versions.last_known().iter();
+        peers.flat_map(|(id, peer)| peer.macs.iter().map(|mac| (*mac, (*id, peer.addresses.clone())))).collect()
     }
 
     /// Returns the hosts that the peers have reported, and those that this node no longer reaches.

@@ -11,9 +11,10 @@ use redirector_config::{Config, Forward, MemberConfig};
 use redirector_dataplane::maps::Maps;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_tables::address::mac_word;
+use redirector_types::node::NodeId;
 
-/// The MAC addresses that the agents of the peers have reported, each with the IP addresses of its host.
-pub(crate) type ReportedMacs = BTreeMap<Mac, BTreeSet<IpAddr>>;
+/// The MAC addresses that the agents of the peers have reported, each with its peer and the IP addresses of that host.
+pub(crate) type ReportedMacs = BTreeMap<Mac, (NodeId, BTreeSet<IpAddr>)>;
 
 /// Returns the interfaces on which this node can learn the MAC addresses of all members.
 pub(super) fn known_interfaces(config: &Config) -> BTreeSet<String> {
@@ -35,7 +36,7 @@ pub(super) fn is_holder(maps: &Maps, reported: &ReportedMacs, mac: Mac, vip: IpA
     let word = mac_word(mac);
     let is_peer = if is_managed {
         // A controller may have assigned the address of a host before that joined. Only its report shows this.
-        reported.get(&mac).is_some_and(|own| !own.contains(&vip))
+        reported.get(&mac).is_some_and(|(_, own)| !own.contains(&vip))
     } else {
         reported.contains_key(&mac) || !matches!(maps.peer_macs.get(&word, 0), Err(aya::maps::MapError::KeyNotFound))
     };

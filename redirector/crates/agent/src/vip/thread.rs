@@ -413,6 +413,7 @@ impl VipThread {
                 let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
                 claims.insert(Claim {
                     vip,
+                    peer: self.reported.get(&mac).map(|(peer, _)| *peer),
                     foreign_host: self.is_foreign(name, mac, vip).then_some(mac),
                     is_on_own_interface: interface == name,
                     is_broadcast,

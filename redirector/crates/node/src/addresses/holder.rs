@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use redirector_policy::state::VipMove;
+use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::announcements::{AnnouncementSchedule, Repetition};
@@ -34,6 +35,8 @@ const PEER_CLAIM_LIFETIME: Duration = Duration::from_secs(1);
 pub struct Claim {
     /// The claimed VIP or source address.
     pub vip: IpAddr,
+    /// The member that claims it, if its MAC address is known.
+    pub peer: Option<NodeId>,
     /// The host's MAC address, if the host is known not to be a member.
     pub foreign_host: Option<Mac>,
     /// Whether the frame arrived on the interface of that address.
@@ -271,7 +274,7 @@ impl AddressHolder {
     }
 
     fn handle_claim(&mut self, claim: Claim, now: Time) {
-        let Claim { vip, foreign_host, is_on_own_interface, is_broadcast } = claim;
+        let Claim { vip, peer, foreign_host, is_on_own_interface, is_broadcast } = claim;
         // Another interface on the same segment hears this node's own announcements.
         if is_on_own_interface {
             self.floating.handle_response(vip);
@@ -284,7 +287,12 @@ impl AddressHolder {
         if is_broadcast && is_on_own_interface && foreign_host.is_none() {
             self.election.note_announcement(vip);
         }
-        self.watch.forget(vip);
+        // A peer that hands over will soon stop answering. If it stands in for a silent holder, its response would hide
+        // that until the VIP has no holder at all.
+        let is_leaving = self.view.as_ref().zip(peer).is_some_and(|(view, peer)| view.ineligible.contains(peer.0));
+        if !is_leaving {
+            self.watch.forget(vip);
+        }
         let actions = match foreign_host {
             None => self.election.handle_response(vip, now),
             Some(_) if self.settings.preempting.contains(&vip) => self.election.overrule_foreign_host(vip, now),
@@ -361,13 +369,12 @@ impl AddressHolder {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use redirector_types::node::NodeId;
-
     use super::*;
 
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
     const START: Time = Time::from_secs(1000);
-    const PEER_CLAIM: Claim = Claim { vip: VIP, foreign_host: None, is_on_own_interface: true, is_broadcast: false };
+    const PEER_CLAIM: Claim =
+        Claim { vip: VIP, peer: None, foreign_host: None, is_on_own_interface: true, is_broadcast: false };
 
     fn settings(ranks: &[u8]) -> AddressSettings {
         AddressSettings {
