@@ -40,8 +40,13 @@ fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
 
 #[test]
 fn flapping_backend_stays_a_problem_between_its_outages_unless_it_was_drained() -> Result {
-    for (fault, is_drained) in [(Health::Dead, false), (Health::Refusing, false), (Health::Refusing, true)] {
-        let mut site = tier(3, 3)?;
+    for (kind, fault, is_drained) in [
+        (Kind::Tier, Health::Dead, false),
+        (Kind::Tier, Health::Refusing, false),
+        (Kind::Tier, Health::Refusing, true),
+        (Kind::Database, Health::Dead, false),
+    ] {
+        let mut site = start(kind, 3, 3, |_| {})?;
         for _ in 0..3 {
             if is_drained {
                 site.begin_change(|layout| layout.pools[0].draining = [1].into())?;
@@ -54,7 +59,7 @@ fn flapping_backend_stays_a_problem_between_its_outages_unless_it_was_drained() 
             }
             site.run_for(6)?;
         }
-        assert_eq!(site.is_well(), is_drained, "{fault:?}: {:?}", site.problems());
+        assert_eq!(site.is_well(), is_drained, "{kind:?}, {fault:?}: {:?}", site.problems());
 
         // The report outlasts the last outage by the 16 s that the three have taken, and by the jitter of their detection.
         site.run_for(13)?;

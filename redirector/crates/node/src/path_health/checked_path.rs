@@ -162,6 +162,11 @@ impl<P: SharedProbe> CheckedPath<P> {
         self.checks().find(|check| check.machine().is_flapping)?.failure()
     }
 
+    /// As [`Self::flapping_failure`], without the probe.
+    pub(super) fn flapping_l4_failure(&self) -> Option<CheckFailure> {
+        self.services.0.iter().find(|(_, check)| check.machine().is_flapping)?.1.failure()
+    }
+
     /// Returns its L4 checks and its probe.
     pub(super) fn checks(&self) -> impl Iterator<Item = &Arc<P>> {
         self.services.0.iter().map(|(_, port)| port).chain(&self.probed)

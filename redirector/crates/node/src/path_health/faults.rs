@@ -18,6 +18,8 @@ pub struct FaultyPath {
     pub backend: u16,
     /// Why it is out, why some of its services are closed, or why it flaps.
     pub failure: Option<String>,
+    /// Why its L4 checks keep failing, if they flap. A probe that selects a role does not explain that.
+    pub flapping_failure: Option<String>,
     /// Whether it is out, and another path of the backend serves.
     pub is_replaced: bool,
     /// Whether it passes its checks again, and only waits for the end of its hold-down or of its flapping.
@@ -53,6 +55,7 @@ impl FaultyPath {
             path,
             backend: checked.backend.0,
             failure,
+            flapping_failure: checked.flapping_l4_failure().map(|failure| failure.to_string()),
             is_replaced: !health.admitted && !states.are_down(&checked.siblings),
             is_recovering: is_flapping || health.state == PathState::Recovering,
             is_unreachable: checked.is_host_unreachable(),

@@ -132,11 +132,7 @@ impl NodeFacts<'_> {
         for fault in paths.faulty.iter().filter(|fault| !self.is_caused_by_link(fault)) {
             // A removed backend has no configuration, and is no problem.
             let Some(path) = self.path_fault(fault, paths, &backends) else { continue };
-            let mut found = path.problems(&advertised);
-            if self.has_other_role(BackendId(fault.backend), path.name) {
-                found.retain(|problem| problem.kind != ProblemKind::BackendDown);
-            }
-            problems.extend(found);
+            problems.extend(path.problems(&advertised, self.has_other_role(BackendId(fault.backend), path.name)));
         }
         paths.config.pools.iter().for_each(|pool| join_tunnel_problems(pool, &mut problems));
         problems
@@ -215,14 +211,23 @@ impl PathFault<'_> {
         format!("{command}   # on {}", self.backend.address)
     }
 
-    fn problems(&self, advertised: &Advertised<'_>) -> Vec<ClusterProblem> {
+    fn problems(&self, advertised: &Advertised<'_>, has_other_role: bool) -> Vec<ClusterProblem> {
         let mut problems: Vec<ClusterProblem> = self.claim(advertised).into_iter().collect();
         // An operator may stop a backend that gets no new flows.
         if self.backend.state == BackendState::Active && self.backend.weight > 0 {
             problems.extend(self.wrong_source());
-            problems.extend(self.failure());
+            problems.extend(match self.failure() {
+                Some(problem) if has_other_role && problem.kind == ProblemKind::BackendDown => self.flapping(),
+                failure => failure,
+            });
         }
         problems
+    }
+
+    /// Names a standby that responds now, but keeps failing.
+    fn flapping(&self) -> Option<ClusterProblem> {
+        let cause = format!("it is a standby, and its checks keep failing: {}", self.fault.flapping_failure.as_ref()?);
+        Some(self.problem(ProblemKind::BackendDown, cause, format!("redirector get backends {} -o wide", self.name)))
     }
 
     /// Names a claim of a VIP, if clients or routers ask for that VIP on the path's segment.
