@@ -5,6 +5,7 @@ use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
 use redirector_health::backend::status::backend_statuses;
 use redirector_health::rates::ServedRates;
+use redirector_node::Input;
 use redirector_policy::event::Event;
 use redirector_policy::lease::Force;
 use redirector_policy::state::backup::Backup;
@@ -179,6 +180,9 @@ async fn execute(agent: &mut Agent, operation: Operation, user: &str, reply: Rep
         Operation::Restore { backup } => {
             let version = backup.version.max(agent.config.saved.version).next();
             let restore = agent.proposer().restore(&backup).await;
+            if restore.is_ok() {
+                agent.cluster.handle(Input::Restored);
+            }
             return respond_when_done(restore, Changed { version, ..unchanged(agent) }, reply);
         }
         Operation::Recover { lost, only_check } => {

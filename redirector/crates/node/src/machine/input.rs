@@ -46,6 +46,8 @@ pub enum Input {
     Resumed(ConfigVersion, Duration),
     /// The Raft log or its end was lost, so the earlier versions mean nothing.
     LogLost,
+    /// The cluster starts from a backup. The backends may still have connections that only the lost nodes knew.
+    Restored,
     /// The result of `ReadState`, if there is a committed state.
     State(CommittedState),
     /// The result of `Install`.

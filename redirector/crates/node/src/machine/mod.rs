@@ -164,6 +164,7 @@ impl Node {
             Input::Reverted(version) => self.reconciler.set_reverted_version(version),
             Input::Resumed(version, age) => self.confirmation = Confirmation::resume(version, age, now),
             Input::LogLost => self.reconciler.forget(),
+            Input::Restored => self.backends.drains.note_lost_flows(Some(now)),
             Input::State(committed) => self.handle_state(committed),
             Input::Installed(result) => self.handle_installed(result),
             Input::ChecksConfigured(result) => self.handle_checks_configured(result),
