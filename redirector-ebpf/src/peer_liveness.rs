@@ -44,7 +44,7 @@ pub const LATE: u64 = 4 * ROUND;
 const AGENT_RESTART_NS: u64 = 2_000_000_000;
 
 /// Headless forwarding uses a peer only while its agent's last update is younger than this, milliseconds.
-const HEADLESS_AGENT_AGE_MS: u32 = 500;
+pub const HEADLESS_AGENT_AGE_MS: u32 = 500;
 
 /// Time for the last flows of headless forwarding to end their handshakes and to be copied, nanoseconds. It is the
 /// default of `tcp_syn`.

@@ -89,6 +89,16 @@ fn failed_backend_costs_no_more_than_the_guide_says() -> Result {
 }
 
 #[test]
+fn backend_that_dies_together_with_an_agent_costs_no_more_than_the_guide_says() -> Result {
+    let loss = longest_loss(Protocol::Tcp, Ports::New, |site| {
+        site.kill_agent(1);
+        host_dies(site)
+    })?;
+    assert!(loss <= outage::BACKEND_FAILURE_WITHOUT_AGENT, "{loss:?}");
+    Ok(())
+}
+
+#[test]
 fn connections_to_a_dead_host_are_reset_five_seconds_after_it_is_down() -> Result {
     let mut site = start(Kind::Tier, 3, 3, |layout| layout.has_probes = false)?;
     site.connect(0, CLIENTS, Habit::Busy);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use redirector_config::{Config, MemberConfig, ServiceConfig, VipConfig};
+use redirector_ebpf::peer_liveness::HEADLESS_AGENT_AGE_MS;
 use redirector_ebpf::tables::NodeSet;
 use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
@@ -99,18 +100,20 @@ impl LivenessController {
         let before = std::mem::take(&mut self.headless.requested);
         let alive = maps.alive();
         let mut away = Vec::new();
-        for &node in self.node_status.keys().filter(|node| alive.is_alive(node.0)) {
-            let is_away = !self.has_active_agent(node);
-            if !is_away && !before.contains_key(&node) {
+        for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0)) {
+            // The peer begins only when its agent is much later than this. The request must have arrived by then, or
+            // clients would keep reaching a failed backend while it is on its way.
+            let is_late = status.agent_age >= HEADLESS_AGENT_AGE_MS;
+            if !is_late && !before.contains_key(&node) {
                 continue;
             }
             let links = self.live_links(maps, time).filter(|(peer, _)| *peer == node);
             let applied = LogIndex(links.map(|(_, rx)| rx.applied.load()).max().unwrap_or(0));
-            away.extend(is_away.then_some((node, applied)));
+            away.extend((!self.has_active_agent(node)).then_some((node, applied)));
             let has_caught_up =
                 applied >= own_applied && delivered.is_none_or(|delivered| delivered.to.contains(&node));
             let last_away = match before.get(&node) {
-                Some(_) if is_away => time,
+                Some(_) if is_late => time,
                 Some(&at) if !has_caught_up && time - at < FLOW_SYNC_TIMEOUT => at,
                 // Otherwise the peer would send new flows to a port that has closed while its agent was away.
                 Some(&at) if has_uncommitted_choices(desired) && time - at < FIRST_CHECKS => at,
