@@ -11,6 +11,8 @@
 //! | comes from another node | the same owner, as final |
 //! | is final | back to its sender |
 //!
+//! A SYN removes the entry of a closed connection or of an unanswered handshake, and then counts as unknown.
+//!
 //! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_headless).
 //!
 //! When headless forwarding ends, the node lacks the newest forwarded flows: their copies are on the way, or their
@@ -18,14 +20,19 @@
 //! headless, but always as final.
 
 use super::context::PacketContext;
-use super::flow;
 use super::owner::{Cause, OwnerDecision, Owners, choose_node};
+use super::{flow, old_flow, snat};
 use crate::packet::protocol;
+use crate::tables::flow::{FlowEntry, FlowState};
 use crate::tables::service::option;
 use crate::tables::{LocalNode, Tables};
 
 /// Bit beside the id of the target node: the packet came from another node, so it leaves as final.
 pub const FINAL: u32 = 1 << 8;
+
+/// A SYN that follows another one after this many milliseconds is a retransmission. The first one comes after a second
+/// (RFC 6298, section 2.1).
+const RETRANSMISSION_MIN_MS: u64 = 500;
 
 /// Returns the node to which a headless node forwards a packet, with [`FINAL`]. 0: this node decides about the packet
 /// itself.
@@ -40,19 +47,38 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
         return None;
     }
     let packet = &context.packet;
-    let forwarded_by = context.forwarded_by(tables);
     // A UDP flow has no end, so it would stay on a failed backend for as long as the agent is down.
-    let is_tcp = packet.tuple.protocol == protocol::TCP;
-    if is_tcp && flow::find(tables, &flow::locate(tables, packet, context.hash).ok()?, packet).is_some() {
-        return None;
+    if packet.tuple.protocol == protocol::TCP {
+        let location = flow::locate(tables, packet, context.hash).ok()?;
+        if let Some(found) = flow::find(tables, &location, packet) {
+            if !packet.is_syn() || !is_abandoned(tables, found.entry) {
+                return None;
+            }
+            // Otherwise the rest of the new connection would follow this entry.
+            flow::remove(&location, found);
+        }
     }
     let node = tables.node()?;
     let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
-    match choose_node(Cause::Headless, &owners, forwarded_by) {
+    match choose_node(Cause::Headless, &owners, context.forwarded_by(tables)) {
         OwnerDecision::Serve => None,
         OwnerDecision::Forward(to) => Some(to.into()),
         OwnerDecision::ForwardFinal(to) => Some(u32::from(to) | FINAL),
     }
+}
+
+/// Whether a SYN starts anew in spite of this entry. Entries do not expire without an agent, so a client's port would
+/// otherwise keep leading to a backend that has failed.
+#[inline(always)]
+fn is_abandoned<T: Tables>(tables: &T, entry: FlowEntry) -> bool {
+    let has_ended = if entry.state_bits() == FlowState::SynSent as u8 {
+        entry.idle(tables.timestamp()) >= RETRANSMISSION_MIN_MS
+    } else {
+        // The SYN may be forged, and the connection only half-closed.
+        entry.is_closed() && entry.idle_s(tables.timestamp()) >= old_flow::MIN_IDLE_S
+    };
+    // Source NAT ends its flows by stricter rules, since the entry also reserves a source port.
+    has_ended && !snat::is_snat_backend(tables, entry.backend())
 }
 
 /// Returns the node that may have got a connection from this node while it was headless. The packet's flow is unknown

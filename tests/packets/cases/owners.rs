@@ -440,6 +440,27 @@ fn headless_node_serves_only_connections_that_it_knows() {
 }
 
 #[test]
+fn headless_node_leaves_a_new_connection_from_a_used_port_to_its_peer() {
+    for (label, earlier, idle_ms, is_forwarded) in [
+        ("a duplicate of the SYN", vec![], 0, false),
+        ("a retransmission", vec![], 1000, true),
+        ("an open connection", vec![https(1), https(1)], 5000, false),
+        ("a half-closed connection in use", vec![https(1), https(1).fin()], 1000, false),
+        ("a closed connection", vec![https(1), https(1).fin()], 5000, true),
+    ] {
+        let mut tables = owner("l2/a", "l2/a");
+        for packet in [https(1).syn()].iter().chain(&earlier) {
+            send(&tables, &packet.bytes());
+        }
+        tables.desired.node.is_headless = 1;
+        advance_ms(&tables, idle_ms);
+        for packet in [https(1).syn(), https(1)] {
+            assert_eq!(send(&tables, &packet.bytes()).verdict.reason == Reason::Forwarded, is_forwarded, "{label}");
+        }
+    }
+}
+
+#[test]
 fn headless_node_follows_the_entry_of_a_service_that_it_takes_for_stateless() {
     let mut tables = owner("l2/a", "l2/a");
     tables.desired.node.is_headless = 1;
