@@ -10,7 +10,7 @@
 //! if that service dominates the table. Then even an established flow yields. The flow hash is keyed, so the neighbouring
 //! buckets are a random sample of the table. That needs no counters, and works without the agent.
 
-use super::flow::{Bucket, FEW_UNASSURED, FlowEntry, FlowRecord, REQUEST_DELAY_S, Timestamp, WAYS};
+use super::flow::{Bucket, FEW_UNASSURED, FlowEntry, FlowRecord, FlowState, REQUEST_DELAY_S, Timestamp, WAYS};
 use crate::verifier::{barrier_index, barrier_ref, barrier_var, store_volatile};
 
 /// Neighbouring buckets from which the services' shares of the table are estimated.
@@ -25,6 +25,10 @@ const MAJOR_KEY: u32 = MINOR_KEY + 5;
 
 /// The [priority](FlowEntry::expired_priority) of an entry whose flow has certainly ended.
 const EXPIRED: u64 = 3;
+
+/// The state and the assured bit in an entry's [version](FlowEntry::version), and their value after a mere handshake.
+const STATE_BITS: u16 = 0xf;
+const HANDSHAKE_ONLY: u16 = (FlowState::HANDSHAKE_ONLY as u16) << 1 | 1;
 
 /// The flow table of one address family.
 pub trait FlowTable {
@@ -117,7 +121,7 @@ pub struct Eviction {
     largest_entries: u64,
     /// The best candidate by its priority, and then by twice the number of such entries that its service has.
     evictable: Candidate,
-    /// The best candidate by the entries that its service has in the bucket, and then by its priority.
+    /// The best candidate by the entries that its service has in the bucket, then by its priority, and then a handshake.
     of_largest: Candidate,
 }
 
@@ -216,8 +220,12 @@ impl Eviction {
             })?;
         }
 
-        let order = this.ways[barrier_index(way) % WAYS].order.into();
-        this.of_largest.consider(entries, priority.into(), order);
+        let Way { order, version, .. } = this.ways[barrier_index(way) % WAYS];
+        let order = order.into();
+        // A young handshake has the priority of an established flow. If a flood of them makes its service dominate, the
+        // oldest entry would be a real connection.
+        let is_handshake = one_if_equal(version as u16 & STATE_BITS, HANDSHAKE_ONLY);
+        this.of_largest.consider(entries, 2 * u64::from(priority) + is_handshake, order);
         let is_protected = this.is_spare && service != this.service && !is_expendable(priority.into(), same_priority);
         if priority != 0 && !is_protected {
             // In a tie, the new flow's own service yields.
@@ -235,7 +243,7 @@ impl Eviction {
 
         // An eviction breaks an established flow unless its hash selects its backend, which is not so with source NAT, with
         // a scheduler, or after a change. So services of a similar size must not evict each other.
-        let is_established = this.of_largest.minor_key() == 0;
+        let is_established = this.of_largest.minor_key() / 2 == 0;
         let limit = if is_established { 2 * this.own_entries + GUARANTEED_ENTRIES } else { this.own_entries };
         if this.largest_entries > limit {
             this.evictable = this.of_largest;

@@ -182,6 +182,27 @@ fn connect(tables: &MemoryTables, packet: &Packet) -> [u16; 2] {
 }
 
 #[test]
+fn service_that_dominates_by_young_handshakes_keeps_its_established_flows() {
+    let mut tables = with_buckets(64);
+    let [current, previous] = ["l2/a", "l2/b"].map(|name| node::backend(&tables, name));
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
+    let mut random = Random::new(14);
+    let established: Vec<Packet> = (0..450).map(|_| flow(&mut random, false)).collect();
+    for packet in &established {
+        connect(&tables, packet);
+        node::send(&tables, &packet.bytes());
+    }
+    advance_ms(&tables, 10_000);
+    for _ in 0..1_000 {
+        connect(&tables, &flow(&mut random, false));
+    }
+
+    let notes = (0..20).flat_map(|_| node::send(&tables, &flow(&mut random, true).bytes()).notes);
+    assert!(notes.filter(|note| *note == Reason::FlowEvicted).count() > 10, "the other service must get entries");
+    assert!(established.iter().all(|packet| node::send(&tables, &packet.bytes()).context.backend == current));
+}
+
+#[test]
 fn flows_that_need_their_entries_get_those_of_connections_that_follow_their_hash() {
     let tables = with_buckets(64);
     let mut random = Random::new(13);
