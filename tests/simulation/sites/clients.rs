@@ -19,8 +19,8 @@ use crate::SECOND;
 use crate::data_plane::Done;
 use crate::host::Host;
 
-/// A packet is forwarded twice at most, and once more for a reroute.
-const NODES_ON_ROUTE_MAX: usize = 4;
+/// A packet is forwarded twice at most. A reroute and headless forwarding may each return it once more.
+const NODES_ON_ROUTE_MAX: usize = 5;
 
 /// What a client does after it has connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -388,6 +388,14 @@ impl Site {
             let entries: Vec<String> =
                 self.world.hosts.iter().filter_map(|host| describe_entry(host, flow, self.world.now)).collect();
             self.world.log(format_args!("{what} by {:?}; {}", self.route, entries.join("; ")));
+        }
+    }
+
+    /// Logs the entries of the open connections of the client in `SIM_FLOW`. That shows when an idle one loses them.
+    pub(super) fn trace_connections(&mut self) {
+        let flows = self.connections.iter().map(|connection| connection.flow);
+        for flow in flows.filter(|flow| self.world.traced == Some(flow.client)).collect::<Vec<_>>() {
+            self.trace(flow, "open; the site's last packet went");
         }
     }
 

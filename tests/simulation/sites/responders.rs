@@ -139,6 +139,7 @@ impl Site {
             self.world.advance(CHECK_STEP)?;
             self.run_checks();
             if self.checks_problems && self.world.status_checks.is_due() {
+                self.trace_connections();
                 self.check_problems();
             }
         }
