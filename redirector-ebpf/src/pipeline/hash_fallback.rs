@@ -23,20 +23,21 @@ use crate::tables::{BackendState, Path, Service, Tables, service_cache};
 /// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
 #[inline(always)]
 pub(super) fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext, path_to_owner: &Path) -> bool {
-    Link::of(tables, &context.packet, path_to_owner).is_err() && follows_hash(tables, context) == Some(true)
+    Link::of(tables, &context.packet, path_to_owner).is_err() && stateless_backend(tables, context).is_some()
 }
 
-/// Whether the packet is a segment that would need no owner with `stateful = false`.
+/// Returns the backend of a segment that would need no owner with `stateful = false`. `None` for any other packet.
 #[inline(always)]
-fn follows_hash<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+pub(super) fn stateless_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<u16> {
     let packet = &context.packet;
     let service = context.service.as_ref()?;
     let is_segment = packet.tuple.protocol == protocol::TCP && matches!(packet.kind, PacketKind::Unfragmented);
     if !is_segment || service.tracking != tracking::STATEFUL || service.has(option::SCHEDULED) {
-        return Some(false);
+        return None;
     }
     let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
-    Some(!maglev::find(tables, service, hash).ok()?.maglev_entry.is_migrating())
+    let maglev_entry = maglev::find(tables, service, hash).ok()?.maglev_entry;
+    (!maglev_entry.is_migrating()).then_some(maglev_entry.backend())
 }
 
 /// Returns the backend for a new flow that had no room in the flow table: the one that its later packets will reach.

@@ -11,7 +11,8 @@
 //! | comes from another node | the same owner, as final |
 //! | is final | back to its sender |
 //!
-//! A SYN removes the entry of a closed connection or of an unanswered handshake, and then counts as unknown.
+//! The entry of a closed connection or of an unfinished handshake counts only if the hash would not find its backend, and
+//! only until the client reconnects.
 //!
 //! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_headless).
 //!
@@ -21,7 +22,7 @@
 
 use super::context::PacketContext;
 use super::owner::{Cause, OwnerDecision, Owners, choose_node};
-use super::{flow, old_flow, snat};
+use super::{flow, hash_fallback, old_flow, snat};
 use crate::packet::protocol;
 use crate::tables::flow::{FlowEntry, FlowState};
 use crate::tables::service::option;
@@ -51,10 +52,9 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     if packet.tuple.protocol == protocol::TCP {
         let location = flow::locate(tables, packet, context.hash).ok()?;
         if let Some(found) = flow::find(tables, &location, packet) {
-            if !packet.is_syn() || !is_abandoned(tables, found.entry) {
+            if !is_obsolete(tables, context, found.entry) {
                 return None;
             }
-            // Otherwise the rest of the new connection would follow this entry.
             flow::remove(&location, found);
         }
     }
@@ -67,18 +67,27 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     }
 }
 
-/// Whether a SYN starts anew in spite of this entry. Entries do not expire without an agent, so a client's port would
-/// otherwise keep leading to a backend that has failed.
+/// Whether an entry must go, since it may be that of the port's previous connection. Entries do not expire without an
+/// agent, so it would keep leading to a backend that has failed.
 #[inline(always)]
-fn is_abandoned<T: Tables>(tables: &T, entry: FlowEntry) -> bool {
-    let has_ended = if entry.state_bits() == FlowState::SynSent as u8 {
+fn is_obsolete<T: Tables>(tables: &T, context: &PacketContext, entry: FlowEntry) -> bool {
+    // Source NAT ends its flows by stricter rules, since the entry also reserves a source port.
+    if entry.is_open() || snat::is_snat_backend(tables, entry.backend()) {
+        return false;
+    }
+    // If it is still in use, the peer finds the same backend by the hash.
+    if hash_fallback::stateless_backend(tables, context) == Some(entry.backend()) {
+        return true;
+    }
+    if !context.packet.is_syn() {
+        return false;
+    }
+    if entry.state_bits() == FlowState::SynSent as u8 {
         entry.idle(tables.timestamp()) >= RETRANSMISSION_MIN_MS
     } else {
         // The SYN may be forged, and the connection only half-closed.
         entry.is_closed() && entry.idle_s(tables.timestamp()) >= old_flow::MIN_IDLE_S
-    };
-    // Source NAT ends its flows by stricter rules, since the entry also reserves a source port.
-    has_ended && !snat::is_snat_backend(tables, entry.backend())
+    }
 }
 
 /// Returns the node that may have got a connection from this node while it was headless. The packet's flow is unknown

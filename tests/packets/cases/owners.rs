@@ -422,6 +422,7 @@ fn flow_is_served_untracked_over_insert_limit_and_dropped_without_backend() {
 fn headless_node_serves_only_connections_that_it_knows() {
     let mut tables = owner("l2/a", "l2/a");
     served(&tables, "SYN", &https(1).syn(), "l2/a", false, RECORDED);
+    served(&tables, "ACK", &https(1), "l2/a", true, &[]);
     served(&tables, "datagram", &sip(1), "l2/a", false, RECORDED);
     tables.desired.node.is_headless = 1;
     served(&tables, "known connection", &https(1), "l2/a", true, &[]);
@@ -441,22 +442,24 @@ fn headless_node_serves_only_connections_that_it_knows() {
 
 #[test]
 fn headless_node_leaves_a_new_connection_from_a_used_port_to_its_peer() {
-    for (label, earlier, idle_ms, is_forwarded) in [
-        ("a duplicate of the SYN", vec![], 0, false),
-        ("a retransmission", vec![], 1000, true),
-        ("an open connection", vec![https(1), https(1)], 5000, false),
-        ("a half-closed connection in use", vec![https(1), https(1).fin()], 1000, false),
-        ("a closed connection", vec![https(1), https(1).fin()], 5000, true),
+    let [syn, ack, fin] = [https(1).syn(), https(1), https(1).fin()];
+    // The last value: whether the packet is forwarded if the entry follows the hash, and if it does not.
+    for (label, earlier, idle_ms, packet, expected) in [
+        ("a duplicate of the SYN", &[&syn][..], 0, &syn, [true, false]),
+        ("a retransmission", &[&syn], 1000, &syn, [true, true]),
+        ("an open connection", &[&syn, &ack, &ack], 5000, &syn, [false, false]),
+        ("a connection that has just closed", &[&syn, &ack, &fin], 1000, &syn, [true, false]),
+        ("a closed connection", &[&syn, &ack, &fin], 5000, &syn, [true, true]),
+        ("a SYN that has passed another node", &[&syn, &ack, &fin], 5000, &ack, [true, false]),
     ] {
-        let mut tables = owner("l2/a", "l2/a");
-        for packet in [https(1).syn()].iter().chain(&earlier) {
-            send(&tables, &packet.bytes());
-        }
-        tables.desired.node.is_headless = 1;
-        advance_ms(&tables, idle_ms);
-        for packet in [https(1).syn(), https(1)] {
-            assert_eq!(send(&tables, &packet.bytes()).verdict.reason == Reason::Forwarded, is_forwarded, "{label}");
-        }
+        let are_forwarded = ["l2/a", "l2/b"].map(|previous| {
+            let mut tables = owner("l2/a", previous);
+            earlier.iter().for_each(|packet| drop(send(&tables, &packet.bytes())));
+            tables.desired.node.is_headless = 1;
+            advance_ms(&tables, idle_ms);
+            [packet, &ack].map(|packet| send(&tables, &packet.bytes()).verdict.reason == Reason::Forwarded)
+        });
+        assert_eq!(are_forwarded, expected.map(|is_forwarded| [is_forwarded; 2]), "{label}");
     }
 }
 
