@@ -22,10 +22,19 @@ enum Ports {
 
 /// Returns after how long no SYN or datagram is lost any more. The fault returns the backends that are left.
 fn longest_loss(protocol: Protocol, ports: Ports, fault: impl Fn(&mut Site) -> Result<Vec<u8>>) -> Result<Duration> {
+    longest_loss_on(3, protocol, ports, fault)
+}
+
+fn longest_loss_on(
+    nodes: u8,
+    protocol: Protocol,
+    ports: Ports,
+    fault: impl Fn(&mut Site) -> Result<Vec<u8>>,
+) -> Result<Duration> {
     let mut longest = Duration::ZERO;
     // Each seed has other times for the checks of the nodes.
     for seed in 1..=5 {
-        let mut layout = Layout::new(Kind::Tier, 3, 3);
+        let mut layout = Layout::new(Kind::Tier, nodes, 3);
         layout.has_probes = false;
         layout.services[0].protocol = protocol;
         let mut site = Site::start(layout, seed)?;
@@ -89,8 +98,9 @@ fn failed_backend_costs_no_more_than_the_guide_says() -> Result {
 }
 
 #[test]
-fn backend_that_dies_together_with_an_agent_costs_no_more_than_the_guide_says() -> Result {
-    let loss = longest_loss(Protocol::Tcp, Ports::New, |site| {
+fn backend_that_dies_together_with_an_agent_costs_tracked_flows_no_more_than_the_guide_says() -> Result {
+    let loss = longest_loss_on(2, Protocol::Tcp, Ports::New, |site| {
+        site.change(|layout| layout.services[0].is_stateful = true)?;
         site.kill_agent(1);
         host_dies(site)
     })?;

@@ -25,6 +25,9 @@ const FIRST_CHECKS: Duration = Duration::from_secs(2);
 pub(super) struct HeadlessPeers {
     /// The peers that are asked to forward headless, each with the last time at which it had no agent.
     requested: BTreeMap<NodeId, Time>,
+    /// Whether this node suspects a backend, and no peer has an agent that could agree or object. It will decide alone, but
+    /// only after Raft has noticed that there is no quorum. Clients of the peer must not wait for that.
+    has_undecided_backend: bool,
     /// The peer without an agent that can forward all packets headless, if there is one.
     capable: Option<NodeId>,
     frontend: Frontend,
@@ -55,7 +58,7 @@ impl HeadlessPeers {
     }
 
     pub(super) fn is_requested(&self) -> bool {
-        !self.requested.is_empty()
+        !self.requested.is_empty() || self.has_undecided_backend
     }
 }
 
@@ -81,6 +84,14 @@ impl LivenessController {
     /// Returns the peer without an agent, if it is the only one and knows all services and members.
     pub(crate) fn headless_capable_peer(&self) -> Option<NodeId> {
         self.headless.capable
+    }
+
+    /// Records whether this node suspects a backend while it reaches others.
+    pub(crate) fn note_backend_suspicion(&mut self, maps: &impl LivenessTables, suspects_backend: bool) {
+        let alive = maps.alive();
+        let peers = self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0));
+        let youngest_agent_ms = peers.map(|(_, status)| status.agent_age).min();
+        self.headless.has_undecided_backend = suspects_backend && youngest_agent_ms >= Some(HEADLESS_AGENT_AGE_MS);
     }
 
     /// Asks for headless forwarding when a peer without an agent has outdated tables. The request ends when the
