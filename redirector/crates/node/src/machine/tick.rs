@@ -101,7 +101,7 @@ impl Node {
         delivered
     }
 
-    /// Returns whether this node does not reach a backend that the cluster still uses, and has no sign of an own fault.
+    /// Returns whether this node does not reach a backend that the cluster still uses, while its own links seem to work.
     fn suspects_backend(&self) -> bool {
         let has_own_fault = self.backends.checks.is_isolated || self.backends.checks.has_link_fault;
         !has_own_fault && self.backends.policy.summary().backends.values().any(|trouble| *trouble == Trouble::Suspect)

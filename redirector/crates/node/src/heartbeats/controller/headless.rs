@@ -112,8 +112,8 @@ impl LivenessController {
         let alive = maps.alive();
         let mut away = Vec::new();
         for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0)) {
-            // The peer begins only when its agent is much later than this. The request must have arrived by then, or
-            // clients would keep reaching a failed backend while it is on its way.
+            // The peer starts headless forwarding only after a longer silence of its agent. The request must have arrived
+            // by then, or clients would keep reaching a failed backend.
             let is_late = status.agent_age >= HEADLESS_AGENT_AGE_MS;
             if !is_late && !before.contains_key(&node) {
                 continue;
