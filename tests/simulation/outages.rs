@@ -98,13 +98,15 @@ fn failed_backend_costs_no_more_than_the_guide_says() -> Result {
 }
 
 #[test]
-fn backend_that_dies_together_with_an_agent_costs_tracked_flows_no_more_than_the_guide_says() -> Result {
-    let loss = longest_loss_on(2, Protocol::Tcp, Ports::New, |site| {
-        site.change(|layout| layout.services[0].is_stateful = true)?;
-        site.kill_agent(1);
-        host_dies(site)
-    })?;
-    assert!(loss <= outage::BACKEND_FAILURE_WITHOUT_AGENT, "{loss:?}");
+fn backend_that_dies_together_with_an_agent_costs_no_more_than_the_guide_says() -> Result {
+    for (nodes, is_stateful, ports) in [(2, false, Ports::New), (2, true, Ports::Used), (3, false, Ports::New)] {
+        let loss = longest_loss_on(nodes, Protocol::Tcp, ports, |site| {
+            site.change(|layout| layout.services[0].is_stateful = is_stateful)?;
+            site.kill_agent(1);
+            host_dies(site)
+        })?;
+        assert!(loss <= outage::BACKEND_FAILURE_WITHOUT_AGENT, "{nodes} nodes, stateful: {is_stateful}: {loss:?}");
+    }
     Ok(())
 }
 

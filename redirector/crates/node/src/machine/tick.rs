@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use redirector_config::{Config, Prefix};
-use redirector_policy::backend::summary::Trouble;
 use redirector_policy::planner::NodeReport;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
@@ -94,17 +93,10 @@ impl Node {
             let ahead = self.controller.peers_ahead(maps, self.reconciler.known());
             delivered.to.retain(|peer| !self.reconciler.blocks_new_peers() && !ahead.contains(peer));
         }
-        self.controller.note_backend_suspicion(maps, self.suspects_backend());
         self.controller.update_headless_peers(maps, context.desired, delivered.as_ref(), committed, now);
         self.controller.step(maps, delivered.as_ref(), committed, now);
         self.controller.update_replica_lease(maps.local_status(), for_lease.as_ref(), committed, now);
         delivered
-    }
-
-    /// Returns whether this node does not reach a backend that the cluster still uses, while its own links seem to work.
-    fn suspects_backend(&self) -> bool {
-        let has_own_fault = self.backends.checks.is_isolated || self.backends.checks.has_link_fault;
-        !has_own_fault && self.backends.policy.summary().backends.values().any(|trouble| *trouble == Trouble::Suspect)
     }
 
     fn set_sync_targets(&self, context: &mut Context<'_, impl MapTypes>, committed: CommittedView<'_>) {

@@ -124,7 +124,7 @@ impl Backends {
 /// Returns whether this node has a quorum and a current state, by its log and its heartbeats.
 pub(crate) fn cluster_view(
     state: &ClusterState,
-    has_quorum: bool,
+    can_commit: bool,
     controller: &LivenessController,
     reconciler: &Reconciler,
     maps: &impl LivenessTables,
@@ -133,8 +133,10 @@ pub(crate) fn cluster_view(
     let alive = maps.alive();
     let voters =
         Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.peers_ahead(maps, Some(state.index)));
+    // Raft takes up to 1.7 s to notice that too many agents have stopped. Clients would reach a failed backend meanwhile.
+    let stopped = state.voters().filter(|id| alive.is_alive(id.0) && controller.has_stopped_agent(*id)).count();
     ClusterView {
-        has_quorum,
+        has_quorum: can_commit && stopped * 2 < state.voters().count(),
         is_current: state.index.0 >= maps.local_status().applied.load(),
         has_old_tables: reconciler.followed().is_some_and(|followed| followed.index < state.index),
         voters: Some(voters),

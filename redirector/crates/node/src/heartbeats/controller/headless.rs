@@ -25,9 +25,6 @@ const FIRST_CHECKS: Duration = Duration::from_secs(2);
 pub(super) struct HeadlessPeers {
     /// The peers that are asked to forward headless, each with the last time at which it had no agent.
     requested: BTreeMap<NodeId, Time>,
-    /// Whether this node suspects a backend, and no peer has an agent that could agree or object. It will decide alone, but
-    /// only after Raft has noticed that there is no quorum. Clients of the peer must not wait for that.
-    has_undecided_backend: bool,
     /// The peer without an agent that can forward all packets headless, if there is one.
     capable: Option<NodeId>,
     frontend: Frontend,
@@ -58,7 +55,7 @@ impl HeadlessPeers {
     }
 
     pub(super) fn is_requested(&self) -> bool {
-        !self.requested.is_empty() || self.has_undecided_backend
+        !self.requested.is_empty()
     }
 }
 
@@ -66,6 +63,11 @@ impl LivenessController {
     /// Returns whether a peer replies, and its agent is active.
     pub(crate) fn has_active_agent(&self, peer: NodeId) -> bool {
         self.node_status.get(&peer).is_some_and(|status| Duration::from_millis(status.agent_age.into()) < AGENT_TIMEOUT)
+    }
+
+    /// Returns whether a peer reports that its agent has been inactive for long enough to forward headless.
+    pub(crate) fn has_stopped_agent(&self, peer: NodeId) -> bool {
+        self.node_status.get(&peer).is_some_and(|status| status.agent_age >= HEADLESS_AGENT_AGE_MS)
     }
 
     /// Returns whether a peer has all VIPs and services of this node, and an agent that will install further ones.
@@ -84,14 +86,6 @@ impl LivenessController {
     /// Returns the peer without an agent, if it is the only one and knows all services and members.
     pub(crate) fn headless_capable_peer(&self) -> Option<NodeId> {
         self.headless.capable
-    }
-
-    /// Records whether this node suspects a backend while it reaches others.
-    pub(crate) fn note_backend_suspicion(&mut self, maps: &impl LivenessTables, suspects_backend: bool) {
-        let alive = maps.alive();
-        let peers = self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0));
-        let youngest_agent_ms = peers.map(|(_, status)| status.agent_age).min();
-        self.headless.has_undecided_backend = suspects_backend && youngest_agent_ms >= Some(HEADLESS_AGENT_AGE_MS);
     }
 
     /// Asks for headless forwarding when a peer without an agent has outdated tables. The request ends when the
