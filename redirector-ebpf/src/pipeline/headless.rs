@@ -12,7 +12,7 @@
 //! | is final | back to its sender |
 //!
 //! The entry of a closed connection or of an unfinished handshake counts only if the hash would not find its backend, and
-//! only until the client reconnects.
+//! only until the client reconnects. A reconnect also ends the entry of an open connection, if the hash finds its backend.
 //!
 //! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_headless).
 //!
@@ -72,21 +72,25 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
 #[inline(always)]
 fn is_obsolete<T: Tables>(tables: &T, context: &PacketContext, entry: FlowEntry) -> bool {
     // Source NAT ends its flows by stricter rules, since the entry also reserves a source port.
-    if entry.is_open() || snat::is_snat_backend(tables, entry.backend()) {
+    if snat::is_snat_backend(tables, entry.backend()) {
         return false;
     }
-    // If it is still in use, the peer finds the same backend by the hash.
+    let is_reconnect = context.packet.is_syn() && has_been_idle(tables, entry);
+    // If the entry is still in use, the peer finds the same backend by the hash.
     if hash_fallback::stateless_backend(tables, context) == Some(entry.backend()) {
-        return true;
+        // An open entry may be a copy of a connection that has closed through a peer.
+        return is_reconnect || !entry.is_open();
     }
-    if !context.packet.is_syn() {
-        return false;
-    }
+    is_reconnect && (entry.is_closed() || entry.state_bits() == FlowState::SynSent as u8)
+}
+
+/// Whether a SYN may replace an entry. An earlier one may be forged, or a duplicate.
+#[inline(always)]
+fn has_been_idle<T: Tables>(tables: &T, entry: FlowEntry) -> bool {
     if entry.state_bits() == FlowState::SynSent as u8 {
         entry.idle(tables.timestamp()) >= RETRANSMISSION_MIN_MS
     } else {
-        // The SYN may be forged, and the connection only half-closed.
-        entry.is_closed() && entry.idle_s(tables.timestamp()) >= old_flow::MIN_IDLE_S
+        entry.idle_s(tables.timestamp()) >= old_flow::MIN_IDLE_S
     }
 }
 

@@ -447,7 +447,8 @@ fn headless_node_leaves_a_new_connection_from_a_used_port_to_its_peer() {
     for (label, earlier, idle_ms, packet, expected) in [
         ("a duplicate of the SYN", &[&syn][..], 0, &syn, [true, false]),
         ("a retransmission", &[&syn], 1000, &syn, [true, true]),
-        ("an open connection", &[&syn, &ack, &ack], 5000, &syn, [false, false]),
+        ("an open connection in use", &[&syn, &ack, &ack], 1000, &syn, [false, false]),
+        ("a connection that has closed through a peer", &[&syn, &ack, &ack], 5000, &syn, [true, false]),
         ("a connection that has just closed", &[&syn, &ack, &fin], 1000, &syn, [true, false]),
         ("a closed connection", &[&syn, &ack, &fin], 5000, &syn, [true, true]),
         ("a SYN that has passed another node", &[&syn, &ack, &fin], 5000, &ack, [true, false]),
