@@ -353,9 +353,9 @@ impl LivenessController {
             // avoid it too: a packet is rerouted only once.
             seen.is_committed &=
                 !self.faulty_peers.get(&node).is_some_and(|links| links.must_be_avoided(self.self_report.links.reach));
-            // This node's own lossy link causes the suspicions, so they must not lengthen the peer's hold-down. After
+            // This node's own faulty link causes the suspicions, so they must not lengthen the peer's hold-down. After
             // the repair, this node would otherwise serve the peer's flows without their entries.
-            if self.record.verdict == Verdict::Lossy {
+            if self.record.verdict == Verdict::Lossy || self.self_report.links.reach.shows_isolation() {
                 peer.forgive(time);
             }
             let before = peer.clone();
