@@ -176,6 +176,27 @@ fn clients_reuse_their_ports_while_slots_move() -> Result {
     finish(site)
 }
 
+/// Node 1 keeps getting the replies of the flows that it has bound, whichever node owns them now.
+#[test]
+fn reset_ends_a_flow_through_any_node_after_its_slot_has_moved() -> Result {
+    for wait_s in [1, 180] {
+        let mut site = site(3)?;
+        site.drain_node(2)?;
+        site.connect(TCP, 30, Habit::Busy);
+        site.undrain_node(2)?;
+        site.leap(wait_s)?;
+        site.connect(TCP, 30, Habit::Busy);
+        site.run_for(2)?;
+
+        for (connection, node) in std::mem::take(&mut site.connections).into_iter().zip([1, 2, 3].repeat(20)) {
+            assert_eq!(site.send_by(node, connection.flow, Segment::Rst), SERVED);
+        }
+        (0..6).try_for_each(|_| site.leap(10))?;
+        assert_eq!(site.flows_with_replicas(), 0, "{wait_s} s after the move");
+    }
+    Ok(())
+}
+
 #[test]
 fn connection_of_a_dead_node_closes_cleanly() -> Result {
     let mut site = site(2)?;

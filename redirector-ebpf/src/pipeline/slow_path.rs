@@ -303,7 +303,9 @@ fn serve<T: Subprograms>(
 #[inline(always)]
 pub fn is_served_here<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
     let Some(path) = path_to_owner(tables, context) else { return false };
-    hash_fallback::bypasses_owner(tables, context, path) || established::applies(tables, context)
+    hash_fallback::bypasses_owner(tables, context, path)
+        || established::applies(tables, context)
+        || snat::is_reset_of_own_port(tables, context) == Some(true)
 }
 
 /// Returns the path to the owner of a packet's slot. `None` if that is this node.

@@ -64,6 +64,9 @@ fn serve_request<F: Frame, T: Subprograms>(
     } else if established::is_owner(tables, node, service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6))? {
         // Only the slow path binds and releases source ports. Other nodes just forward the packet to the owner.
         return None;
+    } else if packet.is_rst() {
+        // This node may have the source port, and then verifies the RST itself.
+        return None;
     } else {
         return tables.track(frame, service);
     };

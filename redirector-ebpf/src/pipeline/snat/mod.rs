@@ -20,6 +20,7 @@
 //! [rewritten](super::nat::translate) last.
 
 mod bound_flow;
+mod client_reset;
 mod fragments;
 mod identification;
 pub(super) mod mtu;
@@ -31,6 +32,7 @@ mod retry;
 mod tcp;
 mod udp;
 
+pub use client_reset::is_reset_of_own_port;
 pub use identification::try_next_identification;
 pub use ports::{TRIES, try_next_port};
 

@@ -1,7 +1,7 @@
 //! Packets of clients: finds the binding of their flow, or makes one.
 
 use super::bound_flow::{self, BoundFlow};
-use super::{has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
+use super::{client_reset, has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::tcp::{FIN, RST};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
@@ -43,6 +43,9 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     context.snat.segment.may_follow_unseen_data =
         context.packet.tcp_flags & (FIN | RST) != 0 && !context.forwarded_by(tables).is_none();
     track(tables, &BoundFlow::read(tables, barrier_ref(context))?, context);
+    if let Some(member) = client_reset::leave_to_member(tables, node, barrier_ref(context)) {
+        return Ok(member);
+    }
     let context = barrier_ref(context);
     match context.snat.update.action {
         Action::Drop => return Err(Reason::SnatOutOfState),
