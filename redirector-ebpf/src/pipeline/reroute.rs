@@ -17,7 +17,21 @@ use crate::tables::{BackendState, ForwardedBy, Tables};
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
 pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
-    find(tables, context).unwrap_or(0)
+    let target = find(tables, context).unwrap_or(0);
+    if target != 0 && context.has_new_entry {
+        yield_to_target(tables, context);
+    }
+    target
+}
+
+/// Makes the new entry of a rerouted flow lose a conflict. It only guesses the backend: the target may already know that this
+/// one has failed, and choose another. If the guess replaced that choice, the connection would break.
+#[inline(always)]
+fn yield_to_target<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+    let packet = &context.packet;
+    let index = flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)?;
+    tables.shared_record(packet.v6, index)?.lower_version();
+    Some(())
 }
 
 #[inline(always)]

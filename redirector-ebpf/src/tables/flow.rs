@@ -584,6 +584,16 @@ impl SharedRecord {
         let word = |binding: Binding| version | u64::from(binding.0) << Self::BINDING;
         self.version_and_binding.compare_exchange(word(old), word(new))
     }
+
+    /// Lowers the version by one, unless it is 0. The flow then loses a conflict with a choice under the same slot table.
+    #[inline(always)]
+    pub fn lower_version(&self) {
+        let position = 32 - Self::BINDING;
+        let old = self.version_and_binding.load();
+        if (old >> position) as u32 != 0 {
+            self.version_and_binding.compare_exchange(old, old - (1 << position));
+        }
+    }
 }
 
 const _: () = assert!(core::mem::offset_of!(FlowRecord4, since) == SharedRecord::offset_in::<FlowRecord4>());
