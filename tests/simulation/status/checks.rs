@@ -163,9 +163,10 @@ impl World {
         broken.extend(cut_off);
         // The peers serve for such a node, so the cluster is rightly reported as not redundant.
         let has_dead_side = self.segment.dead_nic.is_some() || self.hosts.iter().any(|host| host.is_cut_from_backends);
+        let without_backends = self.hosts.iter().filter(|host| host.is_cut_from_backends).map(|host| name(host.id));
         Faults {
             broken: broken.into_iter().map(name).collect(),
-            affected: has_dead_side.then(|| "cluster".to_owned()).into_iter().collect(),
+            affected: without_backends.chain(has_dead_side.then(|| "cluster".to_owned())).collect(),
             is_diffuse: self.faults > 1 || self.network.loss > 0 || cut_off.is_none() && !cuts.is_empty(),
         }
     }
