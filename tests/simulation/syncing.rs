@@ -38,7 +38,7 @@ fn committed_state() -> ClusterState {
 }
 
 /// Returns the state that node 3 reports, and its own state. Peers 1 and 2 consider the nodes in `view` alive, and node
-/// 3 has all flows of the nodes in `from`.
+/// 3 has all flows of the nodes in `from`. A new agent, which has not read its log yet, must be in the same own state.
 fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
     let config = configuration(ME, ME, ForwardMode::Mac);
     let key = config.cluster.key.expect("the test configuration has a key").0;
@@ -69,7 +69,20 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
         CommittedView::Applied(&committed_state()),
         Time::from_nanos(NOW),
     );
-    (NodeStatus::of(plane.board.local_status().node_status.load()).state, controller.record().state())
+    let reported = NodeStatus::of(plane.board.local_status().node_status.load()).state;
+
+    plane.board.local_status().applied.store(LogIndex::FIRST.0);
+    let mut restarted = LivenessController::new(NodeId(ME));
+    let host = Host { boot_id: 1, next_incarnation: || Ok(incarnation), time: Time::from_nanos(NOW) };
+    restarted.configure(&mut plane.board, &config, &keys, &desired, host).expect("writes to memory do not fail");
+    restarted.adopt(&plane.board);
+    restarted.step(&plane.board, Some(&sync_status), CommittedView::Unknown, Time::from_nanos(NOW));
+    assert_eq!(
+        restarted.record().state(),
+        controller.record().state(),
+        "a restart must not take a node out of service"
+    );
+    (reported, controller.record().state())
 }
 
 #[test]

@@ -77,6 +77,9 @@ pub struct LocalStatus {
     pub last_loss: SharedU64,
     /// 1: the maps are new, and a reachable peer has not sent its flows yet. Source NAT leaves new flows to a peer then.
     pub lacks_flows: SharedU64,
+    /// 1: this node serves, so the next agent goes on with it. `node_status` cannot tell: a node also reports `syncing` while
+    /// it serves and catches up with a peer that suspects it.
+    pub serves: SharedU64,
     /// Until when this node may [serve flows from their replicas](crate::pipeline::established), monotonic nanoseconds.
     /// The agent renews it while replication is in sync in both directions.
     pub replica_lease_until: SharedU64,
@@ -404,7 +407,7 @@ impl TimerState {
     }
 }
 
-const _: () = assert!(size_of::<LocalStatus>() == 24 * 8);
+const _: () = assert!(size_of::<LocalStatus>() == 25 * 8);
 const _: () = assert!(size_of::<LinkTx>() == (4 + REMEMBERED) * 8);
 const _: () = assert!(size_of::<LinkRx>() == (17 + REMEMBERED) * 8);
 const _: () = assert!(size_of::<TrackedPeerCell>() == 2 * 8);

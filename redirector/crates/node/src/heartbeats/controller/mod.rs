@@ -198,9 +198,7 @@ impl LivenessController {
 
     /// Continues from the maps of an earlier agent: alive peers stay alive, suspects stay suspect.
     pub fn adopt(&mut self, maps: &impl LivenessTables) {
-        let has_served =
-            matches!(NodeStatus::of(maps.local_status().node_status.load()).state, state::ACTIVE | state::DRAINING);
-        self.readiness.served = has_served && self.readiness.starting_since.is_none();
+        self.readiness.served = maps.local_status().serves.load() != 0 && self.readiness.starting_since.is_none();
         for &node in &self.allowed {
             let (Some((row, tracked_peer)), Some(peer)) = (maps.find_tracked_peer(node), self.detector.peer_mut(node))
             else {

@@ -69,6 +69,7 @@ impl LivenessController {
             CommittedView::Unknown | CommittedView::NoConsensus => self.is_starting(time) || needs_flows,
         };
         self.readiness.served = !must_wait;
+        maps.local_status().serves.store(u64::from(!must_wait));
         match (must_wait, needs_flows || self.readiness.awaits_checks) {
             (true, _) => Readiness::Waiting,
             (false, true) => Readiness::CatchingUp,
