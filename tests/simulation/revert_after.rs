@@ -1,8 +1,8 @@
 //! Single cases of `apply --revert-after`. The steps of the site check which configuration each node runs.
 
-use simulation::sites::{Habit, Health, Site, Unconfirmed};
+use simulation::sites::{Habit, Health, Kind, Site, Unconfirmed};
 
-use crate::scenarios::{Result, finish, servers_of, tier};
+use crate::scenarios::{Result, finish, servers_of, start, tier};
 
 /// Starts a site that replaces backend 1 by backend 3 until the deadline. All three have connections.
 fn with_unconfirmed_change(nodes: u8) -> Result<(Site, Unconfirmed)> {
@@ -61,6 +61,22 @@ fn node_that_reverts_by_itself_avoids_a_dead_backend_that_it_has_restored() -> R
     site.settle()?;
     assert_eq!(site.connect(0, 300, Habit::Short), [1; 300]);
     site.repair_after_deadline()
+}
+
+#[test]
+fn backup_serves_at_once_when_a_revert_leaves_only_dead_backends() -> Result {
+    for node in 1..=3 {
+        let mut site = start(Kind::Snat, 3, 1, |layout| layout.pools[0].backup = Some(layout.add_pool([2])))?;
+        site.set_health(1, Health::Dead);
+        site.settle()?;
+        let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].servers.push(3))?;
+        site.approach_deadline(&unconfirmed)?;
+        site.has_arrivals = true;
+        site.isolate(node);
+        site.await_revert(unconfirmed)?;
+        assert_eq!(servers_of(&mut site, 0), [2]);
+    }
+    Ok(())
 }
 
 #[test]

@@ -95,7 +95,7 @@ pub struct Site {
     /// The node whose carrier has just returned. It has no routing session yet, so it gets clients only as the VIP's holder.
     replugged: Option<NodeId>,
     /// Whether random clients arrive.
-    has_arrivals: bool,
+    pub has_arrivals: bool,
     /// Whether `status` is checked in each second. Scripted tests have faults that the checks do not know, such as attacks.
     checks_problems: bool,
     /// Until when new requests to each service may fail after a fault of its own, by its index.

@@ -67,8 +67,11 @@ impl Decision {
         let CommittedPool { pool, committed, .. } = view;
         // Only a quorum may switch a pool with `one_active`: a local decision could cause a split brain.
         let is_local = findings.is_alone && !pool.rules.has_one_active;
-        let down_backends =
-            if is_local { view.down_by_own_checks(input.catalog, findings) } else { view.down_by_commit() };
+        let down_backends = if is_local {
+            view.down_by_own_checks(input.catalog, findings)
+        } else {
+            view.down_by_commit(input.catalog)
+        };
         // If the Maglev table still names a backend that is out, a pool override must keep new flows off it.
         if committed.unreferenced(down_backends.out.iter()).count() < down_backends.out.len()
             || view.has_restored_backend_among(&down_backends.out, input.catalog)
@@ -147,14 +150,22 @@ struct CommittedPool<'a> {
 }
 
 impl CommittedPool<'_> {
-    fn down_by_commit(&self) -> DownBackends {
+    fn down_by_commit(&self, catalog: &Catalog) -> DownBackends {
         let out: BTreeSet<String> = self.committed.unreferenced_backends().cloned().collect();
         let leaving = &self.committed.down - &out;
         // A change has taken the last healthy backend away, and the table names all others before the leader reacts.
         let must_close =
             self.pool.rules.panic_threshold == 0 && leaving.iter().any(|name| self.committed.latest().has_weight(name));
-        let panic_share = self.state.pools_in_panic.get(&self.pool.name).copied().or(must_close.then_some(0));
-        DownBackends { out, leaving, panic_share }
+        // The same with a backup, also if this node has reverted the change that added the healthy backend.
+        let needs_backup = self.pool.backup.is_some() && self.are_all_down(catalog);
+        let committed_share = self.state.pools_in_panic.get(&self.pool.name).copied();
+        DownBackends { out, leaving, panic_share: committed_share.or((must_close || needs_backup).then_some(0)) }
+    }
+
+    /// Returns whether this node's Maglev table has backends, and all of them are committed as down.
+    fn are_all_down(&self, catalog: &Catalog) -> bool {
+        let mut weighted = catalog.backends_of(self.id).filter(|(_, backend)| self.weight(backend) > 0).peekable();
+        weighted.peek().is_some() && weighted.all(|(_, backend)| self.committed.down.contains(&backend.name.backend))
     }
 
     /// Decides as the leader would if all nodes had this node's findings.
