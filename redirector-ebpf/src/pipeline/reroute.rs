@@ -18,14 +18,14 @@ use crate::tables::{BackendState, ForwardedBy, Tables};
 #[inline(always)]
 pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
     let target = find(tables, context).unwrap_or(0);
-    if target != 0 && context.has_new_entry {
+    if target != 0 && (context.has_new_entry || context.is_new_flow) {
         yield_to_target(tables, context);
     }
     target
 }
 
-/// Makes the new entry of a rerouted flow lose a conflict. It only guesses the backend: the target may already know that this
-/// one has failed, and choose another. If the guess replaced that choice, the connection would break.
+/// Makes the entry of a new, rerouted flow lose a conflict, also at a retransmitted SYN. It only guesses the backend: the
+/// target may know that this one has failed, and choose another. If the guess replaced that choice, the connection would break.
 #[inline(always)]
 fn yield_to_target<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
     let packet = &context.packet;

@@ -240,11 +240,15 @@ fn previous_owner_without_a_path_returns_an_unknown_flow_once() {
 /// In a conflict, the later version wins. Node 2 records its choice under version 7.
 #[test]
 fn entry_of_a_rerouted_syn_yields_to_the_choice_of_its_target() {
-    for (failed, version) in [(&[][..], 7), (&ALL[..], 6)] {
-        let mut tables = owner_without(failed);
+    for (failed, is_retransmitted, version) in [(&[][..], true, 7), (&ALL[..], false, 6), (&ALL[..], true, 6)] {
+        let mut tables = owner_without(&[]);
         node::set_ranks(&mut tables, [1, 2, 0, 0]);
         tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
         let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
+        if is_retransmitted {
+            send(&tables, &packet.clone().syn().bytes());
+        }
+        failed.iter().for_each(|name| take_down(&mut tables, name));
         send(&tables, &packet.clone().syn().bytes());
         send(&tables, &packet.bytes());
         let versions: Vec<u32> =
