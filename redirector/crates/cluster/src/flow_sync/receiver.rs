@@ -27,6 +27,9 @@ use super::wire::{Batch, BatchError, BatchStatus, FlowCopy, Header, Response, So
 
 const SECOND: u64 = 1_000_000_000;
 
+/// A handshake that has not ended after this time is taken for lost. A client repeats its SYN then (RFC 6298, section 2.1).
+const HANDSHAKE_TIME_MS: u64 = 1000;
+
 /// A flow for which this node and a peer had chosen different backends. The conflict is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResolvedConflict {
@@ -301,7 +304,7 @@ impl FlowReceiver {
                 is_handshake_only: flow.entry.is_handshake_only(),
             };
             let by_binding = merge_bindings(self.own.node, flow, &peer_binding(from, copy), now);
-            merged.set(by_binding.unwrap_or_else(|| merge_claims(&mine, flow, &theirs)));
+            merged.set(by_binding.unwrap_or_else(|| merge_claims(&mine, flow, &theirs, now)));
             matches!(merged.get(), MergeDecision::Update | MergeDecision::ConflictLost)
         };
         match flows.put(&record, copy.key.v6(), now, &entry, &should_replace) {
@@ -372,9 +375,26 @@ fn replica_entry(tag: u32, backend: u16, state: FlowState, idle_s: u64, timeouts
 
 /// Compares a peer's claim with this node's flow. An unassured flow yields if it has the same backend, or is only the
 /// last packet of an earlier connection.
-fn merge_claims(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim) -> MergeDecision {
-    let yields = !flow.entry.is_assured() && (mine.backend == theirs.backend || mine.is_closed);
-    if yields { MergeDecision::Update } else { merge(mine, theirs) }
+fn merge_claims(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim, now: Time) -> MergeDecision {
+    if !flow.entry.is_assured() && (mine.backend == theirs.backend || mine.is_closed) {
+        return MergeDecision::Update;
+    }
+    match merge(mine, theirs) {
+        // The SYN may have been lost, and its retransmission served by the peer. This entry would then break that
+        // connection. So it wins only once its handshake has ended.
+        MergeDecision::ConflictWon if is_syn_before(flow, theirs, now) => {
+            let may_end_here = flow.entry.idle(now.as_nanos()) < HANDSHAKE_TIME_MS;
+            if may_end_here { MergeDecision::Unclear } else { MergeDecision::ConflictLost }
+        }
+        decision => decision,
+    }
+}
+
+/// Returns whether this node has seen only the SYN of a flow, and the peer's open connection has had a packet since.
+fn is_syn_before(flow: &Flow, theirs: &FlowClaim, now: Time) -> bool {
+    let age_s = now.as_nanos().saturating_sub(flow.record.since) / SECOND;
+    // The peer's idle time is truncated to seconds, and may be one too long.
+    !flow.entry.is_assured() && flow.state() == FlowState::SynSent && !theirs.is_closed && theirs.idle <= age_s + 1
 }
 
 /// Compares a peer's binding with that of this node's flow. `None` if the bindings do not decide.

@@ -193,6 +193,19 @@ fn isolated_nodes_agree_on_one_backend_after_reconnect() {
 }
 
 #[test]
+fn lost_syn_yields_to_the_connection_that_its_retransmission_has_opened() {
+    // The timestamp of a SYN wraps after about 8 s.
+    for delay in [SECOND / 5, SECOND, 8 * SECOND + SECOND / 2] {
+        let mut world = World::new(2);
+        world.record_syn(NodeId(1), 1, 1);
+        world.run(delay);
+        world.record(NodeId(2), 1, 2, FlowState::Established);
+        world.run(4 * SECOND);
+        assert_eq!([1, 2].map(|id| world.backend(NodeId(id), 1)), [Some("pool/b2"); 2], "after {delay} ns");
+    }
+}
+
+#[test]
 fn reused_ports_keep_the_backend_of_the_new_connection() {
     let mut world = World::new(2);
     for port in 0..64 {

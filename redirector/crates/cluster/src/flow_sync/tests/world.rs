@@ -295,6 +295,14 @@ impl World {
         self.node(id).flows.set(key(port), record, entry);
     }
 
+    /// Records a flow of which a node has seen only the SYN.
+    pub(super) fn record_syn(&mut self, id: NodeId, port: u16, backend: u8) {
+        self.record_unheard(id, port, backend);
+        let flow = self.node(id).flow(port).expect("it was just recorded");
+        let entry = FlowEntry::first(1, flow.entry.backend(), FlowState::SynSent, false, self.now);
+        self.node(id).flows.set(key(port), flow.record, entry);
+    }
+
     fn send_event(&mut self, id: NodeId, port: u16) {
         let now = self.now;
         let node = self.node_mut(id);
