@@ -19,6 +19,13 @@ fn pool_fails_open_only_if_no_backend_passes_and_it_has_no_backup() -> Result {
             site.settle()?;
             assert_eq!(servers_of(&mut site, 0), used);
         }
+        site.set_health(1, Health::Up);
+        for _ in 0..40 {
+            let used = servers_of(&mut site, 0);
+            assert!(!has_backup || used.iter().all(|server| [1, 4].contains(server)), "{used:?}");
+            site.step()?;
+        }
+        assert_eq!(servers_of(&mut site, 0), [1]);
         finish(site)?;
     }
     Ok(())

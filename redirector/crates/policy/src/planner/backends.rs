@@ -80,7 +80,7 @@ impl Planner {
             let PoolDecision { out, panic_share } = self.decide_pool(input, name, nodes, now);
             if let Some(healthy) = panic_share {
                 pools_in_panic.insert(name.clone(), self.panic_share(state, name, healthy));
-            } else if must_stay_closed(input, name, &out) {
+            } else if awaits_healthy_table(state, name, &out) {
                 pools_in_panic.insert(name.clone(), 0);
             }
             if out != pool.down && pool.accepts_change() {
@@ -197,12 +197,10 @@ impl Planner {
     }
 }
 
-/// Returns whether a pool that never fails open has a healthy backend again, while its table still names those that are
-/// `out`. They would get clients if it served already.
-fn must_stay_closed(input: &PlannerInput<'_>, name: &str, out: &BTreeSet<String>) -> bool {
-    input.times.panics.get(name) == Some(&0)
-        && input.state.pools_in_panic.get(name) == Some(&0)
-        && input.state.pools[name].unreferenced(out.iter()).count() < out.len()
+/// Returns whether a pool has a healthy backend again, while its table still names those that are `out`. They would get
+/// clients if the pool stopped rejecting them, or left its backup.
+fn awaits_healthy_table(state: &ClusterState, name: &str, out: &BTreeSet<String>) -> bool {
+    state.pools_in_panic.get(name) == Some(&0) && state.pools[name].unreferenced(out.iter()).count() < out.len()
 }
 
 /// With slow start, a backend comes back with its first step, which must be committed before.
