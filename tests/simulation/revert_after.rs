@@ -48,6 +48,23 @@ fn node_without_a_quorum_reverts_by_itself_and_keeps_its_connections() -> Result
 }
 
 #[test]
+fn change_does_not_return_when_nodes_meet_that_have_all_reverted_it() -> Result {
+    let mut site = tier(3, 2)?;
+    let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].servers.push(3))?;
+    site.isolate(1);
+    site.isolate(2);
+    site.await_revert(unconfirmed)?;
+    site.end_node_faults()?;
+    // The revert's migration waits for this node.
+    site.isolate(3);
+    for _ in 0..50 {
+        assert_eq!(servers_of(&mut site, 0), [1, 2]);
+        site.step()?;
+    }
+    site.repair_after_deadline()
+}
+
+#[test]
 fn node_that_reverts_by_itself_avoids_a_dead_backend_that_it_has_restored() -> Result {
     let mut site = tier(2, 2)?;
     let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].draining = [1].into())?;

@@ -77,7 +77,7 @@ pub struct Reconciler {
     installed: LogIndex,
     /// Version of the running configuration; 0 if it was not committed.
     running_version: ConfigVersion,
-    /// The last unconfirmed version that this node has reverted by itself.
+    /// The unconfirmed version that this node has reverted by itself, until the tables of a later version are in use.
     reverted_version: Option<ConfigVersion>,
     resynced: LogIndex,
     entries_with_old_flows: BTreeMap<String, EntrySet>,
@@ -346,6 +346,8 @@ impl Reconciler {
             .retain(|name, _| state.pools.get(name).is_some_and(|pool| pool.phase() != MigrationPhase::Settled));
         let before = &self.followed.pools;
         self.entries_with_old_flows.retain(|name, _| before.get(name) == state.pools.get(name));
+        let has_switched = || state.pools.values().all(|pool| pool.phase() != MigrationPhase::Announced);
+        self.reverted_version.take_if(|version| *version < state.config.version && has_switched());
         if is_complete {
             self.installed = state.index;
         }
@@ -376,12 +378,16 @@ impl Reconciler {
     ) -> BTreeMap<u16, Vec<MaglevEntry>> {
         let registry = &desired.registry;
         let is_reverted = self.reverted_version == Some(state.config.version);
+        let follows_revert = self.reverted_version.is_some_and(|version| version < state.config.version);
         let pools = state.pools.iter();
         pools
             .filter_map(|(name, pool)| {
                 let id = registry.id(kind::POOL, name).map(|id| id as u16).filter(|id| is_needed(name, *id))?;
                 let backend_id =
                     |backend: &str| registry.id(kind::BACKEND, &format!("{name}/{backend}")).unwrap_or(0) as u16;
+                // Until the cluster switches tables, its current one is still that of the reverted version.
+                let switched = follows_revert.then(|| pool.switched()).flatten();
+                let pool = switched.as_ref().unwrap_or(pool);
                 let mut maglev_entries = pool.maglev_entries_from(backend_id, &desired.maglev_tables);
                 if let Some(running) = desired.pools.get(&id).filter(|_| is_reverted) {
                     maglev_entries =

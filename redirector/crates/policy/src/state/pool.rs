@@ -309,6 +309,13 @@ impl Pool {
         self.phase() == MigrationPhase::Announced
     }
 
+    /// Returns the pool as it will be once its announced table is in use. `None` if no table is announced.
+    pub fn switched(&self) -> Option<Self> {
+        let mut pool = self.is_announced().then(|| self.clone())?;
+        pool.steps.push(PoolChange::Switch);
+        Some(pool)
+    }
+
     /// Returns the weights of its newest table, which may not be in use yet.
     pub(crate) fn latest(&self) -> &PoolWeights {
         self.steps.iter().rev().find_map(PoolChange::definition).unwrap_or(&self.base)
