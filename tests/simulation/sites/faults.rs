@@ -45,6 +45,10 @@ impl Site {
     }
 
     fn add_server_faults(&self, faults: &mut Faults) {
+        // A partition also fails the checks of the server on the other node, so repeated ones make it flap.
+        if self.layout.has_servers_on_nodes() && !self.world.network.cuts.is_empty() {
+            faults.affected.extend(self.world.nodes().map(|node| format!("b{node}")));
+        }
         for server in self.servers.faulty() {
             let node = format!("n{server}");
             let has_failed_with_node = self.layout.has_servers_on_nodes() && faults.broken.contains(&node);
