@@ -125,14 +125,14 @@ fn new_backend_gets_no_client_before_its_role_is_known() -> Result {
 }
 
 #[test]
-fn busy_primary_stays_and_is_a_problem_only_if_that_lasts() -> Result {
+fn busy_primary_stays_and_is_a_problem() -> Result {
     let mut site = start(Kind::Database, 3, 3, |_| {})?;
     site.connect(0, 30, Habit::Busy);
     site.set_health(1, Health::Busy);
-    site.run_for(15)?;
+    site.settle()?;
     assert_eq!(site.phase(0, 1), Some(BackendPhase::Busy));
-    assert!(site.is_well());
-    site.await_problem(ProblemKind::BackendBusy)?;
+    assert!(!site.is_well(), "its new clients fail");
+    site.run_for(30)?;
 
     (1..=3).for_each(|node| site.kill_agent(node));
     site.end_node_faults()?;
@@ -152,6 +152,8 @@ fn new_connections_prefer_backends_that_are_not_busy() -> Result {
         site.settle()?;
         site.kill_agent(1);
         end_node_faults_with(&mut site, &[2])?;
+        assert!(site.is_well(), "a peak of load is no problem while b2 has room");
+        site.await_problem(ProblemKind::BackendBusy)?;
 
         site.set_health(2, Health::FailsProbe);
         site.run_for(8)?;

@@ -68,7 +68,6 @@ pub const COVERED_ELSEWHERE: &[(Dimension, &[&str], &str)] = &[
         "e2e/cli/status.rs",
     ),
     (Problem, &["RouterUnreachable"], "e2e/nodes/faulty_links.rs"),
-    (Problem, &["BackendBusy"], "simulation/verdicts.rs"),
     (Problem, &["NetworkFaulty"], "simulation/path_health.rs"),
     (Problem, &["UpgradeStopped"], "e2e/upgrades/mod.rs"),
     (Reason, &["NoPath", "NextHopUnresolved", "NoInterface"], "packets/cases/transmit.rs"),

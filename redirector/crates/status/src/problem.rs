@@ -68,7 +68,7 @@ kinds! {
     BackendWrongSource "backend-wrong-source" Clients "A UDP server replies from another address than the VIP.";
     BackendRepliesBypass "backend-replies-bypass" Clients "The replies of a backend in mode `nat` do not pass the nodes.";
     BackendDown "backend-down" Other "A backend fails its checks for another reason.";
-    BackendBusy "backend-busy" Other "A backend has been at its limit for 30 s.";
+    BackendBusy "backend-busy" Other "A backend has been at its limit for 30 s, or its whole pool for 2 s.";
     ConnectionsFail "connections-fail" Clients "The connections of clients fail, although the checks pass.";
     PathDown "path-down" Other "A path to a backend fails, and another one serves.";
     DnsFailed "dns-failed" Other "The DNS name of a pool or a backend has no usable answer.";

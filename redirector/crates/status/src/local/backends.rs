@@ -20,6 +20,9 @@ const HOLD_DOWN_MAX: Duration = Duration::from_secs(60);
 /// A backend may be busy for this long before it is a problem. A peak of load needs no operator.
 const BUSY_MAX: Duration = Duration::from_secs(30);
 
+/// The same if its whole pool is busy. No other backend takes the new clients then, so they fail.
+const POOL_BUSY_MAX: Duration = Duration::from_secs(2);
+
 /// What a host has found out about its paths to backends.
 pub struct PathFacts<'a> {
     /// The running configuration, with the backends from DNS.
@@ -92,12 +95,21 @@ impl NodeFacts<'_> {
 
     /// Returns whether no other backend of its pool gets new flows.
     fn serves_alone(&self, id: BackendId) -> bool {
-        let mut backends = self.desired.catalog.pool_of(id).into_iter().flat_map(|pool| &pool.backends);
-        backends.all(|other| *other == id || self.desired.overlay.states.contains_key(other))
+        self.serving_in_pool_of(id).all(|other| *other == id)
+    }
+
+    /// Returns the backends that get new flows in the pool of this one.
+    fn serving_in_pool_of(&self, id: BackendId) -> impl Iterator<Item = &BackendId> {
+        let backends = self.desired.catalog.pool_of(id).into_iter().flat_map(|pool| &pool.backends);
+        backends.filter(|other| !self.desired.overlay.states.contains_key(other))
     }
 
     fn busy_backends(&self) -> impl Iterator<Item = ClusterProblem> {
-        let lasting = self.node.backends().checks.busy.iter().filter(|(_, since)| self.now - **since >= BUSY_MAX);
+        let busy = &self.node.backends().checks.busy;
+        let lasting = busy.iter().filter(|(id, since)| {
+            let is_pool_busy = self.serving_in_pool_of(**id).all(|other| busy.contains_key(other));
+            self.now - **since >= if is_pool_busy { POOL_BUSY_MAX } else { BUSY_MAX }
+        });
         let backends = lasting.filter_map(|(id, _)| self.desired.catalog.backends.get(id));
         backends.filter(|backend| backend.admin.is_active()).map(|backend| {
             let cause = "its probe keeps finding it at its limit: raise the server's limit, or add backends";
