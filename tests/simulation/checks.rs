@@ -260,8 +260,8 @@ impl World {
         if agent.node.reconciler().installed() == state.index
             && agent.node.reconciler().running_version() == state.config.version
         {
-            // Nodes that have reverted this version by themselves agree only with each other.
-            let config = [state.config.version.0, agent.has_reverted().into()];
+            // Nodes that have reverted a version by themselves agree only with each other, until the cluster has followed.
+            let config = [state.config.version.0, agent.node.reconciler().has_reverted().into()];
             let since: Vec<u64> = state.pools.values().map(|pool| pool.since.0).chain(config).collect();
             let rows = plane.maglev_digest();
             if *checks.rows.entry(since).or_insert(rows) != rows {

@@ -248,6 +248,11 @@ impl Reconciler {
         self.reverted_version = Some(version);
     }
 
+    /// Returns whether this node's Maglev tables may be ahead of the committed ones, since it has reverted a version by itself.
+    pub fn has_reverted(&self) -> bool {
+        self.reverted_version.is_some()
+    }
+
     /// Returns the `running` configuration plus the removed backends that may have flows and are not in the maps: this
     /// node has rebooted or joined since. `None` if there is none.
     pub fn with_removed_backends(
