@@ -70,8 +70,8 @@ pub fn follows_ended_connection<T: Tables>(tables: &T, packet: &Packet) -> Optio
 #[inline(always)]
 fn is_leaving_backend<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     match Destination::from_word(context.destination) {
-        Destination::Reply(Reply::FlowReset) => !context.packet.is_syn(),
-        Destination::Backend => {
+        destination if destination == Destination::reply(Reply::FlowReset) => !context.packet.is_syn(),
+        Destination::BACKEND => {
             tables.backend(context.backend).is_some_and(|backend| backend.state != 0)
                 || tables.path_alive(context.path) != alive::ON
         }

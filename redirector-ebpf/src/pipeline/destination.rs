@@ -10,7 +10,14 @@ use crate::reason::{Reason, StageResult};
 use crate::tables::{BackendState, ForwardedBy, Service};
 
 /// Where a packet goes.
-pub(super) enum Destination {
+///
+/// Stages return it as one word. In an enum, the compiler may leave a pointer in place of the fields that a variant lacks, and
+/// the verifier then rejects the arithmetic on it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Destination(u64);
+
+/// A decoded [`Destination`].
+pub(super) enum DestinationKind {
     /// To the backend, over the path in the packet context.
     Backend,
     /// To the owner in the packet context.
@@ -24,41 +31,61 @@ pub(super) enum Destination {
 }
 
 impl Destination {
-    const CLIENT: u64 = 1 << 28;
+    pub(super) const BACKEND: Self = Self(0);
+    pub(super) const CLIENT: Self = Self(1 << 28);
     const NEIGHBOUR: u64 = 1 << 29;
     const FINAL: u64 = 1 << 30;
     const REPLY: u64 = 1 << 31;
 
-    /// Encodes it as a number; the inverse of [`Destination::from_word`].
     #[inline(always)]
-    pub(super) fn word(&self) -> u64 {
-        match self {
-            Self::Backend => 0,
-            Self::Client => Self::CLIENT,
-            Self::Node(forwarded_by, Reason::ForwardedFinal) => u64::from(forwarded_by.0) | Self::FINAL,
-            Self::Node(forwarded_by, _) => u64::from(forwarded_by.0),
-            Self::Reply(reply) => Self::REPLY | u64::from(reply.word()) << 32,
-            Self::Neighbour(reason) => Self::NEIGHBOUR | *reason as u64,
-        }
+    pub(super) fn node(forwarded_by: ForwardedBy, reason: Reason) -> Self {
+        Self(u64::from(forwarded_by.0) | if reason == Reason::ForwardedFinal { Self::FINAL } else { 0 })
     }
 
-    /// Decodes the result of [`Destination::word`].
+    #[inline(always)]
+    pub(super) fn reply(reply: Reply) -> Self {
+        Self(Self::REPLY | u64::from(reply.word()) << 32)
+    }
+
+    #[inline(always)]
+    pub(super) fn neighbour(reason: Reason) -> Self {
+        Self(Self::NEIGHBOUR | reason as u64)
+    }
+
+    /// Returns its form in the packet context; the inverse of [`Destination::from_word`].
+    #[inline(always)]
+    pub(super) fn word(self) -> u64 {
+        self.0
+    }
+
     #[inline(always)]
     pub(super) fn from_word(word: u64) -> Self {
-        match word {
-            0 => Self::Backend,
-            Self::CLIENT => Self::Client,
-            word if word & Self::REPLY != 0 => Self::Reply(Reply::from_word((word >> 32) as u32)),
-            word if word & Self::NEIGHBOUR != 0 => Self::Neighbour(match word ^ Self::NEIGHBOUR {
+        Self(word)
+    }
+
+    /// Whether the packet goes to another node.
+    #[inline(always)]
+    pub(super) fn is_node(self) -> bool {
+        matches!(self.kind(), DestinationKind::Node(..))
+    }
+
+    /// Decodes it. Match on the result at once, for the reason given at [`Destination`].
+    #[inline(always)]
+    pub(super) fn kind(self) -> DestinationKind {
+        match self {
+            Self::BACKEND => DestinationKind::Backend,
+            Self::CLIENT => DestinationKind::Client,
+            Self(word) if word & Self::REPLY != 0 => DestinationKind::Reply(Reply::from_word((word >> 32) as u32)),
+            Self(word) if word & Self::NEIGHBOUR != 0 => DestinationKind::Neighbour(match word ^ Self::NEIGHBOUR {
                 reason if reason == Reason::OtherHost as u64 => Reason::OtherHost,
                 reason if reason == Reason::NotIp as u64 => Reason::NotIp,
                 reason if reason == Reason::HeartbeatMalformed as u64 => Reason::HeartbeatMalformed,
                 _ => Reason::NdPass,
             }),
-            word if word & Self::FINAL != 0 => {
-                Self::Node(ForwardedBy((word ^ Self::FINAL) as u32), Reason::ForwardedFinal)
+            Self(word) if word & Self::FINAL != 0 => {
+                DestinationKind::Node(ForwardedBy((word ^ Self::FINAL) as u32), Reason::ForwardedFinal)
             }
-            word => Self::Node(ForwardedBy(word as u32), Reason::Forwarded),
+            Self(word) => DestinationKind::Node(ForwardedBy(word as u32), Reason::Forwarded),
         }
     }
 }
@@ -99,7 +126,7 @@ pub(super) fn select_path<T: Subprograms>(
             if !choice.alive {
                 tables.count(Reason::NoPathAlive);
             }
-            return Ok(Destination::Backend);
+            return Ok(Destination::BACKEND);
         }
         context.redispatched_from = id;
         context.backend = replacement.backend();
@@ -107,7 +134,7 @@ pub(super) fn select_path<T: Subprograms>(
         context.rank = replacement.rank();
         tables.count(Reason::FlowRedispatched);
     }
-    Ok(Destination::Backend)
+    Ok(Destination::BACKEND)
 }
 
 /// Responds as a host without the service would. Fragments and ICMP errors get no reply.
@@ -116,5 +143,5 @@ pub(super) fn reject(packet: &Packet) -> StageResult<Destination> {
     if !matches!(packet.kind, PacketKind::Unfragmented) {
         return Err(Reason::NoBackend);
     }
-    Ok(Destination::Reply(if packet.tuple.protocol == protocol::TCP { Reply::FlowReset } else { Reply::Reject }))
+    Ok(Destination::reply(if packet.tuple.protocol == protocol::TCP { Reply::FlowReset } else { Reply::Reject }))
 }

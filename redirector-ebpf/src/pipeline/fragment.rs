@@ -41,7 +41,7 @@ pub(super) fn choose_destination<T: Subprograms>(
         return follow_default_action(tables, context, word).map(Some);
     }
     if vip.unmatched == unmatched::SNAT {
-        return Ok(Some(Destination::Client));
+        return Ok(Some(Destination::CLIENT));
     }
 
     let first = FirstDecision::from_word(word);
@@ -61,7 +61,7 @@ pub(super) fn choose_destination<T: Subprograms>(
     if let Some(to) = choose_node(Cause::Tracked, &Owners::of(slot, alive, node.id), forwarded_by).target() {
         context.version = slot.version;
         context.owner = to;
-        return Ok(Some(Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded)));
+        return Ok(Some(Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded)));
     }
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
         return Ok(None);
@@ -73,16 +73,13 @@ pub(super) fn choose_destination<T: Subprograms>(
         return Err(Reason::FragmentWithoutFirst);
     }
     context.owner = to;
-    Ok(Some(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::Forwarded)))
+    Ok(Some(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::Forwarded)))
 }
 
 /// Stores the decision for a first fragment: the node that it is forwarded to, or its backend.
 #[inline(always)]
-pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext, destination: &Destination) {
-    let (node, backend) = match destination {
-        Destination::Node(..) => (context.owner, 0),
-        _ => (0, context.backend),
-    };
+pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext, destination: Destination) {
+    let (node, backend) = if destination.is_node() { (context.owner, 0) } else { (0, context.backend) };
     let service = context.service.map_or(0, |service| service.id);
     let pool = tables.backend(backend).map_or(0, |backend| backend.pool);
     let options = context.service.map_or(0, |service| service.options & option::PER_DATAGRAM);
@@ -114,7 +111,7 @@ fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u
         return Err(Reason::FragmentWithoutFirst);
     }
     tables.store_fragment(context.fragment_key, ECHO_REPLY | u64::from(offset), 0);
-    Ok(Destination::Reply(Reply::Echo))
+    Ok(Destination::reply(Reply::Echo))
 }
 
 /// The decision for a fragmented packet. As a word, from bit 0: pool (16 bits), service (16), backend (16), a bit that

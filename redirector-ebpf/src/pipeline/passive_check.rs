@@ -32,7 +32,7 @@ pub(super) fn is_relevant(packet: &Packet, path: &Path) -> bool {
 /// Neither path samples a flow with the source address of a peer. That peer gets its replies, so it would look unanswered.
 #[inline(always)]
 pub(super) fn record_packet<F: Frame, T: Subprograms>(frame: &F, tables: &T, context: &PacketContext) {
-    if context.destination == Destination::Backend.word()
+    if context.destination == Destination::BACKEND.word()
         && tables.path(context.path).is_some_and(|path| is_relevant(&context.packet, path))
         && (!context.binding.is_bound() || tables.node().is_some_and(|node| node.id == context.binding.member()))
     {

@@ -26,10 +26,10 @@ pub(super) fn holds_packet<T: Tables>(tables: &T, context: &PacketContext) -> bo
         return false;
     }
     let service = context.service_id();
-    if context.destination == Destination::Backend.word() {
+    if context.destination == Destination::BACKEND.word() {
         return tables.path(context.path).is_some_and(|path| holds_syn(tables, service, path));
     }
-    context.destination == Destination::Reply(Reply::FlowReset).word()
+    context.destination == Destination::reply(Reply::FlowReset).word()
         && tables.outage(service).is_some_and(|outage| tables.now() < outage.queue_until)
 }
 

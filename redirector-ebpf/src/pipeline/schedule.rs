@@ -31,7 +31,7 @@ const HANDSHAKE_WAIT_NS: u64 = 30_000_000_000;
 #[inline(always)]
 pub(super) fn is_needed(context: &PacketContext) -> bool {
     context.service.as_ref().is_some_and(|service| service.has(option::SCHEDULED | option::PER_DATAGRAM))
-        && context.destination == Destination::Backend.word()
+        && context.destination == Destination::BACKEND.word()
         && !matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment)
         && (context.is_new_flow || !keeps_open(&context.packet, FlowEntry(context.entry_before)))
 }
@@ -57,7 +57,7 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
     }
     let context = barrier_ref(context);
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
-        fragment::store_decision(tables, context, &Destination::Backend);
+        fragment::store_decision(tables, context, Destination::BACKEND);
     }
     if context.backend == 0 {
         match queue_or_reject(tables, context) {
@@ -85,7 +85,7 @@ fn forward_unrecorded_syn<T: Tables>(tables: &T, context: &mut PacketContext) ->
     let target = |cause| choose_node(cause, &owners, context.forwarded_by(tables)).target();
     context.owner = target(Cause::UnknownFlow).or_else(|| target(Cause::AfterHeadless))?;
     context.backend = 0;
-    context.destination = Destination::Node(ForwardedBy::forwarded_final(me), Reason::ForwardedFinal).word();
+    context.destination = Destination::node(ForwardedBy::forwarded_final(me), Reason::ForwardedFinal).word();
     Some(())
 }
 

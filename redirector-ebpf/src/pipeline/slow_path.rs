@@ -6,7 +6,7 @@
 
 use super::context::PacketContext;
 use super::decide::{Decision, commit, decide, follow_backend_state};
-use super::destination::{Destination, select_path};
+use super::destination::{Destination, DestinationKind, select_path};
 use super::flow::FoundFlow;
 use super::owner::Owners;
 use super::reply::{self, Reply};
@@ -34,7 +34,7 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
     let destination = match choose_destination(frame, tables, context) {
         Ok(destination) => destination,
         Err(reason @ (Reason::OtherHost | Reason::NotIp | Reason::NdPass | Reason::HeartbeatMalformed)) => {
-            Destination::Neighbour(reason)
+            Destination::neighbour(reason)
         }
         Err(reason) => {
             // Stages that reply to a frame themselves also return a reason.
@@ -56,7 +56,7 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
 pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
     client_sequence::record(frame, tables, context);
     let context = barrier_ref(context);
-    if context.service.is_some() && matches!(Destination::from_word(context.destination), Destination::Node(..)) {
+    if context.service.is_some() && Destination::from_word(context.destination).is_node() {
         tables.distrust_replica(context);
     }
     let context = barrier_ref(context);
@@ -116,9 +116,9 @@ fn choose_destination<F: Frame, T: Subprograms>(
         }
         return match action {
             service::DefaultAction::Stop(reason) => Err(reason),
-            service::DefaultAction::ReplyEcho => Ok(Destination::Reply(Reply::Echo)),
-            service::DefaultAction::Translate => Ok(Destination::Client),
-            service::DefaultAction::Reject => Ok(Destination::Reply(Reply::Reject)),
+            service::DefaultAction::ReplyEcho => Ok(Destination::reply(Reply::Echo)),
+            service::DefaultAction::Translate => Ok(Destination::CLIENT),
+            service::DefaultAction::Reject => Ok(Destination::reply(Reply::Reject)),
         };
     };
     context.service = Some(service);
@@ -132,7 +132,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     // Without the barrier, the packet's kind stays on the stack during the whole decision.
     let context = barrier_ref(context);
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
-        fragment::store_decision(tables, context, &destination);
+        fragment::store_decision(tables, context, destination);
     }
     Ok(destination)
 }
@@ -240,7 +240,7 @@ fn serve<T: Subprograms>(
         && let Some(to) = headless::find_former_target(tables, node, context)
     {
         context.owner = to;
-        return Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
+        return Ok(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
     }
     // A flow that only leaves its backend does not count: it may do so with each packet, and would bounce between nodes.
     context.has_new_entry = matches!(decision, Decision::New(..) | Decision::Reopened(..));
@@ -272,17 +272,17 @@ fn serve<T: Subprograms>(
         Decision::Known(_, found) => found.entry.backend(),
         Decision::Forward(to) => {
             context.owner = to;
-            return Ok(Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
+            return Ok(Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
         }
         Decision::ForwardFinal(to) => {
             context.owner = to;
-            return Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
+            return Ok(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
         }
         Decision::Reset(_) => return reset_client(context),
     };
     context.has_flow_entry = matches!(decision, Decision::Known(..) | Decision::Reopened(..));
     let destination = select_path(tables, context, service, backend)?;
-    if matches!(destination, Destination::Backend) && tables.path_alive(context.path) == alive::ON {
+    if destination == Destination::BACKEND && tables.path_alive(context.path) == alive::ON {
         return Ok(destination);
     }
     let via = tables.find_reroute_target(context);
@@ -296,7 +296,7 @@ fn serve<T: Subprograms>(
     }
     context.owner = via;
     context.backend = 0;
-    Ok(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
+    Ok(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }
 
 /// Whether this node serves a packet although another one owns its slot.
@@ -323,7 +323,7 @@ fn unless_paused<T: Subprograms>(
     context: &PacketContext,
     destination: Destination,
 ) -> StageResult<Destination> {
-    let is_reset = matches!(destination, Destination::Reply(Reply::FlowReset)) && !context.packet.is_syn();
+    let is_reset = destination == Destination::reply(Reply::FlowReset) && !context.packet.is_syn();
     if is_reset && tables.backend(context.backend).is_some_and(|backend| backend.state == BackendState::Paused as u32) {
         return Err(Reason::NoBackend);
     }
@@ -347,9 +347,9 @@ fn forward_headless<T: Subprograms>(
     }
     context.owner = to;
     Ok(if is_forwarded {
-        Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal)
+        Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal)
     } else {
-        Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded)
+        Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded)
     })
 }
 
@@ -358,7 +358,7 @@ fn forward_headless<T: Subprograms>(
 fn deny(node: &LocalNode, context: &mut PacketContext, deny_reason: DenyReason) -> StageResult<Destination> {
     context.deny_reason = deny_reason as u8 + 1;
     if node.reply_to_denied != 0 && matches!(context.packet.kind, PacketKind::Unfragmented) {
-        return Ok(Destination::Reply(Reply::Reject));
+        return Ok(Destination::reply(Reply::Reject));
     }
     Err(deny_reason.reason())
 }
@@ -369,7 +369,7 @@ fn reset_client(context: &PacketContext) -> StageResult<Destination> {
     if !matches!(context.packet.kind, PacketKind::Unfragmented) {
         return Err(Reason::NoBackend);
     }
-    Ok(Destination::Reply(Reply::FlowReset))
+    Ok(Destination::reply(Reply::FlowReset))
 }
 
 /// Runs the transmit stage.
@@ -383,17 +383,17 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
     let context = barrier_ref(context);
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     let reply = 'reply: {
-        let (path, forwarded_by, reason) = match Destination::from_word(context.destination) {
-            Destination::Backend if is_futile_syn(tables, context) => return Err(Reason::NoBackend),
-            Destination::Backend => {
+        let (path, forwarded_by, reason) = match Destination::from_word(context.destination).kind() {
+            DestinationKind::Backend if is_futile_syn(tables, context) => return Err(Reason::NoBackend),
+            DestinationKind::Backend => {
                 (tables.path(context.path).ok_or(Reason::NoPath)?, ForwardedBy::NONE, Reason::Served)
             }
-            Destination::Node(forwarded_by, reason) => {
+            DestinationKind::Node(forwarded_by, reason) => {
                 (tables.peer(context.owner).ok_or(Reason::TablesMissing)?, forwarded_by, reason)
             }
-            Destination::Client => return Err(Reason::SnatUnknownReply),
-            Destination::Reply(reply) => break 'reply reply,
-            Destination::Neighbour(reason) => {
+            DestinationKind::Client => return Err(Reason::SnatUnknownReply),
+            DestinationKind::Reply(reply) => break 'reply reply,
+            DestinationKind::Neighbour(reason) => {
                 let (ingress, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;
                 let reason = match reason {
                     Reason::HeartbeatMalformed => link_echo::respond(frame, tables, &context.packet, interface.mac),

@@ -45,7 +45,7 @@ pub(super) fn leave_to_member<T: Tables>(
     }
     context.owner = member;
     context.backend = 0;
-    Some(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
+    Some(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }
 
 #[inline(always)]

@@ -50,7 +50,7 @@ pub(super) fn translate<F: Frame, T: Subprograms>(
     let packet = &context.packet;
     context.snat.fingerprint = FlowHash::of_fragment(&node.hash_key, &packet.tuple, packet.v6).flow_bits();
     let context = barrier_ref(context);
-    if context.destination != Destination::Backend.word() {
+    if context.destination != Destination::BACKEND.word() {
         // A reply's identification can collide only with other replies to its client. The fingerprint separates two
         // backends that use the same numbers (RFC 3022, section 6.3).
         context.snat.identification = context.packet.fragment_id ^ context.snat.fingerprint as u32;

@@ -51,8 +51,8 @@ use crate::verifier::barrier_ref;
 #[inline(always)]
 pub(super) fn is_needed<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     match Destination::from_word(context.destination) {
-        Destination::Client => true,
-        Destination::Backend => tables.path(context.path).is_some_and(|path| path.kind == kind::SNAT),
+        Destination::CLIENT => true,
+        Destination::BACKEND => tables.path(context.path).is_some_and(|path| path.kind == kind::SNAT),
         _ => false,
     }
 }
@@ -73,7 +73,7 @@ pub fn is_snat_backend<T: Tables>(tables: &T, backend: u16) -> bool {
 #[inline(always)]
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
     let reason = match choose_destination(frame, tables, context) {
-        Ok(Destination::Client) => {
+        Ok(Destination::CLIENT) => {
             verdict::finish(tables, context);
             return tables.translate(frame, context);
         }
@@ -102,7 +102,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     tcp::read_segment(frame, packet, &mut snat.segment);
     let context = barrier_ref(context);
     let destination = match Destination::from_word(context.destination) {
-        Destination::Client => reply::choose_destination(frame, tables, node, context),
+        Destination::CLIENT => reply::choose_destination(frame, tables, node, context),
         _ => request::choose_destination(frame, tables, node, context),
     };
     // Also for a dropped fragment, or the next ones would follow an earlier packet with its identification.
@@ -135,5 +135,5 @@ fn leave_to_peer<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCo
     let owners = Owners::of(tables.slot(context.slot)?, tables.alive()?, node.id);
     context.owner = choose_node(Cause::NoBinding, &owners, context.forwarded_by).target()?;
     context.backend = 0;
-    Some(Destination::Node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
+    Some(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }

@@ -64,7 +64,7 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     let is_for_member = context.snat.member != node.id && !context.forwarded_by.is_final();
     if is_for_member && !(has_flow && may_translate_replica(tables, context)) {
         context.owner = context.snat.member;
-        return Ok(Destination::Node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
+        return Ok(Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
     }
     if !has_flow {
         return refuse_unknown_reply(tables, node, context);
@@ -194,7 +194,7 @@ fn reset_backend<T: Tables>(tables: &T, packet: &Packet) -> StageResult<Destinat
         return Err(Reason::SnatOutOfState);
     }
     tables.count(Reason::SnatBackendReset);
-    Ok(Destination::Reply(Reply::BackendReset))
+    Ok(Destination::reply(Reply::BackendReset))
 }
 
 /// Refuses a reply without a flow. Its backend has kept a flow that this node has lost, and should close it.
@@ -225,7 +225,7 @@ fn refuse_unknown_reply<T: Tables>(
     let context = barrier_ref(context);
     let is_plain = matches!(context.packet.kind, PacketKind::Unfragmented) && !context.packet.is_rst();
     if is_plain && may_peer_have_flow(tables, context) == Some(false) {
-        return Ok(Destination::Reply(Reply::Reject));
+        return Ok(Destination::reply(Reply::Reject));
     }
     Err(Reason::SnatUnknownReply)
 }
@@ -291,13 +291,13 @@ fn route_to_client<F: Frame, T: Tables>(
     // No errors about error messages and later fragments (RFC 1812, section 4.3.2.7).
     let may_report = !matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment);
     if packet.ttl <= 1 {
-        return if may_report { Ok(Destination::Reply(Reply::TimeExceeded)) } else { Err(Reason::TtlExceeded) };
+        return if may_report { Ok(Destination::reply(Reply::TimeExceeded)) } else { Err(Reason::TtlExceeded) };
     }
     if route.has_interface() {
         let mtu = tables.segment(route.interface(), route.vlan()).ok_or(Reason::NoInterface)?.mtu;
         if u32::from(packet.l3_len) > mtu {
             return if may_report {
-                Ok(Destination::Reply(Reply::TooBig(mtu as u16)))
+                Ok(Destination::reply(Reply::TooBig(mtu as u16)))
             } else {
                 Err(Reason::MtuExceeded)
             };
@@ -310,12 +310,12 @@ fn route_to_client<F: Frame, T: Tables>(
         // Without a route, the client may be this host. The agent sends the other replies, since forwarding may be off.
         let reason = if route == Route::NONE { Reason::NatReplyViaKernel } else { Reason::NatReplyUnresolved };
         context.verdict = Verdict { reason, interface: 0 };
-        return Ok(Destination::Client);
+        return Ok(Destination::CLIENT);
     }
     let interface = route.interface();
     let link = Link::new(route.mac(), tables.interface(interface).ok_or(Reason::NoInterface)?.mac);
     transmit::send_without_tunnel(frame, packet, &link, route.vlan(), packet.v6).ok_or(Reason::ResizeFailed)?;
     transmit::move_offsets(packet, route.vlan());
     context.verdict = Verdict { reason: Reason::NatReply, interface };
-    Ok(Destination::Client)
+    Ok(Destination::CLIENT)
 }

@@ -64,7 +64,7 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
         retry::save_syn(frame, tables, context);
     }
     mtu::limit_reported_mtu(frame, &barrier_ref(context).packet);
-    Ok(Destination::Backend)
+    Ok(Destination::BACKEND)
 }
 
 /// Writes the new tuple of a datagram that has no flow.
@@ -76,7 +76,7 @@ fn use_shared_port<T: Tables>(tables: &T, node: &LocalNode, context: &mut Packet
     context.binding = Binding::new(node.id, 0, port);
     context.translated.sport = port.to_be();
     set_addresses(tables, node, barrier_ref(context)).ok_or(Reason::SnatNotReady)?;
-    Ok(Destination::Backend)
+    Ok(Destination::BACKEND)
 }
 
 /// Writes the flow's index and fingerprint to the context. Returns another destination if the flow has no entry.
