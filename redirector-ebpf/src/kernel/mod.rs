@@ -236,6 +236,8 @@ pub(crate) fn redirector_pass(_: XdpContext) -> u32 {
 pub(crate) fn redirector_timer(_: XdpContext) -> u32 {
     match timer::start() {
         0 => XDP_PASS,
+        // The agent retries, so this is no error yet.
+        result if result == -timer::ENOMEM => XDP_DROP,
         result => {
             log::timer_failed(result);
             XDP_ABORTED

@@ -18,6 +18,7 @@ use super::repeat::repeat;
 
 const CLOCK_MONOTONIC: u64 = 1;
 const ENOENT: i64 = 2;
+pub(super) const ENOMEM: i64 = 12;
 const EBUSY: i64 = 16;
 
 /// The maps that the checks read and write.

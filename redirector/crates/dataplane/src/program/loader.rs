@@ -5,7 +5,8 @@
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::time::Duration;
+use std::{fs, io, thread};
 
 use aya::Ebpf;
 use aya::maps::{Map, MapData, MapInfo, ProgramArray};
@@ -23,8 +24,14 @@ use super::shared::ProgramSet;
 /// Start of the name of each pinned program.
 pub const PIN_PREFIX: &str = "program-";
 
+/// The verdict of the timer's program if the kernel had no memory for the timer.
+const XDP_DROP: u32 = 1;
+
 /// The verdict that passes a packet to the kernel's network stack.
 const XDP_PASS: u32 = 2;
+
+/// How often to try to start the timer. The kernel allocates it atomically, which can fail although memory is free.
+const TIMER_TRIES: u32 = 20;
 
 /// Provides the programs of a data plane whose maps are pinned.
 pub struct Loader<'a> {
@@ -156,12 +163,16 @@ impl Timer {
     /// Fails if the program cannot be run, or if the kernel creates no timer.
     pub fn start(&self) -> Result<(), LoadError> {
         let frame = [0; 64];
-        let options = TestRunOptions { data_in: Some(&frame), repeat: 1, ..TestRunOptions::default() };
-        let ran = self.0.test_run(options).map_err(|error| LoadError::Timer { reason: error.to_string() })?;
-        match ran.return_value {
-            XDP_PASS => Ok(()),
-            _ => Err(LoadError::Timer { reason: "the kernel did not create a timer".to_owned() }),
+        for _ in 0..TIMER_TRIES {
+            let options = TestRunOptions { data_in: Some(&frame), repeat: 1, ..TestRunOptions::default() };
+            let ran = self.0.test_run(options).map_err(|error| LoadError::Timer { reason: error.to_string() })?;
+            match ran.return_value {
+                XDP_PASS => return Ok(()),
+                XDP_DROP => thread::sleep(Duration::from_millis(1)),
+                _ => break,
+            }
         }
+        Err(LoadError::Timer { reason: "the kernel did not create a timer".to_owned() })
     }
 }
 
