@@ -126,8 +126,10 @@ impl Application {
                 "application is still active, but its lease is about to expire or its disk is dead: killing it"
             );
         }
+        // Read it before the step. A kill resets the pending probe, and that error would hide the cause.
+        let last_failed_probe = self.runner.liveness.failure();
         if let Some(why) = self.lifecycle.step(&mut self.runner, goal, kill_at, now) {
-            tracing::error!(last_failed_probe = self.runner.liveness.failure(), "{why}");
+            tracing::error!(last_failed_probe, "{why}");
         }
         match self.lifecycle.activity() {
             activity if activity == before => {}
