@@ -14,7 +14,7 @@ use lab::testbed::{GROUP, GroupOptions, GroupSite};
 use xtask::step;
 
 use super::files::{ensure_equal_copies, mount, plain, shell, start, write_synced};
-use super::{BOTH, heal, run, run_ok, stop, wait_for_problem, with_site};
+use super::{BOTH, heal, nft, run, run_ok, stop, wait_for_problem, with_site};
 use crate::harness::{ensure_for, output_text, wait_at_most, wait_until};
 
 /// How long a test watches for a promotion that must not happen: several leases, and the start of a voter.
@@ -220,10 +220,6 @@ fn damaged_copy_is_repaired_from_the_good_one() -> Result<()> {
         changes_on_stopped_hosts_destroy_nothing(site).context("stopped hosts")?;
         bad_block_and_immutable_file_stop_no_other_file(site).context("single files")
     })
-}
-
-fn nft(site: &GroupSite, node: &str, commands: &str) -> Result<String> {
-    step::read(site.lab.host(node)?.command("nft").arg(commands))
 }
 
 /// Writes a file without the standby, and cuts the power of the active host during the resync. Returns that host.

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use xtask::step;
 
 use super::checkpoints::commit;
-use super::{BOTH, heal, run, run_ok, wait_for_problem, with_site};
+use super::{BOTH, heal, nft, run, run_ok, wait_for_problem, with_site};
 use crate::harness::agents::throttle;
 use crate::harness::examples::{nginx, wait_for_hosts};
 use crate::harness::{output_text, wait_until};
@@ -147,6 +147,14 @@ fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
         let second =
             output_text(&lab.redirector("n1", &["supervise", "--group", GROUP])?.args(["--", "true"]).output()?);
         ensure!(second.contains("another supervisor"), "{second}");
+        // Only agents send from their own port, so this cuts just the supervisors off from the witness.
+        let cut = "add table inet cut; add chain inet cut in { type filter hook input priority 0; }; \
+                   add rule inet cut in udp dport 4201 udp sport != 4201 drop";
+        nft(site, Lab::WITNESS_HOST, cut)?;
+        wait_for_problem(site, "n1", &["group-degraded: app", &format!("does not renew the lease of {}", before.0)])?;
+        nft(site, Lab::WITNESS_HOST, "delete table inet cut")?;
+        wait_until("all is well", || Ok(run(site, "n1", &["status"])?.status.success()))?;
+
         // One of them is the leader.
         for node in BOTH {
             lab.kill_agent(node)?;

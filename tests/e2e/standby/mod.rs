@@ -14,6 +14,7 @@ use std::process::Output;
 
 use anyhow::{Result, ensure};
 use lab::testbed::{GroupOptions, GroupSite};
+use xtask::step;
 
 use crate::harness::examples::with_logs;
 use crate::harness::{output_text, wait_until};
@@ -34,6 +35,10 @@ fn run_ok(site: &GroupSite, node: &str, args: &[&str]) -> Result<String> {
     let output = run(site, node, args)?;
     ensure!(output.status.success(), "{args:?} on {node}: {}", output_text(&output));
     Ok(output_text(&output))
+}
+
+fn nft(site: &GroupSite, host: &str, commands: &str) -> Result<String> {
+    step::read(site.lab.host(host)?.command("nft").arg(commands))
 }
 
 /// Waits until `status` on a node fails, and has these words.

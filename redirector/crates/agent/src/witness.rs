@@ -250,7 +250,11 @@ impl Witness {
             Status::Version => request::Version { node: name.clone(), version: self.version }.into(),
             Status::Nodes => NodesStatus { liveness: None, consensus: Some(Box::new(self.status())) }.into(),
             Status::Snapshot => {
-                let mut snapshot = NodeSnapshot { groups: self.groups.status(), ..NodeSnapshot::default() };
+                let mut snapshot = NodeSnapshot {
+                    groups: self.groups.status(),
+                    ungranted_leases: self.groups.ungranted_leases(),
+                    ..NodeSnapshot::default()
+                };
                 add_transport(&mut snapshot, name, "redirector-witness", &self.transport, &BTreeMap::new());
                 snapshot.into()
             }

@@ -74,7 +74,7 @@ kinds! {
     DnsFailed "dns-failed" Other "The DNS name of a pool or a backend has no usable answer.";
     ControllerMissing "controller-missing" Other "A node has managed objects, but no working controller.";
     GroupDown "group-down" Outage "No instance of a group serves.";
-    GroupDegraded "group-degraded" Other "An instance of a group has a problem, or could not be promoted.";
+    GroupDegraded "group-degraded" Other "An instance of a group has a problem or could not be promoted, or a voter does not renew its lease.";
     ServiceDown "service-down" Outage "A service has no healthy backend.";
     ServiceDegraded "service-degraded" Other "A service runs in panic mode, or is down on some nodes only.";
     LocalCheckFails "local-check-fails" Redundancy "A node cannot hold a floating VIP, since its local check fails.";

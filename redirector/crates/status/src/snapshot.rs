@@ -44,6 +44,9 @@ pub struct NodeSnapshot {
     /// The standby groups, with what their instances have reported to it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupStatus>,
+    /// The standby groups for which it is a voter, but does not renew the lease.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub ungranted_leases: BTreeSet<String>,
     /// End of the validity of its certificate, in seconds since 1970.
     pub certificate_expires_at_s: Option<u64>,
 }

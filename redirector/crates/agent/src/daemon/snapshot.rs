@@ -45,6 +45,7 @@ impl Agent {
             && self.host_watch.has_traffic();
         let groups = self.cluster.consensus.as_ref().and_then(|consensus| consensus.groups.as_ref());
         snapshot.groups = groups.map(Groups::status).unwrap_or_default();
+        snapshot.ungranted_leases = groups.map(Groups::ungranted_leases).unwrap_or_default();
 
         self.host_diagnosis().add_to(&mut snapshot);
         let problems = &mut snapshot.problems;

@@ -1,6 +1,6 @@
 //! Connects the [`GroupVoter`] to the transport and to consensus.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -67,6 +67,11 @@ impl Groups {
     /// Returns all groups, as this member sees them.
     pub fn status(&self) -> Vec<GroupStatus> {
         self.shared.voter().status(Time::now())
+    }
+
+    /// Returns the groups for which this member is a voter, but does not renew the lease.
+    pub fn ungranted_leases(&self) -> BTreeSet<String> {
+        self.shared.voter().ungranted_leases(Time::now())
     }
 
     /// Returns how often the instances on this node have repaired damaged files, by group.

@@ -1,6 +1,6 @@
 //! Responds to supervisors from the committed state, without I/O. The simulation runs the same code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -228,6 +228,15 @@ impl GroupVoter {
     pub(crate) fn own_repairs(&self) -> BTreeMap<String, u32> {
         let own = self.requests.iter().filter_map(|(group, requests)| Some((group, requests.get(&self.me)?)));
         own.map(|(group, request)| (group.clone(), request.report.repairs)).collect()
+    }
+
+    /// Returns the groups for which this member is a voter, but does not renew the lease.
+    pub fn ungranted_leases(&self, now: Time) -> BTreeSet<String> {
+        let voted = self.views.iter().filter(|(_, view)| view.voters.contains_key(&self.me));
+        voted
+            .filter(|(group, view)| !self.voter.has_granted(group, view, now))
+            .map(|(group, _)| group.clone())
+            .collect()
     }
 
     /// Returns all groups, with what their instances have reported to this member.

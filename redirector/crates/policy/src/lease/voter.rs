@@ -62,6 +62,13 @@ impl Voter {
         grants
     }
 
+    /// Returns whether the present holder has a grant from it that has not expired.
+    pub fn has_granted(&self, group: &str, view: &View, now: Time) -> bool {
+        self.promises
+            .get(group)
+            .is_some_and(|promise| promise.granted.0 == view.record.token && now < promise.granted.1)
+    }
+
     /// Returns whether it has not heard the holder for a whole lease.
     pub fn is_holder_unreachable(&mut self, group: &str, view: &View, now: Time) -> bool {
         let last_renewal = &mut self.promises.entry(group.to_owned()).or_default().last_renewal;

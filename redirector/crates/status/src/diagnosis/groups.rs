@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use redirector_policy::lease::status::{GroupStatus, InstanceRole, InstanceStatus};
 
+use super::Snapshots;
 use crate::problem::{ClusterProblem, ProblemKind};
 use crate::snapshot::NodeSnapshot;
 
@@ -26,13 +27,18 @@ pub fn join<'a>(snapshots: impl Iterator<Item = &'a NodeSnapshot>) -> Vec<GroupS
 }
 
 /// Returns the problem of a standby group, if it has one.
-pub(super) fn problem(group: &GroupStatus) -> Option<ClusterProblem> {
+pub(super) fn problem(group: &GroupStatus, snapshots: &Snapshots) -> Option<ClusterProblem> {
     let mut reasons: Vec<String> = group.instances.iter().filter_map(reason).collect();
     reasons.extend(group.choices.clone());
     for InstanceStatus { node, .. } in group.instances.iter().filter(|instance| instance.has_set_aside) {
         reasons.push(format!("{node} has set aside files that a resync replaced: review `set-aside` in its storage"));
     }
     let name = &group.name;
+    // The lease survives the loss of a voter only if the others renew it. A restarted one takes a second to resume.
+    if let Some(InstanceStatus { node, .. }) = group.active() {
+        let voters = snapshots.iter().filter(|(_, snapshot)| snapshot.ungranted_leases.contains(name));
+        reasons.extend(voters.map(|(voter, _)| format!("the voter {voter} does not renew the lease of {node}")));
+    }
     let reasons = reasons.join("; ");
     let next = "redirector get groups";
     if group.active().is_some() {

@@ -54,7 +54,7 @@ pub fn diagnose(mut survey: Survey<'_>) -> Diagnosis {
     }
 
     let mut effects = unheld_vips(&survey.vips, &holders);
-    effects.extend(groups.iter().filter_map(groups::problem));
+    effects.extend(groups.iter().filter_map(|group| groups::problem(group, &snapshots)));
     // A node that does not respond may be the gateway.
     if unanswered.is_empty() {
         effects.extend(backends::bypassing_backends(&survey.backends, &snapshots));
