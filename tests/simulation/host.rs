@@ -44,6 +44,8 @@ pub struct Host {
     pub has_served: bool,
     /// Whether a fault keeps it from all backends.
     pub is_cut_from_backends: bool,
+    /// The number of a server that only this host cannot reach.
+    pub lost_server: Option<u8>,
     /// When a fault of the network last kept it from several peers.
     pub cut_off_at: Option<u64>,
     /// Text of its configuration file.
@@ -136,6 +138,7 @@ impl Host {
         self.is_serving = false;
         self.has_served = false;
         self.is_cut_from_backends = false;
+        self.lost_server = None;
         self.waiting.clear();
         self.assured.clear();
     }

@@ -32,6 +32,37 @@ fn pool_fails_open_only_if_no_backend_passes_and_it_has_no_backup() -> Result {
 }
 
 #[test]
+fn node_without_a_path_reroutes_the_flows_of_a_backend_that_is_not_ready() -> Result {
+    for (kind, protocol, is_cut_first) in [
+        (Kind::Tier, Protocol::Tcp, false),
+        (Kind::Tier, Protocol::Udp, true),
+        (Kind::Snat, Protocol::Tcp, true),
+        (Kind::Snat, Protocol::Udp, false),
+    ] {
+        let mut site = start(kind, 3, 3, |layout| {
+            layout.services[0].protocol = protocol;
+            layout.services[0].is_stateful = true;
+        })?;
+        site.connect(0, 60, Habit::Busy);
+        site.run_for(5)?;
+        for is_cut in [is_cut_first, !is_cut_first] {
+            if is_cut {
+                site.cut_path(2, 1)
+            } else {
+                site.set_health(1, Health::FailsProbe)
+            }
+            site.run_for(8)?;
+        }
+        assert_eq!(servers_of(&mut site, 0), [2, 3]);
+        site.set_health(1, Health::Up);
+        site.settle()?;
+        site.repair_nodes()?;
+        assert_eq!(site.connections.len(), 60);
+    }
+    Ok(())
+}
+
+#[test]
 fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
     let mut site = tier(1, 1)?;
     for (health, expected) in

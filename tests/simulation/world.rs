@@ -154,6 +154,7 @@ impl World {
             let host = &mut self.hosts[at];
             host.disk.set_full(false);
             host.is_cut_from_backends = false;
+            host.lost_server = None;
             host.paused = false;
             host.agent_paused = false;
             let waiting = std::mem::take(&mut host.waiting);

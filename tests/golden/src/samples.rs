@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use redirector_config::ConfigVersion;
 use redirector_policy::state::{
-    ClusterState, Command, ConfigChange, Content, ContentChange, EntrySelection, LogIndex, Member, MigrationStep,
-    Origin, PoolStep, PreviousPoolUpdate, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState, Step, Turn,
+    ClusterState, Command, ConfigChange, Content, ContentChange, EntrySelection, FailedBackends, LogIndex, Member,
+    MigrationStep, Origin, PoolStep, PreviousPoolUpdate, RolloutOptions, RolloutProgress, RolloutRequest, RolloutState,
+    Step, Turn,
 };
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 use redirector_types::node::NodeId;
@@ -67,7 +68,10 @@ pub fn commands() -> Vec<Command> {
         Command::AdmitBackends(backend("c")),
         Command::SetSlowStart { pool: "web".to_owned(), steps: named("c", 2) },
         Command::SetDrainProgress { pool: "web".to_owned(), version: ConfigVersion(3), parts: named("b", 4) },
-        Command::SetDownBackends(backend("a")),
+        Command::SetDownBackends(named(
+            "web",
+            FailedBackends { down: ["a".to_owned()].into(), unreachable: ["a".to_owned()].into() },
+        )),
         Command::SetPanicMode(named("web", 33)),
         Command::SetPreviousPools {
             version: ConfigVersion(3),

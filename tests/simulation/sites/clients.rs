@@ -360,12 +360,13 @@ impl Site {
             Ok(done) => {
                 let last = self.last_node();
                 let server = self.server_with_id(last, done.backend);
-                if self.has_replies() {
+                let has_path = self.world.host(last).lost_server != Some(server);
+                if has_path && self.has_replies() {
                     self.receive(flow, segment, server, &done.bytes);
                 }
                 let is_cut_off =
                     self.layout.has_servers_on_nodes() && !self.world.network.is_open(last, NodeId(server));
-                if is_cut_off { Outcome::Lost } else { Outcome::Reached(server) }
+                if is_cut_off || !has_path { Outcome::Lost } else { Outcome::Reached(server) }
             }
             Err(outcome) => outcome,
         };

@@ -28,7 +28,11 @@ impl Site {
     }
 
     fn are_nodes_calm(&self) -> bool {
-        self.have_nodes_settled() && self.world.network.cuts.is_empty() && self.world.network.link_loss.is_none()
+        let has_all_paths = self.world.hosts.iter().all(|host| host.lost_server.is_none());
+        self.have_nodes_settled()
+            && self.world.network.cuts.is_empty()
+            && self.world.network.link_loss.is_none()
+            && has_all_paths
     }
 
     /// Returns whether the nodes must have coped with their last fault, also if it lasts.

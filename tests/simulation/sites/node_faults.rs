@@ -4,7 +4,7 @@ use promises::{Exemption, outage};
 use redirector_policy::state::Command;
 use redirector_types::node::NodeId;
 
-use super::{Health, Kind, Site};
+use super::{Health, Kind, ServerId, Site};
 use crate::host::Host;
 use crate::{Failure, MS, SECOND};
 
@@ -102,6 +102,13 @@ impl Site {
         self.isolate(node);
         self.world.log(format_args!("the link of n{node} passes no frame"));
         self.world.segment.dead_nic = Some(NodeId(node));
+    }
+
+    /// Drops all frames between a node and one server. The other nodes still reach it.
+    pub fn cut_path(&mut self, node: u8, server: ServerId) {
+        self.note_node_trouble(format_args!("n{node} loses its path to b{server}"));
+        self.world.host_mut(NodeId(node)).lost_server = Some(server);
+        self.world.allow_outage(outage::BACKEND_FAILURE);
     }
 
     /// Drains the last node, removes it from the cluster, and switches it off. No packet may be lost by that.

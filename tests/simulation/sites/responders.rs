@@ -39,6 +39,7 @@ struct SiteFrom<'a> {
     has_carrier: bool,
     is_blocked: bool,
     is_cut_from_backends: bool,
+    lost_server: Option<ServerId>,
     /// The port at which servers have both TCP and UDP services.
     shared_port: Option<u16>,
     random: &'a mut Random,
@@ -75,7 +76,7 @@ impl SiteFrom<'_> {
                 (self.network.is_open_both_ways(self.node, peer) && self.running.contains(&peer), Some(peer))
             }
             Remote::Router => (self.has_carrier, None),
-            Remote::Server(_) if self.is_cut_from_backends => return false,
+            Remote::Server(server) if self.is_cut_from_backends || self.lost_server == Some(server) => return false,
             Remote::Server(server) => (self.servers.health(server) != Health::Dead && self.fabrics.reach(host), None),
         };
         let me = Some(self.node);
@@ -183,6 +184,7 @@ impl Site {
                 // The nodes of a cluster have another NIC for all hosts but the clients.
                 is_blocked: world.segment.dead_nic == Some(node) && layout.kind != Kind::Cluster,
                 is_cut_from_backends: host.is_cut_from_backends,
+                lost_server: host.lost_server,
                 shared_port: layout.pools.iter().find_map(|pool| pool.port),
                 servers,
                 fabrics,

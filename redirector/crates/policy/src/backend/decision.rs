@@ -107,6 +107,10 @@ impl Decision {
             let action = if backend.admin == AdminState::Out { DownAction::Reset } else { pool.rules.on_drain_timeout };
             let eviction = (timed_out.contains(name) && action != DownAction::Keep).then_some(action);
             let mut record = BackendRecord { rotation, pool_mode, eviction, ..record_in(pool, id, backend, findings) };
+            record.is_only_path_lost = !is_local
+                && !pool.rules.has_one_active
+                && record.verdict().is_unreachable()
+                && !committed.unreachable.contains(name);
             if let Some(failure) = record.failure.as_mut().filter(|_| down_backends.panic_share == Some(0)) {
                 if has_died_last(failure, pool, findings) {
                     failure.is_dead |= failure.is_reset_due;
@@ -264,6 +268,7 @@ fn default_record(id: BackendId, backend: &BackendSpec, findings: &Findings) -> 
         rotation: Rotation::In,
         pool_mode: PoolMode::Normal,
         failure: findings.failures.get(&id).copied(),
+        is_only_path_lost: false,
         is_busy: findings.busy.contains(&id),
         closed: Closed::None,
         probe_selects_role: false,

@@ -10,7 +10,7 @@ use redirector_types::node::NodeId;
 use super::*;
 use crate::event::Moment;
 use crate::lease::{Change, CopyId, Step};
-use crate::state::{ClusterState, Command, ConfigChange, Content, ContentChange, Origin};
+use crate::state::{ClusterState, Command, ConfigChange, Content, ContentChange, FailedBackends, Origin};
 
 const NODE: &str = "node = { id = 1 }
     cluster = { key = '000102030405060708090a0b0c0d0e0f', ca = 'a', certificate = 'b', private_key = 'c' }
@@ -141,7 +141,8 @@ impl Site {
     }
 
     fn fail_backend(&mut self, backend: &str) {
-        self.commit(&Command::SetDownBackends([("web".to_owned(), [backend.to_owned()].into())].into()));
+        let failed = FailedBackends { down: [backend.to_owned()].into(), ..FailedBackends::default() };
+        self.commit(&Command::SetDownBackends([("web".to_owned(), failed)].into()));
     }
 
     /// Returns what clients and supervisors get from the committed state, each with the names that a command could give it.

@@ -13,7 +13,7 @@ use super::report::Tally;
 use super::{NodeReport, Planner, PlannerInput, has_lasted, track_since};
 use crate::backend::pool_verdict::{Backend, PoolDecision, evaluate};
 use crate::backend::verdict::{BackendVerdict, ServerState};
-use crate::state::{ClusterState, Command, Pool};
+use crate::state::{ClusterState, Command, FailedBackends, Pool};
 
 /// The verdict on a backend that has recovered and only waits for its return. It must not start panic mode, and
 /// [`evaluate`] keeps this verdict out of the threshold.
@@ -77,14 +77,14 @@ impl Planner {
         let mut pools_in_panic = BTreeMap::new();
         for name in self.vote_cache.take_due_pools(state, failing)? {
             let pool = &state.pools[name];
-            let PoolDecision { out, panic_share } = self.decide_pool(input, name, nodes, now);
+            let (PoolDecision { out, panic_share }, unreachable) = self.decide_pool(input, name, nodes, now);
             if let Some(healthy) = panic_share {
                 pools_in_panic.insert(name.clone(), self.panic_share(state, name, healthy));
             } else if awaits_healthy_table(state, name, &out) {
                 pools_in_panic.insert(name.clone(), 0);
             }
-            if out != pool.down && pool.accepts_change() {
-                changed.insert(name.clone(), out);
+            if (out != pool.down || unreachable != pool.unreachable) && pool.accepts_change() {
+                changed.insert(name.clone(), FailedBackends { down: out, unreachable });
             }
         }
 
@@ -103,8 +103,14 @@ impl Planner {
         nodes.iter().filter_map(|id| self.report(*id, now)).collect()
     }
 
-    /// Counts the votes of `nodes` on each backend of a pool.
-    fn decide_pool(&mut self, input: &PlannerInput<'_>, name: &str, nodes: &[NodeId], now: Time) -> PoolDecision {
+    /// Counts the votes of `nodes` on each backend of a pool. Also returns the [unreachable](Pool::unreachable) backends.
+    fn decide_pool(
+        &mut self,
+        input: &PlannerInput<'_>,
+        name: &str,
+        nodes: &[NodeId],
+        now: Time,
+    ) -> (PoolDecision, BTreeSet<String>) {
         let pool = &input.state.pools[name];
         let reports = self.reports_of(nodes, now);
         let reporters = reports.len();
@@ -118,6 +124,7 @@ impl Planner {
         let is_in_panic = input.state.pools_in_panic.contains_key(name);
         let awaits_role = input.state.awaits_role(name);
         let mut backends = Vec::new();
+        let mut unreachable = BTreeSet::new();
         for ((backend, tally), objections) in tallies.iter().zip(objections) {
             // A removed backend is watched only by nodes that may have flows on it.
             let voters = if pool.configured.0.contains_key(backend) { nodes.len() + objections } else { tally.removed };
@@ -127,9 +134,13 @@ impl Planner {
             // Ignore nodes that have no results yet. Otherwise a restart would make the verdict uncertain, and panic mode
             // would use dead backends.
             let is_known_dead = tally.unreachable > 0 || was_out;
+            let checked = voters.saturating_sub(tally.unchecked);
+            if is_down && tally.unreachable * 2 > checked {
+                unreachable.insert(backend.clone());
+            }
             let verdict = if !is_down && was_out && !is_in_panic {
                 AWAITS_RETURN
-            } else if tally.refusing * 2 > voters.saturating_sub(tally.unchecked) {
+            } else if tally.refusing * 2 > checked {
                 BackendVerdict::NotReady(ServerState::Refusing)
             } else if is_known_dead && tally.unreachable + tally.unchecked == reporters {
                 if tally.filtered > 0 { BackendVerdict::NotReady(ServerState::Filtered) } else { BackendVerdict::Down }
@@ -151,7 +162,7 @@ impl Planner {
             let verdict = if is_out { verdict } else { BackendVerdict::Up };
             backends.push(Backend { name: backend, weight: pool.weight(backend), verdict });
         }
-        evaluate(backends, input.times.panics.get(name).copied().unwrap_or(0))
+        (evaluate(backends, input.times.panics.get(name).copied().unwrap_or(0)), unreachable)
     }
 
     /// Returns the healthy share to commit for a pool in panic mode. 0 makes its backup serve.

@@ -66,7 +66,8 @@ impl VoteCache {
         self.are_all_healthy = true;
         let mut names = Vec::new();
         for (name, pool) in state.pools.iter().filter(|(_, pool)| pool.one_active.is_none()) {
-            if failing.contains(name) || !pool.down.is_empty() || state.pools_in_panic.contains_key(name) {
+            let has_failed_backends = !pool.down.is_empty() || !pool.unreachable.is_empty();
+            if failing.contains(name) || has_failed_backends || state.pools_in_panic.contains_key(name) {
                 self.are_all_healthy = false;
                 self.healthy.remove(name);
                 names.push(name);

@@ -9,7 +9,7 @@ use redirector_config::{BackendConfig, ConfigVersion, ManagedObjects, Objects};
 
 use super::command::{ActiveStep, PreviousPoolUpdate};
 use super::pool::{MigrationStep, OneActive, Pool, PoolWeights};
-use super::{ClusterState, CommandError, LogIndex, PreviousPool};
+use super::{ClusterState, CommandError, FailedBackends, LogIndex, PreviousPool};
 
 /// Gives the pools the backends of a configuration, of managed objects, and from DNS. `answers` replace the last ones of
 /// their pools.
@@ -187,7 +187,7 @@ pub(super) fn pool_step(
     Arc::make_mut(pool).advance(advance, index)
 }
 
-pub(super) fn set_down(state: &mut ClusterState, index: LogIndex, by_pool: &BTreeMap<String, BTreeSet<String>>) {
+pub(super) fn set_down(state: &mut ClusterState, index: LogIndex, by_pool: &BTreeMap<String, FailedBackends>) {
     for (name, backends) in by_pool {
         if let Some(pool) = state.pools.get_mut(name).map(Arc::make_mut) {
             pool.set_down(backends, slow_start(&state.slow_start, name), index);

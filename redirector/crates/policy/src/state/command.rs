@@ -7,7 +7,7 @@ use redirector_config::{BackendConfig, BundleChanges, ConfigVersion};
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::pool::{MigrationStep, OneActive};
+use super::pool::{FailedBackends, MigrationStep, OneActive};
 use super::{ContentChange, Drill, DrillResult, LogIndex, NewCa, Origin, RolloutProgress, RolloutRequest};
 use crate::access::KeyHash;
 use crate::codec;
@@ -68,7 +68,7 @@ pub enum Command {
     CompleteDrain(NodeId),
     /// Sets the backends, by pool, that get no new flows, since they are down on a majority of the nodes. All other
     /// configured backends of these pools get new flows.
-    SetDownBackends(BTreeMap<String, BTreeSet<String>>),
+    SetDownBackends(BTreeMap<String, FailedBackends>),
     /// Adds a witness's disk as a learner. A witness votes and has no data plane.
     JoinWitness { id: NodeId, disk: u128, address: String },
     /// Sets the slow-start steps of a pool's backends, out of [`SLOW_START_STEPS`](super::SLOW_START_STEPS). All others have their full

@@ -44,8 +44,8 @@ pub use heartbeat_keys::{HeartbeatKeys, KeySeed};
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
 pub use pool::{
-    DRAIN_PARTS, EntrySelection, EntrySet, MigrationPhase, MigrationStep, OneActive, Pool, PoolChange, PoolWeights,
-    SLOW_START_STEPS,
+    DRAIN_PARTS, EntrySelection, EntrySet, FailedBackends, MigrationPhase, MigrationStep, OneActive, Pool, PoolChange,
+    PoolWeights, SLOW_START_STEPS,
 };
 use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
 use redirector_types::node::NodeId;

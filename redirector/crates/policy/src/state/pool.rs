@@ -46,6 +46,10 @@ pub struct Pool {
     /// Backends that are down on a majority of the nodes. They get no new flows, like draining ones, unless no other
     /// backend is left. Removed backends may be among them: then their old flows leave them.
     pub down: BTreeSet<String>,
+    /// Backends from which a majority of the nodes gets no response at all, also if panic mode uses them. A node that
+    /// cannot reach another backend has lost only its own path.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unreachable: BTreeSet<String>,
     /// Added backends before their first good check. They get no flows either.
     pub joining: BTreeSet<String>,
     /// Backends on nodes that drain. They get new flows only if no other backend can.
@@ -233,6 +237,15 @@ impl FromIterator<usize> for EntrySet {
     }
 }
 
+/// The result of the nodes' votes on the backends of a pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedBackends {
+    /// The next [`Pool::down`].
+    pub down: BTreeSet<String>,
+    /// The next [`Pool::unreachable`].
+    pub unreachable: BTreeSet<String>,
+}
+
 impl Pool {
     /// Creates a pool without migrating entries.
     pub fn settled(definition: PoolWeights, since: LogIndex) -> Self {
@@ -274,6 +287,7 @@ impl Pool {
     /// an active backend, the table names all backends, and each rejects its clients.
     fn replace_table(&mut self, index: LogIndex) {
         self.down.clear();
+        self.unreachable.clear();
         self.joining.clear();
         if let Some(drained) = self.active().filter(|backend| self.weight(backend) == 0).cloned() {
             self.one_active = Some(OneActive::Stopped(drained));
@@ -421,13 +435,15 @@ impl Pool {
     }
 
     /// Sets the backends that are down. Starts a migration if the table changes.
-    pub(super) fn set_down(&mut self, down: &BTreeSet<String>, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
+    pub(super) fn set_down(&mut self, failed: &FailedBackends, slow_start: &BTreeMap<String, u8>, index: LogIndex) {
+        let FailedBackends { down, unreachable } = failed;
         // A draining or removed backend has no entries, so its failure starts no migration. But it has flows, and
         // `since` shows which nodes still send them there.
         if !down.is_subset(&self.down) {
             self.since = index;
         }
         self.down.clone_from(down);
+        self.unreachable.clone_from(unreachable);
         self.start_migration(slow_start, index);
     }
 

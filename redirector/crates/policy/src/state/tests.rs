@@ -57,6 +57,14 @@ impl ClusterState {
     }
 }
 
+fn failed(down: BTreeSet<String>) -> FailedBackends {
+    FailedBackends { down, ..FailedBackends::default() }
+}
+
+fn set_down(down: BTreeSet<String>) -> Command {
+    Command::SetDownBackends([("web".to_owned(), failed(down))].into())
+}
+
 #[test]
 fn managed_pool_outlives_versions_until_one_takes_its_name() {
     let mut state = cluster(1);
@@ -252,7 +260,7 @@ fn second_change_keeps_first_previous_backend() {
 fn down_backend_is_unreferenced_while_no_entry_names_it() {
     let mut pool = Pool::settled(definition(&[("one", 1), ("two", 1), ("three", 1)]), LogIndex(1));
     let unreferenced = |pool: &Pool| pool.unreferenced_backends().cloned().collect::<Vec<_>>();
-    let out = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+    let out = |names: &[&str]| failed(names.iter().map(|name| (*name).to_owned()).collect());
     pool.set_down(&out(&["one"]), &BTreeMap::new(), LogIndex(2));
     assert!(unreferenced(&pool).is_empty(), "entries still name it");
     pool.advance(&MigrationStep::Switch, LogIndex(3)).unwrap();
@@ -272,7 +280,7 @@ fn failure_of_a_backend_without_entries_outdates_earlier_tables() {
     for backend in ["draining", "removed"] {
         let mut state = cluster(1);
         let configured = state.configure_web(&[("active", 1), ("draining", 0)]);
-        let out = Command::SetDownBackends([("web".to_owned(), [backend.to_owned()].into())].into());
+        let out = set_down([backend.to_owned()].into());
         let failed = state.commit(&out);
         assert!(state.has_failure_since(configured), "{backend}");
         assert!(!state.has_failure_since(failed), "{backend}");
@@ -288,9 +296,7 @@ fn weights_follow_slow_start_and_backends_out() {
         let steps = steps.iter().map(|(name, step)| ((*name).to_owned(), *step)).collect();
         Command::SetSlowStart { pool: "web".to_owned(), steps }
     };
-    let out = |names: &[&str]| {
-        Command::SetDownBackends([("web".to_owned(), names.iter().map(|name| (*name).to_owned()).collect())].into())
-    };
+    let out = |names: &[&str]| set_down(names.iter().map(|name| (*name).to_owned()).collect());
     for (command, expected) in [
         (out(&["bb"]), [2, 0]),
         (set_slow_start(&[("bb", 1)]), [2, 0]),
@@ -393,8 +399,7 @@ fn commands() -> impl Strategy<Value = Command> {
             .prop_map(|(pool, version, parts)| Command::SetDrainProgress { pool, version, parts }),
         any::<u128>().prop_map(|salt| Command::RotateKeys { salt, ca: None }),
         (0u64..40).prop_map(LogIndex).prop_map(|since| Command::KeyRotationStep { since, next_keys: [].into() }),
-        prop::collection::btree_set("[ab]", 0..3)
-            .prop_map(|out| Command::SetDownBackends(BTreeMap::from([("web".to_owned(), out)]))),
+        prop::collection::btree_set("[ab]", 0..3).prop_map(set_down),
     ]
 }
 
@@ -409,11 +414,11 @@ proptest! {
             Pool::settled(pool.latest().clone(), LogIndex(1)).maglev_entries(id).iter().map(|entry| entry.backend()).collect()
         };
         let mut pool = full.clone();
-        pool.set_down(&[names[0].clone()].into(), &BTreeMap::new(), LogIndex(2));
+        pool.set_down(&failed([names[0].clone()].into()), &BTreeMap::new(), LogIndex(2));
         let mut last = entries(&pool);
         for step in 1..=SLOW_START_STEPS {
             let slow_start = if step < SLOW_START_STEPS { [(names[0].clone(), step)].into() } else { BTreeMap::new() };
-            pool.set_down(&BTreeSet::new(), &slow_start, LogIndex(3));
+            pool.set_down(&FailedBackends::default(), &slow_start, LogIndex(3));
             let now = entries(&pool);
             let moved_between_others = last.iter().zip(&now).filter(|(old, new)| old != new && **new != 1).count();
             let share = |entries: &[u16]| entries.iter().filter(|&&one| one == 1).count();

@@ -41,6 +41,8 @@ pub struct BackendRecord {
     pub pool_mode: PoolMode,
     /// `None` while a path from this node works.
     pub failure: Option<Failure>,
+    /// Whether it is unreachable from this node, but not from a majority. Its server may still work then.
+    pub is_only_path_lost: bool,
     /// Whether its probe finds it at its limit.
     pub is_busy: bool,
     /// The services that avoid it although a path works.
@@ -175,7 +177,7 @@ impl BackendRecord {
             }
             (.., PoolMode::Rejecting) if self.admin.is_active() => BackendState::Fenced,
             _ if self.rotation == Rotation::Out || self.has_failed_with_its_pool() => when_down,
-            (.., PoolMode::Panic { .. }) if self.failure.is_some_and(|it| it.is_dead && it.is_reset_due) => when_down,
+            (.., PoolMode::Panic { .. }) if self.has_just_died() => when_down,
             _ if self.admin.is_active() => BackendState::Active,
             _ => BackendState::Draining,
         }
@@ -184,6 +186,8 @@ impl BackendRecord {
     /// Returns the state that applies an action to its flows.
     fn state_for(&self, action: DownAction) -> BackendState {
         match action {
+            // Its packets are rerouted then, and a peer that reaches the server decides about their flows.
+            DownAction::Keep | DownAction::Auto if self.is_only_path_lost => BackendState::Draining,
             DownAction::Keep => BackendState::Unhealthy,
             DownAction::Rehash => BackendState::Rehashed,
             DownAction::Reset => BackendState::Unreachable,
@@ -253,6 +257,10 @@ impl BackendRecord {
             _ => self.probe_selects_role && (self.failure.is_some() || self.is_taken_out()),
         };
         is_passed_over && self.verdict().does_server_respond()
+    }
+
+    fn has_just_died(&self) -> bool {
+        !self.is_only_path_lost && self.failure.is_some_and(|failure| failure.is_dead && failure.is_reset_due)
     }
 
     fn is_taken_out(&self) -> bool {
