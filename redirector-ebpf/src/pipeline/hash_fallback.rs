@@ -105,8 +105,8 @@ pub fn yields_to_diverted_flow<T: Subprograms>(tables: &T, context: &PacketConte
         return Some(false);
     }
     let entry = FlowEntry(bucket.word(index as usize).load());
-    // An assured victim has sent no request for seconds after its handshake, so it is probably forged.
-    if entry.is_assured() || entry.expired_by_fine_stamp(&tables.node()?.idle, tables.timestamp()) {
+    // Such a victim has sent no request for seconds after its handshake, so it is probably forged.
+    if entry.is_handshake_only() || entry.expired_by_fine_stamp(&tables.node()?.idle, tables.timestamp()) {
         return Some(false);
     }
     Some(tables.backend_by_hash(context, index)? != entry.backend())

@@ -18,7 +18,8 @@ fn small() -> MemoryTables {
 }
 
 fn with_buckets(buckets: usize) -> MemoryTables {
-    let config = node::configuration(1);
+    let mut config = node::configuration(1);
+    config.services[0].stateful = true;
     let mut tables = MemoryTables::new(node::desired(&config), buckets);
     tables.neighbours = node::node(1).neighbours;
     node::set_ranks(&mut tables, [1, 0, 0, 0]);
@@ -200,6 +201,23 @@ fn service_that_dominates_by_young_handshakes_keeps_its_established_flows() {
     let notes = (0..20).flat_map(|_| node::send(&tables, &flow(&mut random, true).bytes()).notes);
     assert!(notes.filter(|note| *note == Reason::FlowEvicted).count() > 10, "the other service must get entries");
     assert!(established.iter().all(|packet| node::send(&tables, &packet.bytes()).context.backend == current));
+}
+
+#[test]
+fn connection_with_a_hash_fallback_evicts_no_diverted_one_of_a_dominant_service() {
+    let mut tables = with_buckets(64);
+    let [current, previous] = ["l2/a", "l2/b"].map(|name| node::backend(&tables, name));
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
+    let mut random = Random::new(15);
+    let mut diverted: Vec<Packet> = (0..1_000).map(|_| flow(&mut random, false)).collect();
+    diverted.retain(|packet| {
+        connect(&tables, packet) == [current; 2] && node::send(&tables, &packet.bytes()).context.backend == current
+    });
+
+    for port in 1_000..1_100 {
+        connect(&tables, &tcp_between(([192, 0, 2, 7], port).into(), "198.51.100.1:80".parse().unwrap()));
+    }
+    assert!(diverted.iter().all(|packet| node::send(&tables, &packet.bytes()).context.backend == current));
 }
 
 #[test]
