@@ -39,8 +39,8 @@ pub enum Cause {
     NoPath {
         /// Whether this packet has made the flow's entry.
         has_new_entry: bool,
-        /// A node that pauses has an old slot table, so it assumes that it is the previous owner.
-        is_paused: bool,
+        /// Whether the sender may have asked this node about the flow, although it is not the slot's previous owner.
+        may_be_asked: bool,
     },
     /// This node has no agent, and its tables are outdated.
     Headless,
@@ -161,8 +161,8 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
         Cause::Headless if is_from_client => forward(owners.other_owner(0)),
         Cause::Headless => forward_final(owners.next_owner(sender)),
 
-        // The owner has asked the previous owner about a flow that was new to both, and may reach its backend.
-        Cause::NoPath { has_new_entry: true, is_paused } if is_final && (is_paused || slot.previous == me) => {
+        // The owner has asked this node about a flow that was new to both, and may reach its backend.
+        Cause::NoPath { has_new_entry: true, may_be_asked } if is_final && (may_be_asked || slot.previous == me) => {
             forward_final(sender)
         }
         _ if is_final => Serve,
@@ -182,9 +182,9 @@ mod tests {
     use super::OwnerDecision::{Forward, ForwardFinal, Serve};
     use super::*;
 
-    const NO_PATH: Cause = Cause::NoPath { has_new_entry: false, is_paused: false };
-    const NO_PATH_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, is_paused: false };
-    const PAUSED_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, is_paused: true };
+    const NO_PATH: Cause = Cause::NoPath { has_new_entry: false, may_be_asked: false };
+    const NO_PATH_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, may_be_asked: false };
+    const ASKED_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, may_be_asked: true };
 
     /// Returns the decisions of node `me` for a client's packet, and for a forwarded and a final one from node 2. The
     /// slot lists the nodes 1 to 3, and its previous owner is node 4.
@@ -214,7 +214,7 @@ mod tests {
             (NO_PATH, 4, [ForwardFinal(1), ForwardFinal(1), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 4, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
-            (PAUSED_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
+            (ASKED_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
             (Cause::Headless, 1, [Forward(2), ForwardFinal(2), ForwardFinal(2)]),
         ] {
             assert_eq!(decisions(cause, me, &[1, 2, 3, 4]), expected, "{cause:?} on node {me}");

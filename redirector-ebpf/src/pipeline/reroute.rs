@@ -5,8 +5,8 @@
 //! The same holds for a backend that this node has paused.
 //! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
 //!
-//! A final packet is rerouted in one case: the slot's previous owner has just recorded its flow. The packet returns to
-//! the owner that asked. That cannot circle either, since a node records a flow once.
+//! A final packet is rerouted in one case: the owner has asked this node about a flow, which it has only just recorded.
+//! The packet returns to the owner. That cannot circle either, since a node records a flow once.
 
 use super::context::PacketContext;
 use super::flow;
@@ -51,9 +51,12 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         if state == alive::JUST_FAILED && needs_replica && tables.path(context.path)?.kind != kind::SNAT {
             return None;
         }
-        // If the backend is down or its pool is in panic mode, most other nodes see the same fault. Rerouting would not
-        // help.
-        if backend.state > BackendState::Orphaned as u32 || tables.pool(backend.pool)?.is_panic_mode != 0 {
+        // If the backend is down or in use only by panic mode, most other nodes see the same fault. Rerouting would not
+        // help. The agent writes a backend as draining if only this node cannot reach it.
+        let is_draining = backend.state == BackendState::Draining as u32;
+        if backend.state > BackendState::Orphaned as u32
+            || !is_draining && tables.pool(backend.pool)?.is_panic_mode != 0
+        {
             return None;
         }
     }
@@ -63,7 +66,9 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     }
     let node = tables.node()?;
     let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
-    choose_node(Cause::NoPath { has_new_entry: context.has_new_entry, is_paused }, &owners, forwarded_by).target()
+    // A node that pauses has an old slot table. An owner that was headless asks the next owner about unknown connections.
+    let may_be_asked = is_paused || !context.is_new_flow;
+    choose_node(Cause::NoPath { has_new_entry: context.has_new_entry, may_be_asked }, &owners, forwarded_by).target()
 }
 
 /// Whether the flow's source port is, or will be, known only on this node.
@@ -79,7 +84,7 @@ fn needs_binding_here<T: Tables>(tables: &T, context: &PacketContext, forwarded_
     Some(!is_owner && has_young_binding(tables, context) == Some(true))
 }
 
-/// Whether the packet's flow has a source port that may have no replica yet.
+/// Whether the packet's flow has a source port of this node that may have no replica yet.
 #[inline(always)]
 fn has_young_binding<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
     let packet = &context.packet;
@@ -88,5 +93,7 @@ fn has_young_binding<T: Tables>(tables: &T, context: &PacketContext) -> Option<b
     }
     let index = flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)?;
     let record = tables.record(packet.v6, index)?;
-    Some(record.binding.is_bound() && tables.timestamp().now < record.since + REPLICA_DELAY_NS)
+    // A replica is young too, but the node that has sent it knows the port.
+    let is_own = record.binding.is_bound() && record.binding.member() == tables.node()?.id;
+    Some(is_own && tables.timestamp().now < record.since + REPLICA_DELAY_NS)
 }
