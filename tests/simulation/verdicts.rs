@@ -63,6 +63,55 @@ fn node_without_a_path_reroutes_the_flows_of_a_backend_that_is_not_ready() -> Re
 }
 
 #[test]
+fn node_without_a_path_reroutes_if_the_whole_pool_fails_its_probe() -> Result {
+    for (has_backup, is_draining, settings) in
+        [(false, false, ""), (false, true, ""), (true, false, ""), (false, false, "health.panic_threshold = 0")]
+    {
+        let mut site = start(Kind::Tier, 3, 2, |layout| {
+            layout.pools[0].backup = has_backup.then(|| layout.add_pool([4]));
+            layout.pools[0].settings = settings;
+        })?;
+        site.connect(0, 60, Habit::Busy);
+        site.change(|layout| layout.pools[0].draining.extend(is_draining.then_some(1)))?;
+        site.set_health(1, Health::FailsProbe);
+        site.set_health(2, Health::FailsProbe);
+        site.settle()?;
+        site.cut_path(2, 1);
+        site.run_for(10)?;
+        assert_eq!(site.connections.len(), 60);
+    }
+    Ok(())
+}
+
+#[test]
+fn pool_does_not_fail_open_to_a_host_that_most_nodes_cannot_reach() -> Result {
+    let mut site = tier(3, 2)?;
+    site.set_health(1, Health::FailsProbe);
+    site.set_health(2, Health::FailsProbe);
+    site.settle()?;
+    site.cut_path(2, 1);
+    site.cut_path(3, 1);
+    site.settle()?;
+    assert_eq!(servers_of(&mut site, 0), [2]);
+    Ok(())
+}
+
+#[test]
+fn short_outage_resets_nothing_on_a_node_that_has_long_had_no_path() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| layout.has_probes = false)?;
+    site.connect(0, 60, Habit::Idle);
+    let flows: Vec<_> = site.connections.iter().map(|connection| connection.flow).collect();
+    site.cut_path(2, 1);
+    site.run_for(8)?;
+    site.set_health(1, Health::Dead);
+    for (seconds, is_reset) in [(4, false), (3, true)] {
+        site.run_for(seconds)?;
+        assert_eq!(flows.iter().any(|flow| site.send(*flow, Segment::Ack) == Outcome::Rejected), is_reset);
+    }
+    Ok(())
+}
+
+#[test]
 fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
     let mut site = tier(1, 1)?;
     for (health, expected) in

@@ -24,7 +24,10 @@ pub(super) struct Decision {
     pub(super) frozen_pools: BTreeSet<PoolId>,
     /// Backends that are out in the committed state. Each needs a good check to come back.
     pub(super) committed_down: BTreeSet<BackendId>,
-    /// Backends that the leader uses only after a good check: added ones, and those whose role it must know.
+    /// Backends that are unreachable from this node, but not from a majority.
+    pub(super) lost_paths: BTreeSet<BackendId>,
+    /// Backends that are used only after a good check: added ones, those whose role the leader must know, and those of a
+    /// pool that rejects its clients.
     pub(super) candidates: BTreeSet<BackendId>,
 }
 
@@ -94,9 +97,14 @@ impl Decision {
             if committed.down.contains(name) {
                 self.committed_down.insert(id);
             }
-            if committed.joining.contains(name) || needs_roles {
+            if committed.joining.contains(name) || needs_roles || pool_mode == PoolMode::Rejecting {
                 self.candidates.insert(id);
             }
+            // A healthy backend whose drain ends must keep its UDP flows until the leader has reopened the pool.
+            let has_kept_working = findings.verified.contains(&id)
+                && matches!(input.installed.state(id), BackendState::Active | BackendState::Draining);
+            let pool_mode =
+                if pool_mode == PoolMode::Rejecting && has_kept_working { PoolMode::Normal } else { pool_mode };
             let rotation = if pool.rules.has_one_active {
                 role(committed.active() == Some(name), input.installed.state(id), findings)
             } else if is_orphaned(backend, pool, findings.failures.get(&id)) {
@@ -111,6 +119,7 @@ impl Decision {
                 && !pool.rules.has_one_active
                 && record.verdict().is_unreachable()
                 && !committed.unreachable.contains(name);
+            self.lost_paths.extend(record.is_only_path_lost.then_some(id));
             if let Some(failure) = record.failure.as_mut().filter(|_| down_backends.panic_share == Some(0)) {
                 if has_died_last(failure, pool, findings) {
                     failure.is_dead |= failure.is_reset_due;

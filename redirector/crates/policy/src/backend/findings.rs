@@ -19,6 +19,9 @@ const STARTUP_TIME: Duration = Duration::from_secs(2);
 /// outage, such as the failover of a switch, and a client should not wait longer for a dead host.
 pub(super) const RESET_AFTER: Duration = Duration::from_secs(5);
 
+/// The cluster confirms within this time that a dead backend is unreachable, and takes it out.
+pub(super) const EJECTION_TIME: Duration = Duration::from_millis(500);
+
 /// How long the resets take. A pool that fails open uses the backend again afterwards, since the checks may be wrong.
 const RESET_TIME: Duration = Duration::from_secs(3);
 
@@ -97,9 +100,11 @@ pub struct Failure {
     pub is_dead: bool,
     /// Whether it has only just been unreachable for that long. It may be the only host that this node had reached.
     pub is_reset_due: bool,
+    /// Whether the last decision found it unreachable from this node, but not from a majority.
+    pub is_unconfirmed: bool,
     /// When the last path failed.
     pub since: Time,
-    /// When the verdict last changed.
+    /// When the verdict last changed, or the cluster's verdict began to agree.
     pub verdict_since: Time,
 }
 
@@ -165,10 +170,11 @@ impl CheckHistory {
         Self { started_at: now, adopted: installed.closed.clone(), ..Self::default() }
     }
 
-    /// Returns the new findings. `before` are those of the previous step.
+    /// Returns the new findings. `before` are those of the previous step, and `lost_paths` are from its decision.
     pub(super) fn observe(
         &mut self,
         before: &Findings,
+        lost_paths: &BTreeSet<BackendId>,
         catalog: &Arc<Catalog>,
         checks: &CheckResults,
         cluster: ClusterView,
@@ -203,11 +209,12 @@ impl CheckHistory {
         // new flows again in between.
         let is_alone = lacks_quorum || !has_own_fault && self.awaits_commit(before, now);
 
-        let failures = if Arc::ptr_eq(&self.catalog, catalog) && self.has_same_failures(before, checks, now) {
+        let failures = if Arc::ptr_eq(&self.catalog, catalog) && self.has_same_failures(before, lost_paths, checks, now)
+        {
             before.failures.clone()
         } else {
             self.catalog = catalog.clone();
-            Arc::new(self.collect_failures(before, checks, now))
+            Arc::new(self.collect_failures(before, lost_paths, checks, now))
         };
 
         let tolerated = self.tolerated(before, &failures, checks, now);
@@ -276,11 +283,17 @@ impl CheckHistory {
         degraded
     }
 
-    fn has_same_failures(&self, before: &Findings, checks: &CheckResults, now: Time) -> bool {
+    fn has_same_failures(
+        &self,
+        before: &Findings,
+        lost_paths: &BTreeSet<BackendId>,
+        checks: &CheckResults,
+        now: Time,
+    ) -> bool {
         let mut pairs = before.failures.iter().zip(&checks.failed);
         before.failures.len() == checks.failed.len()
             && pairs.all(|((known, failure), (id, verdict))| {
-                known == id && self.failure(Some(failure), *verdict, now) == *failure
+                known == id && self.failure(Some(failure), *verdict, lost_paths.contains(id), now) == *failure
             })
     }
 
@@ -288,6 +301,7 @@ impl CheckHistory {
     fn collect_failures(
         &mut self,
         before: &Findings,
+        lost_paths: &BTreeSet<BackendId>,
         checks: &CheckResults,
         now: Time,
     ) -> BTreeMap<BackendId, Failure> {
@@ -296,7 +310,7 @@ impl CheckHistory {
         let mut failures = BTreeMap::new();
         for (&id, &verdict) in &checks.failed {
             let Some(PoolSpec { rules, .. }) = self.catalog.pool_of(id) else { continue };
-            failures.insert(id, self.failure(before.failures.get(&id), verdict, now));
+            failures.insert(id, self.failure(before.failures.get(&id), verdict, lost_paths.contains(&id), now));
             if rules.has_one_active {
                 self.failed_in_one_active.push((id, rules.probe_patience));
             }
@@ -323,11 +337,15 @@ impl CheckHistory {
         now < self.started_at + STARTUP_TIME
     }
 
-    fn failure(&self, before: Option<&Failure>, verdict: BackendVerdict, now: Time) -> Failure {
+    fn failure(&self, before: Option<&Failure>, verdict: BackendVerdict, is_unconfirmed: bool, now: Time) -> Failure {
         let since = before.map_or(now, |before| before.since);
-        let verdict_since =
+        let mut verdict_since =
             before.filter(|before| before.verdict == verdict).map_or(now, |before| before.verdict_since);
-        let is_down = verdict == BackendVerdict::Down;
+        // Count from the cluster's verdict. A node that lost its path long ago would reset connections at a short outage.
+        if !is_unconfirmed && before.is_some_and(|before| before.is_unconfirmed) {
+            verdict_since = verdict_since.max(now - EJECTION_TIME);
+        }
+        let is_down = verdict == BackendVerdict::Down && !is_unconfirmed;
 
         // Timeouts say nothing about a backend while this node's own fault may cause them.
         let own_fault_until = self.alone_since.max(self.isolated_at).unwrap_or_default();
@@ -340,7 +358,7 @@ impl CheckHistory {
         let can_be_confirmed = is_down && self.cut_off_at < since && verdict_since < since + RESET_AFTER;
         let is_reset_due =
             (is_dead || can_be_confirmed) && (RESET_AFTER..RESET_AFTER + RESET_TIME).contains(&(now - verdict_since));
-        Failure { verdict, is_dead, is_reset_due, since, verdict_since }
+        Failure { verdict, is_dead, is_reset_due, is_unconfirmed, since, verdict_since }
     }
 
     /// Returns the services whose new flows must avoid a backend.

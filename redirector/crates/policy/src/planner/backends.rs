@@ -135,14 +135,13 @@ impl Planner {
             // would use dead backends.
             let is_known_dead = tally.unreachable > 0 || was_out;
             let checked = voters.saturating_sub(tally.unchecked);
-            if is_down && tally.unreachable * 2 > checked {
-                unreachable.insert(backend.clone());
-            }
+            let is_unreachable = is_down && tally.unreachable * 2 > checked;
+            unreachable.extend(is_unreachable.then(|| backend.clone()));
             let verdict = if !is_down && was_out && !is_in_panic {
                 AWAITS_RETURN
             } else if tally.refusing * 2 > checked {
                 BackendVerdict::NotReady(ServerState::Refusing)
-            } else if is_known_dead && tally.unreachable + tally.unchecked == reporters {
+            } else if is_unreachable || is_known_dead && tally.unreachable + tally.unchecked == reporters {
                 if tally.filtered > 0 { BackendVerdict::NotReady(ServerState::Filtered) } else { BackendVerdict::Down }
             } else {
                 BackendVerdict::NotReady(ServerState::Stalled)

@@ -56,7 +56,14 @@ impl BackendPolicy {
     ///
     /// If nothing has changed, the cost depends only on the number of failed backends.
     pub fn step(&mut self, input: PolicyInput<'_>, now: Time) -> Option<Overlay> {
-        let mut findings = self.history.observe(&self.findings, input.catalog, input.checks, input.cluster, now);
+        let mut findings = self.history.observe(
+            &self.findings,
+            &self.decision.lost_paths,
+            input.catalog,
+            input.checks,
+            input.cluster,
+            now,
+        );
         close_ejected(&mut findings, input.catalog, input.checks, &self.decision.records);
         let index = input.committed.map_or(LogIndex::NONE, |state| state.index);
         let keeps_pools_frozen = input.cluster.has_old_tables && !self.decision.frozen_pools.is_empty();
@@ -268,8 +275,14 @@ mod tests {
                 ..CheckResults::default()
             };
             let mut history = CheckHistory::new(&Overlay::default(), Time::ZERO);
-            let findings =
-                history.observe(&Findings::default(), &catalog(), &checks, ClusterView::default(), Time::ZERO);
+            let findings = history.observe(
+                &Findings::default(),
+                &BTreeSet::new(),
+                &catalog(),
+                &checks,
+                ClusterView::default(),
+                Time::ZERO,
+            );
             assert_eq!(findings.closed.into_keys().collect::<BTreeSet<_>>(), ids(avoided), "{doubted:?}, {faulty:?}");
         }
     }

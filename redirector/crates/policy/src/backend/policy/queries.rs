@@ -2,23 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use redirector_config::{BackendState, PoolConfig};
 use redirector_types::time::Time;
 
 use super::BackendPolicy;
 use crate::backend::catalog::{BackendId, BackendSpec, Location};
-use crate::backend::findings::Failure;
+use crate::backend::findings::{EJECTION_TIME, Failure};
 use crate::backend::pool_verdict::{Backend, evaluate};
 use crate::backend::record::{BackendPhase, BackendRecord};
 use crate::backend::summary::BackendSummary;
 use crate::backend::trust::Trust;
 use crate::backend::verdict::BackendVerdict;
-
-/// The cluster takes a dead backend out within this time. If a backend stays suspect for longer, only this node misses
-/// it.
-const EJECTION_TIME: Duration = Duration::from_millis(500);
 
 /// Health score of a node that misses the replies of one backend. It is lower than that of any working node, and is
 /// divided by the number of missed backends.

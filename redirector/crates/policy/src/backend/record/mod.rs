@@ -171,14 +171,18 @@ impl BackendRecord {
             (_, Some(action), _) => self.state_for(action),
             // TCP connections stay, and time out if it dies. Other flows would never notice that, so they move.
             (Rotation::Orphaned, ..) => BackendState::Orphaned,
+            // XDP reroutes its packets in this state, and a peer that reaches the server decides about their flows.
+            _ if self.is_left_to_peers() => BackendState::Draining,
             // The Maglev table has no other backend to name, so XDP must reject the new flows.
             (.., PoolMode::Rejecting) if self.admin.is_active() && when_down.keeps_connections() => {
                 BackendState::Closed
             }
             (.., PoolMode::Rejecting) if self.admin.is_active() => BackendState::Fenced,
             _ if self.rotation == Rotation::Out || self.has_failed_with_its_pool() => when_down,
-            (.., PoolMode::Panic { .. }) if self.has_just_died() => when_down,
+            (.., PoolMode::Panic { .. }) if self.failure.is_some_and(|it| it.is_dead && it.is_reset_due) => when_down,
             _ if self.admin.is_active() => BackendState::Active,
+            // All nodes would reroute the packets of a draining backend, perhaps to one that has lost its path.
+            (.., PoolMode::Panic { .. }) if self.failure.is_some() => BackendState::Unhealthy,
             _ => BackendState::Draining,
         }
     }
@@ -186,8 +190,6 @@ impl BackendRecord {
     /// Returns the state that applies an action to its flows.
     fn state_for(&self, action: DownAction) -> BackendState {
         match action {
-            // Its packets are rerouted then, and a peer that reaches the server decides about their flows.
-            DownAction::Keep | DownAction::Auto if self.is_only_path_lost => BackendState::Draining,
             DownAction::Keep => BackendState::Unhealthy,
             DownAction::Rehash => BackendState::Rehashed,
             DownAction::Reset => BackendState::Unreachable,
@@ -259,8 +261,10 @@ impl BackendRecord {
         is_passed_over && self.verdict().does_server_respond()
     }
 
-    fn has_just_died(&self) -> bool {
-        !self.is_only_path_lost && self.failure.is_some_and(|failure| failure.is_dead && failure.is_reset_due)
+    /// Returns whether it has failed on all nodes, but only the peers can still serve its flows.
+    fn is_left_to_peers(&self) -> bool {
+        let has_failed = self.rotation == Rotation::Out || self.pool_mode != PoolMode::Normal;
+        has_failed && self.is_only_path_lost && matches!(self.on_down, DownAction::Auto | DownAction::Keep)
     }
 
     fn is_taken_out(&self) -> bool {

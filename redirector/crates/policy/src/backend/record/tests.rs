@@ -5,7 +5,14 @@ use super::*;
 /// Returns a healthy, active backend with the differences that the words name.
 fn record(words: &str) -> BackendRecord {
     let failure = |verdict, is_dead| {
-        Some(Failure { verdict, is_dead, is_reset_due: false, since: Time::ZERO, verdict_since: Time::ZERO })
+        Some(Failure {
+            verdict,
+            is_dead,
+            is_reset_due: false,
+            is_unconfirmed: false,
+            since: Time::ZERO,
+            verdict_since: Time::ZERO,
+        })
     };
     let mut record = BackendRecord {
         admin: AdminState::Active { weight: 1 },
@@ -83,12 +90,13 @@ const STATES: &[(&str, &str, BackendState)] = &[
     ("out 503 on_down=rehash", "not-ready", BackendState::Rehashed),
     ("pool=panic", "alive", BackendState::Active),
     ("pool=panic 503", "panic", BackendState::Active),
+    ("pool=panic 503 admin=draining", "panic", BackendState::Unhealthy),
     ("pool=panic out refuses", "not-ready", BackendState::Refusing),
     ("pool=bypassed", "alive", BackendState::Active),
     ("pool=bypassed long-timeout", "down", BackendState::Unreachable),
     ("pool=rejecting 503", "not-ready", BackendState::Closed),
     ("pool=rejecting long-timeout", "down", BackendState::Fenced),
-    ("pool=rejecting long-timeout only-here", "down", BackendState::Closed),
+    ("pool=rejecting long-timeout only-here", "down", BackendState::Draining),
     ("pool=rejecting admin=draining", "draining", BackendState::Draining),
     ("admin=draining", "draining", BackendState::Draining),
     ("admin=draining long-timeout", "suspect", BackendState::Draining),
