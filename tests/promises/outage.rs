@@ -14,6 +14,7 @@ macro_rules! outages {
 outages! {
     NODE_FAILURE = 800 ms: "A node dies, or loses its link or its peers",
     BACKENDS_UNREACHABLE = 900 ms: "A node cannot reach the backends",
+    PATH_FAILURE = 2_100 ms: "A node loses its path to one backend",
     SILENT_HOLDER = 1_100 ms: "A VIP's holder is cut off from the clients, but has a carrier, and heartbeats on another NIC",
     NEIGHBOUR_CHANGE = 2_000 ms: "A node gets another MAC address or interface, or a foreign host announces a VIP",
     LOSSY_LINK = 5_000 ms: "A node's link loses 20 % of its frames or more",

@@ -8,6 +8,7 @@ use fixtures::random::Random;
 use promises::Exemption;
 use redirector_config::{Protocol, Scheduler};
 use redirector_ebpf::packet::protocol;
+use redirector_ebpf::pipeline::hash_fallback;
 use redirector_ebpf::reason::Reason;
 use redirector_policy::backend::BackendId;
 use redirector_types::node::NodeId;
@@ -472,8 +473,9 @@ impl Site {
 fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
     let plane = host.plane.as_ref()?;
     let found = plane.tables.memory.flows.iter(&plane.hash_key()).find(|found| found.source() == flow.client)?;
+    let by_hash = hash_fallback::backend_by_hash(&plane.tables.memory, || Some(found.record), found.v6);
     Some(format!(
-        "n{}: {} ({:?}) {:?} v{}, idle for {} s{}",
+        "n{}: {} ({:?}) {:?} v{}, idle for {} s{}{}",
         host.id,
         plane.backend(found.entry.backend())?,
         plane.tables.memory.desired.overlay.state(BackendId(found.entry.backend())),
@@ -481,5 +483,6 @@ fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
         found.record.version,
         found.entry.idle_s(host.time(now)),
         if found.entry.is_assured() { "" } else { ", unassured" },
+        if by_hash == Some(found.entry.backend()) { "" } else { ", diverted" },
     ))
 }

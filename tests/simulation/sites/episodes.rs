@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fixtures::random::Random;
-use promises::Exemption;
+use promises::{Exemption, outage};
 use redirector_config::Scheduler;
 use redirector_types::node::NodeId;
 
@@ -12,6 +12,9 @@ use crate::injected_bugs::InjectedBug;
 use crate::{Failure, Summary, catch_panic};
 
 const EPISODES: u8 = 7;
+
+/// The sites' probes have failed after this time.
+const PROBE_TIME: Duration = Duration::from_secs(1);
 
 /// More open connections would fill the smallest flow table by themselves.
 const CONNECTIONS_MAX: usize = 150;
@@ -91,6 +94,9 @@ fn run_episodes(mut layout: Layout, seed: u64) -> Result<Summary, Failure> {
         }
     }
     site.stress_hosts_and_fabrics(&mut random)?;
+    if site.layout.nodes > 1 && !site.layout.has_servers_on_nodes() && !site.layout.has_fabrics {
+        site.lose_path(&mut random)?;
+    }
     site.use_all_connections();
     site.run_for(1)?;
     Ok(site.world.finish())
@@ -238,6 +244,20 @@ impl Site {
             self.filter_best_fabric()?;
         }
         Ok(())
+    }
+
+    /// Lets one node lose its path to one server, which fails and recovers meanwhile.
+    fn lose_path(&mut self, random: &mut Random) -> Result<(), Failure> {
+        let node = 1 + random.below(self.layout.nodes.into()) as u8;
+        let server = random.pick(&self.layout.pools[self.layout.services[0].pool].servers);
+        self.cut_path(node, server);
+        self.settle()?;
+        // Until the failure is committed, the peers may reroute the server's packets to this node.
+        self.world.allow_outage(outage::BACKEND_FAILURE + PROBE_TIME);
+        self.fail_server(server)?;
+        self.run_for(3)?;
+        self.recover_servers()?;
+        self.repair_nodes()
     }
 
     pub(super) fn fail_server(&mut self, server: ServerId) -> Result<(), Failure> {

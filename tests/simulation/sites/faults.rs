@@ -29,6 +29,9 @@ impl Site {
 
     fn add_hardware_faults(&self, faults: &mut Faults) {
         for host in &self.world.hosts {
+            if let Some(server) = host.lost_server {
+                faults.affected.extend([format!("n{}", host.id), format!("b{server}"), "cluster".to_owned()]);
+            }
             let Some(hardware) = host.plane.as_ref().map(|plane| &plane.hardware) else { continue };
             if !hardware.bad_metrics.is_empty() {
                 // The slots that it gives away may have no second owner left.

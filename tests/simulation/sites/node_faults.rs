@@ -108,7 +108,7 @@ impl Site {
     pub fn cut_path(&mut self, node: u8, server: ServerId) {
         self.note_node_trouble(format_args!("n{node} loses its path to b{server}"));
         self.world.host_mut(NodeId(node)).lost_server = Some(server);
-        self.world.allow_outage(outage::BACKEND_FAILURE);
+        self.world.allow_outage(outage::PATH_FAILURE);
     }
 
     /// Drains the last node, removes it from the cluster, and switches it off. No packet may be lost by that.
