@@ -84,6 +84,22 @@ fn node_without_a_path_reroutes_if_the_whole_pool_fails_its_probe() -> Result {
 }
 
 #[test]
+fn nat_gateway_leaves_a_node_that_cannot_reach_a_backend_that_is_not_ready() -> Result {
+    let mut site = start(Kind::Nat, 3, 3, |_| {})?;
+    site.set_health(1, Health::FailsProbe);
+    site.settle()?;
+    let moves_before = site.vip_moves();
+    // One of these is the gateway.
+    for node in 1..=3 {
+        site.cut_path(node, 1);
+        site.settle()?;
+        site.repair_nodes()?;
+    }
+    assert!(site.vip_moves() > moves_before);
+    Ok(())
+}
+
+#[test]
 fn pool_does_not_fail_open_to_a_host_that_most_nodes_cannot_reach() -> Result {
     let mut site = tier(3, 2)?;
     site.set_health(1, Health::FailsProbe);

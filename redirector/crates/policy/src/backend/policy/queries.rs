@@ -32,11 +32,15 @@ impl BackendPolicy {
 
     /// Returns the backends that this node does not reach, although the cluster uses them.
     pub fn suspects(&self) -> impl Iterator<Item = (&BackendSpec, &Failure)> {
-        self.findings.failures.iter().filter_map(|(id, failure)| {
-            let is_suspect = self.decision.records.get(id)?.phase() == BackendPhase::Suspect;
+        self.failures_in_use(|record| record.phase() == BackendPhase::Suspect)
+    }
+
+    fn failures_in_use(&self, matches: fn(&BackendRecord) -> bool) -> impl Iterator<Item = (&BackendSpec, &Failure)> {
+        self.findings.failures.iter().filter_map(move |(id, failure)| {
             let backend = self.catalog.backends.get(id)?;
             // A rebooted peer does not check a pool that its last service has left. It would look healthier for that.
-            (is_suspect && self.catalog.is_in_use(backend.pool?)).then_some((backend, failure))
+            (matches(self.decision.records.get(id)?) && self.catalog.is_in_use(backend.pool?))
+                .then_some((backend, failure))
         })
     }
 
@@ -68,7 +72,9 @@ impl BackendPolicy {
     }
 
     pub(super) fn find_timeouts_behind_nat(&self) -> Vec<Time> {
-        let behind_nat = self.suspects().filter(|(backend, _)| backend.location == Location::BehindNat);
+        // A backend that is removed or not ready still has connections.
+        let missed = self.failures_in_use(|record| record.is_only_path_lost || record.phase() == BackendPhase::Suspect);
+        let behind_nat = missed.filter(|(backend, _)| backend.location == Location::BehindNat);
         let unreachable = behind_nat.filter(|(_, failure)| failure.verdict.is_unreachable());
         unreachable.map(|(_, failure)| failure.verdict_since).collect()
     }
