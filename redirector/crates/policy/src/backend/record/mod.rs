@@ -261,7 +261,7 @@ impl BackendRecord {
         is_passed_over && self.verdict().does_server_respond()
     }
 
-    /// Returns whether it has failed on all nodes, but only the peers can still serve its flows.
+    /// Returns whether it is out or its pool has failed, and only the peers can still reach its server.
     fn is_left_to_peers(&self) -> bool {
         let has_failed = self.rotation == Rotation::Out || self.pool_mode != PoolMode::Normal;
         has_failed && self.is_only_path_lost && matches!(self.on_down, DownAction::Auto | DownAction::Keep)
