@@ -49,7 +49,7 @@ pub fn is_timed_out(tx: &PathMonitorTx, rx: &PathMonitorRx, now: u64) -> bool {
 /// Updates the alive word of a path. Suspects the path if its path monitor has timed out and `can_suspect` is set.
 #[inline(always)]
 pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u64, can_suspect: bool) -> Option<()> {
-    let TrackedPath { path, monitor, has_no_carrier, alive_epoch } =
+    let TrackedPath { path, monitor, has_no_carrier, is_bypassed, alive_epoch } =
         TrackedPath::of(tables.tracked_path(position)?.load());
     if path == 0 {
         return Some(());
@@ -78,7 +78,10 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
     let next = match before {
         _ if is_alive => alive::ON,
         _ if has_no_carrier => alive::UNPLUGGED,
-        alive::ON | alive::JUST_FAILED if now < latch.at.load() + REPLICA_DELAY_NS => alive::JUST_FAILED,
+        _ if is_bypassed => alive::BYPASSED,
+        alive::ON | alive::JUST_FAILED | alive::BYPASSED if now < latch.at.load() + REPLICA_DELAY_NS => {
+            alive::JUST_FAILED
+        }
         _ => alive::OFF,
     };
     // Does not write an unchanged value, since packets read the same cache line.

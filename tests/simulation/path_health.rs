@@ -129,3 +129,11 @@ fn vip_moves_once_if_its_holder_loses_half_of_its_frames() -> Result {
     assert!(flaps.is_empty(), "{flaps:?}");
     Ok(())
 }
+
+#[test]
+fn backend_that_is_not_ready_keeps_its_flows_on_the_last_path_that_works() -> Result {
+    let mut site = start(Kind::Tunnels, 2, 2, |layout| layout.has_fabrics = true)?;
+    site.connect(0, 40, Habit::Busy);
+    site.fail_fabrics()?;
+    finish(site)
+}

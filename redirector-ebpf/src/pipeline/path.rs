@@ -1,5 +1,5 @@
-//! Path: selects the first path of the backend that is alive. If none is, it selects the fallback path: the first
-//! one whose interface has a carrier, or else the first one. The backend stays the same.
+//! Path: selects the first path of the backend that is alive. If none is, it selects the fallback path: the one
+//! that fails the fewest checks. The backend stays the same.
 //!
 //! Also decides which packets count as new connections.
 
@@ -105,8 +105,8 @@ pub fn fallback_path<T: Tables>(tables: &T, paths: u64) -> u8 {
     let mut rank = 0;
     while rank < PATHS {
         let path = path_at_rank(paths, rank as u32);
-        // A path that fails its checks may still work. One without a carrier cannot.
-        if path != 0 && tables.path_alive(path) != alive::UNPLUGGED {
+        // A path that fails only a probe may still carry the backend's remaining flows, while an earlier one is dead.
+        if path != 0 && !matches!(tables.path_alive(path), alive::UNPLUGGED | alive::BYPASSED) {
             return rank as u8;
         }
         rank += 1;

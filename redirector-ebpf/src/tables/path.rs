@@ -201,6 +201,8 @@ pub mod alive {
     pub const UNPLUGGED: u64 = 2;
     /// Not alive, for less than [`REPLICA_DELAY_NS`](super::REPLICA_DELAY_NS). Its last flows may have no replicas yet.
     pub const JUST_FAILED: u64 = 3;
+    /// Not alive, and another path to its backend fails fewer checks. Not used as a fallback.
+    pub const BYPASSED: u64 = 4;
 }
 
 /// Kinds of paths.

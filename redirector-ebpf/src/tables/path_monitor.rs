@@ -15,7 +15,7 @@ use crate::atomic::SharedU64;
 pub const MONITORS: usize = 4096;
 
 /// No path monitor: no heartbeats are sent over the path.
-pub const NO_MONITOR: u16 = 0x7fff;
+pub const NO_MONITOR: u16 = 0x3fff;
 
 /// Paths that the timer checks in one round. This limits the length of a round.
 pub const PATHS_PER_ROUND: u32 = 256;
@@ -92,16 +92,22 @@ pub struct TrackedPath {
     pub monitor: u16,
     /// Whether its interface has no carrier.
     pub has_no_carrier: bool,
+    /// Whether another path to its backend fails fewer checks, and so is the better fallback.
+    pub is_bypassed: bool,
     /// Alive epoch; 0: the agent does not mark the path alive. The agent writes a new epoch each time it marks the path
     /// alive again.
     pub alive_epoch: u32,
 }
 
 impl TrackedPath {
+    const NO_CARRIER: u16 = 1 << 15;
+    const BYPASSED: u16 = 1 << 14;
+
     /// Packs it into a word.
     #[inline(always)]
     pub const fn word(self) -> u64 {
-        let monitor = self.monitor & NO_MONITOR | (self.has_no_carrier as u16) << 15;
+        let flags = (self.has_no_carrier as u16 * Self::NO_CARRIER) | (self.is_bypassed as u16 * Self::BYPASSED);
+        let monitor = self.monitor & NO_MONITOR | flags;
         self.path as u64 | (monitor as u64) << 16 | (self.alive_epoch as u64) << 32
     }
 
@@ -112,7 +118,8 @@ impl TrackedPath {
         Self {
             path: word as u16,
             monitor: monitor & NO_MONITOR,
-            has_no_carrier: monitor > NO_MONITOR,
+            has_no_carrier: monitor & Self::NO_CARRIER != 0,
+            is_bypassed: monitor & Self::BYPASSED != 0,
             alive_epoch: (word >> 32) as u32,
         }
     }

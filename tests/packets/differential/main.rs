@@ -33,7 +33,7 @@ use kernel::Kernel;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::flow::FlowEntry;
-use redirector_ebpf::tables::path::alive::{JUST_FAILED, OFF, ON, UNPLUGGED};
+use redirector_ebpf::tables::path::alive::{BYPASSED, JUST_FAILED, OFF, ON, UNPLUGGED};
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, MaglevEntry, SegmentId, XdpInterface};
 use redirector_policy::backend::BackendId;
@@ -74,7 +74,7 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     }
     (1..=5).for_each(|id| tables.desired.alive.set(id, !random.once_in(4)));
     for path in tables.desired.paths.keys() {
-        let word = random.pick(&[ON, ON, ON, ON, JUST_FAILED, OFF, UNPLUGGED]);
+        let word = random.pick(&[ON, ON, ON, ON, JUST_FAILED, OFF, UNPLUGGED, BYPASSED]);
         if word != ON {
             tables.paths_off.insert(*path, word);
         }

@@ -65,7 +65,7 @@ impl World {
 
     /// Writes the path's cell, as the agent does while the path has a carrier.
     fn track(&self, monitor: u16, alive_epoch: u32) {
-        self.tracked[1].store(TrackedPath { path: PATH, monitor, has_no_carrier: false, alive_epoch }.word());
+        self.tracked[1].store(TrackedPath { path: PATH, monitor, alive_epoch, ..TrackedPath::default() }.word());
     }
 
     /// Advances the clock in steps of 1 ms, sends the due requests and runs the timer. `replies` decides which requests
@@ -148,7 +148,8 @@ fn path_without_alive_epoch_or_carrier_is_off() {
     for monitor in [MONITOR, NO_MONITOR] {
         let world = World::new(monitor, 1);
         world.advance(50, true, |_| true);
-        let tracked_path = TrackedPath { path: PATH, monitor, has_no_carrier: true, alive_epoch: 1 };
+        let tracked_path =
+            TrackedPath { path: PATH, monitor, has_no_carrier: true, is_bypassed: false, alive_epoch: 1 };
         assert_eq!(TrackedPath::of(tracked_path.word()), tracked_path);
         world.tracked[1].store(tracked_path.word());
         let now = world.now.get();

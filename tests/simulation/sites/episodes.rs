@@ -347,7 +347,7 @@ impl Site {
         Ok(())
     }
 
-    fn recover_servers(&mut self) -> Result<(), Failure> {
+    pub(super) fn recover_servers(&mut self) -> Result<(), Failure> {
         for server in self.servers.faulty() {
             self.set_health(server, Health::Up);
         }

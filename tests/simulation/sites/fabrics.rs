@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use super::{Flow, Habit, Outcome, Segment, ServerId, Site};
+use super::{Flow, Habit, Health, Outcome, Segment, ServerId, Site};
 use crate::{Failure, SECOND};
 
 /// The subnets of the fabrics, best first.
@@ -54,9 +54,10 @@ impl Fabrics {
     }
 }
 
+#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Lets all fabrics but the last fail in turn. Path heartbeats must find each, and connections must stay.
-    pub(super) fn fail_fabrics(&mut self) -> Result<(), Failure> {
+    pub fn fail_fabrics(&mut self) -> Result<(), Failure> {
         self.await_best_fabric()?;
         for &fabric in &FABRICS[..FABRICS.len() - 1] {
             self.note_node_trouble(format_args!("fabric {fabric} fails"));
@@ -64,9 +65,20 @@ impl Site {
             self.world.allow_outage(PATH_FAILURE);
             self.run_for(3)?;
         }
+        self.fail_probe_behind_dead_fabrics()?;
         self.note_node_trouble("all fabrics are repaired");
         self.fabrics.dead.clear();
         self.await_best_fabric()
+    }
+
+    /// Lets a server fail its probe, so that none of its paths is alive. Its connections must keep to the one that works.
+    fn fail_probe_behind_dead_fabrics(&mut self) -> Result<(), Failure> {
+        if !self.layout.has_probes {
+            return Ok(());
+        }
+        self.set_health(self.layout.pools[0].servers[0], Health::FailsProbe);
+        self.settle()?;
+        self.recover_servers()
     }
 
     /// Lets the best fabric drop the packets of clients. The passive check must give their retransmissions another path.

@@ -68,7 +68,7 @@ pub struct Layout {
     /// Whether the pools have a probe besides their L4 checks, unless their settings have one.
     pub has_probes: bool,
     /// Whether each backend has a path through each [fabric](fabrics), with heartbeats.
-    pub(super) has_fabrics: bool,
+    pub has_fabrics: bool,
     pub pools: Vec<Pool>,
     pub services: Vec<Service>,
     /// Further tables, as TOML.

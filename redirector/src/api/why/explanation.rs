@@ -280,7 +280,7 @@ fn path_reason(tables: &MemoryTables, backend: &Backend) -> String {
     match path::choose(tables, backend) {
         Ok(SelectedPath { alive: false, rank: 0, .. }) => "no path is alive: the first one is the fallback".to_owned(),
         Ok(selected) if !selected.alive => {
-            format!("no path is alive: rank {} is the first whose interface has a carrier", selected.rank + 1)
+            format!("no path is alive: rank {} fails the fewest checks", selected.rank + 1)
         }
         Ok(selected) if selected.rank == 0 => "the first path is alive".to_owned(),
         Ok(selected) => format!("rank {} is the first that is alive", selected.rank + 1),

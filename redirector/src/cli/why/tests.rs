@@ -211,7 +211,7 @@ fn first_alive_path_is_used() {
     for (first, second, path, why) in [
         (alive::OFF, alive::ON, 2, "rank 2 is the first that is alive"),
         (alive::OFF, alive::OFF, 1, "no path is alive: the first one is the fallback"),
-        (alive::UNPLUGGED, alive::OFF, 2, "no path is alive: rank 2 is the first whose interface has a carrier"),
+        (alive::UNPLUGGED, alive::OFF, 2, "no path is alive: rank 2 fails the fewest checks"),
         (alive::UNPLUGGED, alive::UNPLUGGED, 1, "no path is alive: the first one is the fallback"),
     ] {
         tables.paths_off = [(1, first), (2, second)].into();

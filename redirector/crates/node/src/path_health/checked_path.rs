@@ -12,12 +12,21 @@ use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 
-use super::passive_check::{PassiveCheck, PassiveCheckStatus};
-use super::path_state::{PathState, PathStateMachine};
+use super::passive_check::{PassiveCheck, PassiveCheckStatus, Scope};
+use super::path_state::{Observation, PathState, PathStateMachine};
 use super::rise_fall::ProbeStateMachine;
 use super::service_results::ServiceResults;
 use super::shared_probe::SharedProbe;
 use super::tracking::Tracking;
+
+/// How badly a path fails. The least among a backend's paths is the fallback if none is alive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Severity {
+    has_no_carrier: bool,
+    /// Checks without a response. Any response shows that the path carries packets.
+    timeouts: usize,
+    failed_checks: usize,
+}
 
 /// One path to a backend: its state, and the checks that decide it.
 pub struct CheckedPath<P> {
@@ -46,6 +55,8 @@ pub struct CheckedPath<P> {
     is_in_maintenance: bool,
     /// The results of L4 checks and probe at the last observation.
     pub(super) seen_results: [CheckResult; 2],
+    /// How badly it failed at the last observation.
+    pub(super) seen_severity: Severity,
 }
 
 impl<P: SharedProbe> CheckedPath<P> {
@@ -65,6 +76,7 @@ impl<P: SharedProbe> CheckedPath<P> {
             has_udp_probe: false,
             is_in_maintenance: false,
             seen_results: [CheckResult::Unknown; 2],
+            seen_severity: Severity::default(),
         }
     }
 
@@ -105,10 +117,26 @@ impl<P: SharedProbe> CheckedPath<P> {
         }
     }
 
+    /// Returns whether the first result of any check is still to come.
+    pub(super) fn is_pending(&self) -> bool {
+        self.services.is_pending() || self.probe_result() == CheckResult::Pending
+    }
+
     /// Returns whether it is used, and all its checks have had their first result.
     pub(super) fn is_verified(&self) -> bool {
-        let is_pending = self.services.is_pending() || self.probe_result() == CheckResult::Pending;
-        self.health.admitted && !is_pending && !self.results().contains(&CheckResult::Unhealthy)
+        self.health.admitted && !self.is_pending() && !self.results().contains(&CheckResult::Unhealthy)
+    }
+
+    /// Returns how badly it fails. Missed heartbeats and a failed passive check each count as a timeout.
+    pub(super) fn severity(&self, seen: &Observation, now: Time) -> Severity {
+        let failed = || self.checks().filter(|check| check.check_result() == CheckResult::Unhealthy);
+        let timed_out = failed().filter_map(|check| check.failure()).filter(|failure| failure.verdict.is_timeout());
+        let is_ejected = self.passive.ejected(Scope::Path, now).next().is_some();
+        Severity {
+            has_no_carrier: !seen.carrier,
+            timeouts: timed_out.count() + usize::from(seen.is_timed_out) + usize::from(is_ejected),
+            failed_checks: failed().count(),
+        }
     }
 
     /// Returns the verdict on a path that is out.
@@ -200,7 +228,8 @@ impl<P: SharedProbe> CheckedPath<P> {
         // Single services close after some time, and that can change why the path is out.
         let fails =
             services == CheckResult::Unhealthy || probe == CheckResult::Unhealthy && !self.services.has_failure();
-        fails && self.health.state == PathState::Suspect
+        // Missed heartbeats can still make another path the fallback.
+        fails && self.health.state == PathState::Suspect && self.tracking.monitor.is_none()
     }
 
     /// Returns the id of its path monitor. `None` if it gets no heartbeats.

@@ -11,6 +11,8 @@ pub(super) struct Tracking {
     pub(super) alive_epoch: u32,
     pub(super) monitor: Option<u16>,
     pub(super) interface: u8,
+    /// See [`TrackedPath::is_bypassed`].
+    pub(super) is_bypassed: bool,
 }
 
 impl Tracking {
@@ -24,6 +26,7 @@ impl Tracking {
             path: self.path,
             monitor: self.monitor.unwrap_or(NO_MONITOR),
             has_no_carrier: interfaces_without_carrier.contains(&self.interface),
+            is_bypassed: self.is_bypassed,
             alive_epoch: self.alive_epoch,
         };
         maps.set_tracked_path(self.row, entry);

@@ -154,8 +154,9 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             } else {
                 let row = self.inherited_rows.remove(&id).or_else(|| free_rows.next());
                 let row = row.context("the table of tracked paths is full")?;
-                let tracking = Tracking { path: id, row, alive_epoch: 0, monitor, interface: entry.interface };
-                let mut path = CheckedPath::new(name(desired, backend, entry.interface), tracking, now);
+                let interface = entry.interface;
+                let tracking = Tracking { path: id, row, alive_epoch: 0, monitor, interface, is_bypassed: false };
+                let mut path = CheckedPath::new(name(desired, backend, interface), tracking, now);
                 self.adopt(&mut path, now);
                 path
             };
@@ -186,6 +187,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         }
 
         tracking.alive_epoch = in_maps.alive_epoch;
+        tracking.is_bypassed = in_maps.is_bypassed;
         if !tracking.is_on(&self.maps) {
             // The timer records no reason, and suspects only a path that has answered before.
             let has_answered =

@@ -127,6 +127,25 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         }
         if has_changed {
             self.classify_paths();
+            self.choose_fallbacks();
+        }
+    }
+
+    /// Tells the timer which paths to bypass while a backend has no live path. Its remaining flows would hang on a dead
+    /// first path, although the second one fails only the probe.
+    fn choose_fallbacks(&mut self) {
+        for id in &self.unsteady {
+            let path = &self.paths[id];
+            // A restarted agent keeps its predecessor's choice until it has results of its own.
+            if self.with_ids(&path.siblings).any(CheckedPath::is_pending) {
+                continue;
+            }
+            let is_bypassed = self.are_down(&path.siblings)
+                && self.other_paths(*id).any(|other| other.seen_severity < path.seen_severity);
+            if let Some(path) = self.paths.get_mut(id).filter(|path| path.tracking.is_bypassed != is_bypassed) {
+                path.tracking.is_bypassed = is_bypassed;
+                path.tracking.write(&self.maps, &self.without_carrier);
+            }
         }
     }
 
@@ -166,6 +185,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
 
         let Some(path) = self.paths.get_mut(&id) else { return false };
         path.seen_results = results;
+        let severity = path.severity(&seen, now);
+        let has_other_severity = std::mem::replace(&mut path.seen_severity, severity) != severity;
         let state_before = path.health.state;
         let why_before = path.health.why;
         let action = path.health.observe(now, &seen);
@@ -178,7 +199,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         if has_other_state {
             self.write_change(id, action, state_before);
         }
-        has_other_state || has_other_services
+        has_other_state || has_other_services || has_other_severity
     }
 
     /// Combines the results of a path's checks with what the maps say.
@@ -217,6 +238,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             Some(PathAction::ClearAlive) => *alive_epoch = 0,
             None => {}
         }
+        path.tracking.is_bypassed &= !path.health.admitted;
         let fault = path.health.why.filter(|_| !path.health.admitted);
         self.maps.latch(id).why.store(fault.map_or(0, |fault| fault as u64));
 
