@@ -38,6 +38,11 @@ impl FlapDamping {
         self.quiet_since = now;
     }
 
+    /// Forgets all failures, so that the next hold-down is the shortest. A running one continues.
+    pub(crate) fn forget_failures(&mut self) {
+        self.flaps = 0;
+    }
+
     /// Whether the last failure is at least `least` ago. Earlier failures do not matter here.
     pub(crate) fn is_hold_down_over(&self, now: Time, least: Duration) -> bool {
         now - self.quiet_since >= least

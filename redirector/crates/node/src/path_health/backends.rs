@@ -30,8 +30,9 @@ pub trait PathChecks {
     /// Records what the peers' passive checks have ejected.
     fn set_peer_ejections(&mut self, ejected: &ClosedServices);
 
-    /// Forgets the outages that a faulty link explains. Otherwise `status` would blame a healthy backend for flapping.
-    fn forget_outages_of_links(&self, checks: &CheckResults);
+    /// Forgets the outages that a faulty link explains. Otherwise a healthy backend would count as flapping, and
+    /// return late after its next restart.
+    fn forget_outages_of_links(&mut self, checks: &CheckResults);
 
     /// Gives the passive check all nodes' counts of replies in mode `nat`, and returns those of this node. All live peers
     /// have reported since `counted_until`.

@@ -98,8 +98,9 @@ impl<P: SharedProbe> CheckedPath<P> {
         self.is_in_maintenance = desired.catalog.backends.get(&backend).is_some_and(|spec| !spec.admin.is_active());
     }
 
-    /// Forgets the outages of its checks so far, so that they do not count as flapping.
-    pub(super) fn forget_outages(&self) {
+    /// Forgets its outages so far, so that they neither count as flapping nor lengthen a hold-down.
+    pub(super) fn forget_outages(&mut self) {
+        self.health.forget_failures();
         self.checks().for_each(|check| check.update(ProbeStateMachine::forget_outages));
     }
 

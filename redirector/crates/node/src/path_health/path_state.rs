@@ -116,6 +116,11 @@ impl PathStateMachine {
         !self.admitted && self.why == Some(why)
     }
 
+    /// Forgets its failures so far, so that they do not lengthen a later hold-down.
+    pub fn forget_failures(&mut self) {
+        self.damping.forget_failures();
+    }
+
     /// Processes one observation and returns what to do.
     pub fn observe(&mut self, now: Time, seen: &Observation) -> Option<PathAction> {
         self.damping.decay(now);

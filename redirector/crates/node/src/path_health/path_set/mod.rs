@@ -332,10 +332,14 @@ impl<P: SharedProbe, M: PathTables> PathChecks for PathSet<P, M> {
         self.passive.ejected_by_peers.clone_from(ejected);
     }
 
-    fn forget_outages_of_links(&self, checks: &CheckResults) {
-        let is_explained =
-            |path: &&CheckedPath<P>| checks.has_link_fault || checks.behind_faulty_links.contains(&path.backend);
-        self.with_ids(&self.unsteady).filter(is_explained).for_each(CheckedPath::forget_outages);
+    fn forget_outages_of_links(&mut self, checks: &CheckResults) {
+        for id in &self.unsteady {
+            if let Some(path) = self.paths.get_mut(id)
+                && (checks.has_link_fault || checks.behind_faulty_links.contains(&path.backend))
+            {
+                path.forget_outages();
+            }
+        }
     }
 
     fn count_nat_replies<'a>(
