@@ -6,10 +6,12 @@ use fixtures::node;
 use fixtures::packet::{self, ROUTER};
 use fixtures::random::Random;
 use promises::Exemption;
+use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_config::{Protocol, Scheduler};
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::pipeline::hash_fallback;
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::Slot;
 use redirector_policy::backend::BackendId;
 use redirector_types::node::NodeId;
 
@@ -474,8 +476,11 @@ fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
     let plane = host.plane.as_ref()?;
     let found = plane.tables.memory.flows.iter(&plane.hash_key()).find(|found| found.source() == flow.client)?;
     let by_hash = hash_fallback::backend_by_hash(&plane.tables.memory, || Some(found.record), found.v6);
+    let slots = plane.slots();
+    let slot = FlowKey::new(&found.record.tuple, found.v6).slot(&plane.hash_key(), slots.len() as u32 - 1);
+    let Slot { ranks, previous, .. } = slots[slot as usize];
     Some(format!(
-        "n{}: {} ({:?}) {:?} v{}, idle for {} s{}{}",
+        "n{}: {} ({:?}) {:?} v{}, owners {ranks:?} after n{previous}, idle for {} s{}{}",
         host.id,
         plane.backend(found.entry.backend())?,
         plane.tables.memory.desired.overlay.state(BackendId(found.entry.backend())),
