@@ -9,9 +9,9 @@ use promises::Exemption;
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_config::{Protocol, Scheduler};
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::pipeline::hash_fallback;
+use redirector_ebpf::pipeline::{hash_fallback, path};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::Slot;
+use redirector_ebpf::tables::{Slot, Tables};
 use redirector_policy::backend::BackendId;
 use redirector_types::node::NodeId;
 
@@ -476,11 +476,13 @@ fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
     let plane = host.plane.as_ref()?;
     let found = plane.tables.memory.flows.iter(&plane.hash_key()).find(|found| found.source() == flow.client)?;
     let by_hash = hash_fallback::backend_by_hash(&plane.tables.memory, || Some(found.record), found.v6);
+    let backend = plane.tables.memory.backend(found.entry.backend());
+    let has_path = backend.is_some_and(|backend| path::first_alive(&plane.tables.memory, &backend).is_some());
     let slots = plane.slots();
     let slot = FlowKey::new(&found.record.tuple, found.v6).slot(&plane.hash_key(), slots.len() as u32 - 1);
     let Slot { ranks, previous, .. } = slots[slot as usize];
     Some(format!(
-        "n{}: {} ({:?}) {:?} v{}, owners {ranks:?} after n{previous}, idle for {} s{}{}",
+        "n{}: {} ({:?}) {:?} v{}, owners {ranks:?} after n{previous}, idle for {} s{}{}{}",
         host.id,
         plane.backend(found.entry.backend())?,
         plane.tables.memory.desired.overlay.state(BackendId(found.entry.backend())),
@@ -489,5 +491,6 @@ fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
         found.entry.idle_s(host.time(now)),
         if found.entry.is_assured() { "" } else { ", unassured" },
         if by_hash == Some(found.entry.backend()) { "" } else { ", diverted" },
+        if has_path { "" } else { ", no live path" },
     ))
 }
