@@ -177,6 +177,11 @@ impl<P> Service<P> {
         }
     }
 
+    /// Returns whether its host has responded to the last request in any way.
+    fn has_response(&self) -> bool {
+        self.answered_at.max(self.refused_at) > Some(self.sent)
+    }
+
     /// Returns whether a timeout says nothing about it: a firewall may drop SYNs to closed ports.
     fn may_drop_requests(&self) -> bool {
         self.checked.expected != Expected::Connection && self.answered_at.is_none()
@@ -275,7 +280,7 @@ impl<P: SharedProbe> HostCheck<P> {
         loop {
             let (_, index) = self.schedule.first().copied().filter(|(due, _)| *due <= now)?;
             let service = &mut self.services[index];
-            if service.is_pending && (!own_loss.explains_timeout(service) || service.answered_at > Some(service.sent)) {
+            if service.is_pending && (service.has_response() || !own_loss.explains_timeout(service)) {
                 self.end(index, self.result_at_timeout(index, now), now);
                 continue;
             }

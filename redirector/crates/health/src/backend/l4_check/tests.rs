@@ -221,6 +221,14 @@ fn node_with_a_lossy_link_needs_more_timeouts() {
 }
 
 #[test]
+fn node_with_a_lossy_link_notices_a_closed_udp_port_behind_a_firewall() {
+    let mut simulation = Simulation::new(&[service(53, Expected::OpenUdpPort)]);
+    simulation.is_link_lossy = true;
+    simulation.run(2 * SECOND, None, |_| vec![ResponseKind::DatagramRefused]);
+    assert_eq!(simulation.results.result(), CheckResult::Unhealthy);
+}
+
+#[test]
 fn timeout_of_a_host_that_never_responded_is_ignored_without_an_open_port() {
     for (expected, check_result) in [
         (Expected::Connection, CheckResult::Unhealthy),
