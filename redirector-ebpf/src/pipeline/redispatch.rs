@@ -10,12 +10,12 @@ use super::{flow, maglev, path};
 use crate::packet::PacketKind;
 use crate::tables::service::SUBSTITUTES;
 use crate::tables::{Backend, BackendState, Pool, Service, Tables};
+use crate::verifier::barrier_index;
 
-/// Maglev entries that are tried, including the flow's own: it may name another backend by now.
-const TRIES: u32 = 4;
-
-/// The tried Maglev entries are a tenth of the table apart, since neighbours in a large table mostly name one backend.
-const STRIDE_DIVISOR: u32 = 10;
+/// Maglev entries that are tried, including the flow's own: it may name another backend by now. If one of two backends has
+/// failed, one of its new flows in 512 finds no other. They are spread over the table, since neighbours in a large one
+/// mostly name one backend.
+const TRIES: u32 = 10;
 
 /// The new backend of a flow and the path to it. In one word, so that a BPF subprogram can return it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +91,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
 
     let mut tries = 0;
     while tries < TRIES {
-        let maglev_entry = (first + tries * (maglev_entries / STRIDE_DIVISOR).max(1)).checked_rem(maglev_entries)?;
+        let maglev_entry = (first + tries * (maglev_entries / TRIES).max(1)).checked_rem(maglev_entries)?;
         let id = tables.maglev_entry(table.into(), maglev_entry)?.backend();
         let gets_new_flows = |backend: &Backend| {
             backend.pool == service.pool && backend.state == 0 && !backend.is_closed_for(id, &service, tables)
@@ -101,7 +101,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
         if let Some(choice) = other.and_then(|backend| path::first_alive(tables, &backend)) {
             return Some(Redispatch::new(id, choice));
         }
-        tries += 1;
+        tries = barrier_index(tries as usize + 1) as u32;
     }
     let id = substitute(tables, &service, first)?;
     Some(Redispatch::new(id, path::first_alive(tables, &tables.backend(id)?)?))
