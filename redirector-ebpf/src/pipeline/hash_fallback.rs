@@ -7,7 +7,7 @@
 //! sent nothing since its handshake. The agent applies the same rules to replicas.
 
 use super::context::PacketContext;
-use super::flow::BucketKind;
+use super::flow::{BucketKind, tuple_index};
 use super::maglev::MaglevLookup;
 use super::subprograms::Subprograms;
 use super::transmit::Link;
@@ -17,7 +17,7 @@ use crate::packet::{PacketKind, protocol};
 use crate::reason::Reason;
 use crate::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use crate::tables::service::{option, tracking};
-use crate::tables::{BackendState, Path, Service, Tables, service_cache};
+use crate::tables::{BackendState, Path, Service, Tables, eviction, service_cache};
 
 /// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
 /// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
@@ -45,12 +45,9 @@ pub(super) fn stateless_backend<T: Tables>(tables: &T, context: &PacketContext) 
 pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &PacketContext, lookup: &MaglevLookup) -> u16 {
     let current = lookup.maglev_entry.backend();
     let previous = lookup.maglev_entry.previous_backend();
-    if current == previous || !context.packet.is_syn() {
-        let has_fallback =
-            context.service.is_none_or(|service| service.has_hash_fallback(context.packet.tuple.protocol));
-        if !has_fallback && make_room(tables, context) {
-            tables.replace_handshake(context, current);
-        }
+    let has_fallback = context.service.is_none_or(|service| service.has_hash_fallback(context.packet.tuple.protocol));
+    let is_recorded = !has_fallback && make_room(tables, context) && tables.replace_handshake(context, current);
+    if is_recorded || current == previous || !context.packet.is_syn() {
         return current;
     }
     let state = || tables.backend(previous).map(|backend| BackendState::from_number(backend.state));
@@ -95,13 +92,13 @@ pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext,
 }
 
 /// Whether the packet's new flow must leave the entry at `index` in place, since that flow is diverted. If the new flow
-/// is diverted too, it gets its entry from [`force_entry`].
+/// needs an entry too, it gets that of a redundant flow from [`backend_without_entry`].
 #[inline(always)]
 pub fn yields_to_diverted_flow<T: Subprograms>(tables: &T, context: &PacketContext, index: u32) -> Option<bool> {
     let packet = &context.packet;
     let bucket = tables.bucket(packet.v6, index / WAYS as u32)?;
     // A bucket that does not overflow has a flood, whose entries must stay evictable.
-    if !context.service.as_ref()?.has_hash_fallback(packet.tuple.protocol) || !bucket.overflows() {
+    if !bucket.overflows() {
         return Some(false);
     }
     let entry = FlowEntry(bucket.word(index as usize).load());
@@ -109,7 +106,20 @@ pub fn yields_to_diverted_flow<T: Subprograms>(tables: &T, context: &PacketConte
     if entry.is_handshake_only() || entry.expired_by_fine_stamp(&tables.node()?.idle, tables.timestamp()) {
         return Some(false);
     }
-    Some(tables.backend_by_hash(context, index)? != entry.backend())
+    if tables.backend_by_hash(context, index)? == entry.backend() {
+        return Some(false);
+    }
+    // Without a redundant flow to evict instead, a flood of diverted connections would lock other services out.
+    let has_fallback = context.service.as_ref()?.has_hash_fallback(context.packet.tuple.protocol);
+    Some(has_fallback || context.is_new_flow && has_redundant_flow(tables, context, index / WAYS as u32)?)
+}
+
+/// Whether the bucket with this index has a redundant flow.
+#[inline(always)]
+fn has_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext, bucket: u32) -> Option<bool> {
+    let entries = tables.bucket(context.packet.v6, bucket)?;
+    let victim = eviction::find_redundant(entries, |way| tables.backend_by_hash(context, tuple_index(bucket, way)));
+    Some(victim.is_some())
 }
 
 /// Returns the backend that the flow with this record would reach without its entry. `None` if the flow cannot work

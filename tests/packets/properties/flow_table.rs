@@ -221,6 +221,31 @@ fn connection_with_a_hash_fallback_evicts_no_diverted_one_of_a_dominant_service(
 }
 
 #[test]
+fn flow_that_needs_its_entry_evicts_a_redundant_connection_before_a_diverted_one() {
+    let mut tables = with_buckets(64);
+    let [current, previous] = ["l2/a", "l2/b"].map(|name| node::backend(&tables, name));
+    let mut random = Random::new(16);
+    let mut establish = |tables: &MemoryTables, count| -> Vec<Packet> {
+        let mut flows: Vec<Packet> = (0..count).map(|_| flow(&mut random, false)).collect();
+        flows.retain(|packet| {
+            connect(tables, packet)[0] != 0 && node::send(tables, &packet.bytes()).context.has_flow_entry
+        });
+        flows
+    };
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
+    let diverted = establish(&tables, 100);
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(previous, previous, false));
+    establish(&tables, 2_000);
+
+    for packet in (0..100).map(|_| flow(&mut random, true)) {
+        node::send(&tables, &packet.bytes());
+        advance_ms(&tables, 2);
+        assert!(node::send(&tables, &packet.bytes()).context.has_flow_entry);
+    }
+    assert!(diverted.iter().all(|packet| node::send(&tables, &packet.bytes()).context.backend == current));
+}
+
+#[test]
 fn flows_that_need_their_entries_get_those_of_connections_that_follow_their_hash() {
     let tables = with_buckets(64);
     let mut random = Random::new(13);
