@@ -297,3 +297,21 @@ fn open_connections_during(fault: fn(&mut Site, u8)) -> Result {
     }
     Ok(())
 }
+
+#[test]
+fn previous_owner_without_a_path_gives_up_a_connection_that_it_has_picked_up() -> Result {
+    let mut site = stateful_tier(2, 3)?;
+    site.drain_node(2)?;
+    site.undrain_node(2)?;
+    assert!(site.is_previous_owner(1));
+    let flows: Vec<Flow> = (0..60).map(|_| site.new_flow(0)).collect();
+    let send_all = |site: &mut Site| -> Vec<(Outcome, NodeId)> {
+        flows.iter().map(|flow| (site.send_by(2, *flow, Segment::Ack), site.last_node())).collect()
+    };
+    let before = send_all(&mut site);
+    assert!(before.iter().all(|(_, node)| *node == NodeId(1)));
+
+    let after = site.while_backends_are_suspect(&[1], send_all);
+    assert!(before.iter().map(|(outcome, _)| (*outcome, NodeId(2))).eq(after));
+    Ok(())
+}

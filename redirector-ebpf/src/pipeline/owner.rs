@@ -37,7 +37,7 @@ pub enum Cause {
     AfterHeadless,
     /// This node cannot reach the flow's backend, or has paused it.
     NoPath {
-        /// Whether this packet has made the flow's entry.
+        /// Whether this packet has made the flow's entry, or that entry is a midstream pickup.
         has_new_entry: bool,
         /// Whether the sender may have asked this node about the flow, although it is not the slot's previous owner.
         may_be_asked: bool,

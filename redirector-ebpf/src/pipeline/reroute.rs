@@ -5,37 +5,59 @@
 //! The same holds for a backend that this node has paused.
 //! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
 //!
-//! A final packet is rerouted in one case: the owner has asked this node about a flow, which it has only just recorded.
-//! The packet returns to the owner. That cannot circle either, since a node records a flow once.
+//! A final packet is rerouted in one case: the owner has asked this node about a flow that it has only just recorded or
+//! picked up. The packet returns to the owner. That cannot circle either, since a node records a flow once,
+//! and gives up a pickup once.
 
 use super::context::PacketContext;
 use super::flow;
 use super::owner::{Cause, Owners, choose_node, first_alive};
+use crate::tables::flow::FlowEntry;
 use crate::tables::path::{REPLICA_DELAY_NS, alive, kind};
 use crate::tables::{BackendState, ForwardedBy, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
 pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
-    let target = find(tables, context).unwrap_or(0);
-    if target != 0 && (context.has_new_entry || context.is_new_flow) {
+    let has_new_entry =
+        context.has_new_entry || !context.is_new_flow && FlowEntry(context.entry_before).needs_minimum_age();
+    let target = find(tables, context, has_new_entry).unwrap_or(0);
+    if target == 0 {
+        return 0;
+    }
+    // A pickup has no replica for seconds, so the owner keeps asking. One returned packet gives it an entry of its own.
+    if context.forwarded_by.is_final() && !context.is_new_flow {
+        return if give_up_pickup(tables, context) == Some(true) { target } else { 0 };
+    }
+    if context.has_new_entry || context.is_new_flow {
         yield_to_target(tables, context);
     }
     target
+}
+
+/// Makes a midstream pickup lose every conflict. Returns whether it has not been given up before.
+#[inline(always)]
+fn give_up_pickup<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+    Some(tables.shared_record(context.packet.v6, find_index(tables, context)?)?.clear_version())
+}
+
+/// Returns the index of the record of the packet's flow.
+#[inline(always)]
+fn find_index<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
+    let packet = &context.packet;
+    flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)
 }
 
 /// Makes the entry of a new, rerouted flow lose a conflict, also at a retransmitted SYN. It only guesses the backend: the
 /// target may know that this one has failed, and choose another. If the guess replaced that choice, the connection would break.
 #[inline(always)]
 fn yield_to_target<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
-    let packet = &context.packet;
-    let index = flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)?;
-    tables.shared_record(packet.v6, index)?.lower_version();
+    tables.shared_record(context.packet.v6, find_index(tables, context)?)?.lower_version();
     Some(())
 }
 
 #[inline(always)]
-fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
+fn find<T: Tables>(tables: &T, context: &PacketContext, has_new_entry: bool) -> Option<u8> {
     let backend = tables.backend(context.backend)?;
     let is_paused = backend.state == BackendState::Paused as u32;
     if !is_paused {
@@ -68,7 +90,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
     // A node that pauses has an old slot table. An owner that was headless asks the next owner about unknown connections.
     let may_be_asked = is_paused || !context.is_new_flow;
-    choose_node(Cause::NoPath { has_new_entry: context.has_new_entry, may_be_asked }, &owners, forwarded_by).target()
+    choose_node(Cause::NoPath { has_new_entry, may_be_asked }, &owners, forwarded_by).target()
 }
 
 /// Whether the flow's source port is, or will be, known only on this node.
@@ -91,8 +113,7 @@ fn has_young_binding<T: Tables>(tables: &T, context: &PacketContext) -> Option<b
     if packet.is_syn() || tables.path(context.path)?.kind != kind::SNAT {
         return None;
     }
-    let index = flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)?;
-    let record = tables.record(packet.v6, index)?;
+    let record = tables.record(packet.v6, find_index(tables, context)?)?;
     // A replica is young too, but the node that has sent it knows the port.
     let is_own = record.binding.is_bound() && record.binding.member() == tables.node()?.id;
     Some(is_own && tables.timestamp().now < record.since + REPLICA_DELAY_NS)

@@ -594,6 +594,14 @@ impl SharedRecord {
             self.version_and_binding.compare_exchange(old, old - (1 << position));
         }
     }
+
+    /// Sets the version to 0, so that the flow loses every conflict. Returns whether this has changed it.
+    #[inline(always)]
+    pub fn clear_version(&self) -> bool {
+        let old = self.version_and_binding.load();
+        let binding = old & u64::from(u32::MAX) << Self::BINDING;
+        old != binding && self.version_and_binding.compare_exchange(old, binding)
+    }
 }
 
 const _: () = assert!(core::mem::offset_of!(FlowRecord4, since) == SharedRecord::offset_in::<FlowRecord4>());
