@@ -161,6 +161,8 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
         Cause::Headless if is_from_client => forward(owners.other_owner(0)),
         Cause::Headless => forward_final(owners.next_owner(sender)),
 
+        // The previous owner has returned the packet, since it is headless or has no path either.
+        Cause::NoPath { .. } if is_final && owner == me && sender == slot.previous => Serve,
         // The owner has asked this node about a flow that was new to both, and may reach its backend.
         Cause::NoPath { has_new_entry: true, may_be_asked } if is_final && (may_be_asked || slot.previous == me) => {
             forward_final(sender)
@@ -229,6 +231,17 @@ mod tests {
         for cause in [Cause::Tracked, Cause::FirstFragment, Cause::UnknownFlow] {
             assert_eq!(decisions(cause, 3, &[2, 3])[1], Serve, "{cause:?}");
         }
+    }
+
+    #[test]
+    fn owner_serves_what_the_previous_owner_returns() {
+        let slot = Slot { ranks: [1, 3, 0, 0], previous: 2, ..Slot::default() };
+        let mut alive = NodeSet::default();
+        (1..=3).for_each(|node| alive.set(node, true));
+        let decide = |sender| {
+            choose_node(ASKED_FOR_NEW_ENTRY, &Owners::of(&slot, &alive, 1), ForwardedBy::forwarded_final(sender))
+        };
+        assert_eq!([2, 3].map(decide), [Serve, ForwardFinal(3)]);
     }
 
     #[test]
