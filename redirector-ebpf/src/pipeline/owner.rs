@@ -8,6 +8,7 @@
 //! | `UnknownFlow` | the previous owner, as final | the owner, or else the previous owner, as final | |
 //! | `NoBinding` | another owner, as final | the same | |
 //! | `AfterHeadless` | the next owner, as final | the same, or else its sender | |
+//! | `NoSourceAddress` | another owner, or else any peer, as final | the same | its sender, if it made a new entry |
 //! | `NoPath` | another owner, as final | the same, or else its sender | its sender, if it made a new entry |
 //! | `Headless` | the next owner | the next owner, or else its sender, as final | its sender |
 //!
@@ -15,7 +16,7 @@
 //!
 //! By the first three rows a packet is forwarded twice at most. The second forward never goes to the sender of the first
 //! one, nor to the node itself. So no node gets a packet twice, even if the nodes' tables differ. The other rows may return
-//! a packet to its sender, but as final. A final packet moves only by the last two rows, and neither can repeat: a node
+//! a packet to its sender, but as final. A final packet moves only by the last three rows, and none can repeat: a node
 //! records a flow once, and only one node [forwards headless](super::headless).
 
 use crate::abi::RANKS;
@@ -33,6 +34,13 @@ pub enum Cause {
     UnknownFlow,
     /// The flow has no source port here, and this node cannot give it one.
     NoBinding,
+    /// The flow needs a source port, and this node has no source address that it may use.
+    NoSourceAddress {
+        /// Whether this packet has made the flow's entry.
+        has_new_entry: bool,
+        /// A peer with source addresses, for a slot without another live owner; 0: none.
+        last_resort: u8,
+    },
     /// The flow is unknown, and this node may have forwarded its first packets while it was headless.
     AfterHeadless,
     /// This node cannot reach the flow's backend, or has paused it.
@@ -167,6 +175,7 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
         Cause::NoPath { has_new_entry: true, may_be_asked } if is_final && (may_be_asked || slot.previous == me) => {
             forward_final(sender)
         }
+        Cause::NoSourceAddress { has_new_entry: true, .. } if is_final && slot.previous == me => forward_final(sender),
         _ if is_final => Serve,
         Cause::NoPath { .. } => forward_final(owners.other_owner(sender)),
 
@@ -175,6 +184,7 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
         Cause::UnknownFlow if owners.is_candidate(slot.previous, sender) => ForwardFinal(slot.previous),
         Cause::AfterHeadless if owner == me => forward_final(owners.next_owner(sender)),
         Cause::NoBinding => forward_final(owners.other_owner(0)),
+        Cause::NoSourceAddress { last_resort, .. } => forward_final(owners.next_owner(last_resort)),
         Cause::FirstFragment | Cause::UnknownFlow | Cause::AfterHeadless => Serve,
     }
 }
@@ -184,6 +194,7 @@ mod tests {
     use super::OwnerDecision::{Forward, ForwardFinal, Serve};
     use super::*;
 
+    const NO_SOURCE_ADDRESS: Cause = Cause::NoSourceAddress { has_new_entry: true, last_resort: 0 };
     const NO_PATH: Cause = Cause::NoPath { has_new_entry: false, may_be_asked: false };
     const NO_PATH_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, may_be_asked: false };
     const ASKED_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, may_be_asked: true };
@@ -212,6 +223,8 @@ mod tests {
             (Cause::NoBinding, 1, [ForwardFinal(2), ForwardFinal(2), Serve]),
             (Cause::AfterHeadless, 1, [ForwardFinal(2), ForwardFinal(2), Serve]),
             (Cause::AfterHeadless, 3, [Serve, Serve, Serve]),
+            (NO_SOURCE_ADDRESS, 1, [ForwardFinal(2), ForwardFinal(2), Serve]),
+            (NO_SOURCE_ADDRESS, 4, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
             (NO_PATH, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
             (NO_PATH, 4, [ForwardFinal(1), ForwardFinal(1), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),

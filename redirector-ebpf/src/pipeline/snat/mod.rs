@@ -132,8 +132,19 @@ fn lacks_flows<T: Tables>(tables: &T) -> bool {
 /// Leaves a packet to the first other live owner of its slot. `None` if there is none, or the packet is final.
 #[inline(always)]
 fn leave_to_peer<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
+    forward_for(Cause::NoBinding, tables, node, context)
+}
+
+/// Sends a packet to the node that [`choose_node`] has for this cause. `None` if that is this node.
+#[inline(always)]
+fn forward_for<T: Tables>(
+    cause: Cause,
+    tables: &T,
+    node: &LocalNode,
+    context: &mut PacketContext,
+) -> Option<Destination> {
     let owners = Owners::of(tables.slot(context.slot)?, tables.alive()?, node.id);
-    context.owner = choose_node(Cause::NoBinding, &owners, context.forwarded_by).target()?;
+    context.owner = choose_node(cause, &owners, context.forwarded_by).target()?;
     context.backend = 0;
     Some(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }

@@ -1,12 +1,13 @@
 //! Packets of clients: finds the binding of their flow, or makes one.
 
 use super::bound_flow::{self, BoundFlow};
-use super::{client_reset, has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
+use super::{client_reset, forward_for, has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::tcp::{FIN, RST};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::{Destination, reject};
+use crate::pipeline::owner::Cause;
 use crate::pipeline::snat_context::Action;
 use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::{flow, maglev, owner};
@@ -178,7 +179,10 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
         return reset_lost_connection(tables, context).map(Some);
     }
 
-    context.binding = Binding::new(node.id, address.ok_or(Reason::SnatNotReady)?, 0);
+    let Some(address) = address else {
+        return leave_to_any_member(tables, node, barrier_ref(context)).map(Some).ok_or(Reason::SnatNotReady);
+    };
+    context.binding = Binding::new(node.id, address, 0);
     set_addresses(tables, node, barrier_ref(context)).ok_or(Reason::SnatNotReady)?;
     let is_tcp = context.packet.tuple.protocol == protocol::TCP;
     let phase = if is_tcp { Phase::SYN_SENT } else { udp::first_phase(has_one_reply(context)) };
@@ -220,6 +224,15 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
         return Some(chosen);
     }
     (quarantine_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
+}
+
+/// Leaves a new flow to a peer although its slot has no other owner to take it. Peers that drain or are in poor health own no
+/// slots, but may have a source port. The entry stays, so that the packet cannot circle.
+#[inline(always)]
+fn leave_to_any_member<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
+    let alive = tables.alive()?;
+    let last_resort = node.snat_sources.find_member(|member| member != node.id && alive.is_alive(member)).unwrap_or(0);
+    forward_for(Cause::NoSourceAddress { has_new_entry: context.has_new_entry, last_resort }, tables, node, context)
 }
 
 #[inline(always)]

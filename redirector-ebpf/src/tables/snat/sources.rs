@@ -90,6 +90,12 @@ impl SnatSources {
         find(&self.0, |source| source.member == member).filter(|_| member != 0)
     }
 
+    /// Returns the first member for which `is_wanted` holds.
+    #[inline(always)]
+    pub fn find_member(&self, is_wanted: impl Fn(u8) -> bool) -> Option<u8> {
+        Some(find(&self.0, |source| source.member != 0 && is_wanted(source.member))?.member)
+    }
+
     /// Returns a member's source addresses in one family.
     pub fn addresses_of(&self, member: u8, v6: bool) -> &[Address] {
         let Some(source) = self.of(member) else { return &[] };
