@@ -95,6 +95,11 @@ impl Lab {
         fault
     }
 
+    /// Returns the name that the guides have for a host, or else the lab's own.
+    pub(super) fn guide_name(&self, lab_host: &str) -> String {
+        self.guide_hosts().iter().find(|host| host.lab_host == lab_host).map_or(lab_host, |host| host.name).to_owned()
+    }
+
     /// Switches a node of a guide off: it is unreachable, and loses its processes and maps. Its files stay.
     pub(super) fn switch_off(&self, host: &GuideHost) -> Result<Instant> {
         let died = Fault::new(FaultKind::Cut, host.lab_host).inject(self)?;

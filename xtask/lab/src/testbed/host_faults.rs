@@ -204,7 +204,13 @@ impl Lab {
         match self.topology.find(name) {
             Some(role @ Role::Node(_)) => Ok(role),
             _ => {
-                bail!("`{name}` is not a node of the lab `{}`; it has {}", self.topology.name, self.nodes().join(", "))
+                let nodes: Vec<String> = self.nodes().iter().map(|node| self.guide_name(node)).collect();
+                bail!(
+                    "`{}` is not a node of the lab `{}`, which has {}. `fault unplug` works on any host",
+                    self.guide_name(name),
+                    self.topology.name,
+                    nodes.join(", ")
+                )
             }
         }
     }
