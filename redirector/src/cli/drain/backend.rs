@@ -20,7 +20,7 @@ const QUIET: Duration = Duration::from_secs(10);
 
 pub(super) fn drain(agent: &NodeAgent, name: &str, wait: Duration) -> Result<()> {
     set(agent, name, "state=draining")?;
-    println!("{name} gets no new flows, and keeps those that it has");
+    println!("{name} is draining, and gets no new flows");
     if wait.is_zero() {
         return Ok(());
     }

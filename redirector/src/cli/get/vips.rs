@@ -14,7 +14,7 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
     output.list(HEADER, vips, row)
 }
 
-const HEADER: &str = "ADDRESS DEFAULT-ACTION [ECHO] HELD HOLDERS SERVICES [INELIGIBLE]";
+const HEADER: &str = "ADDRESS DEFAULT-ACTION [ECHO] HELD CANDIDATES SERVICES [INELIGIBLE]";
 
 fn row(vip: &Vip) -> Vec<String> {
     let holder = vip.floating.as_ref().and_then(|floating| floating.holder.as_deref());
