@@ -20,8 +20,8 @@ const HAPROXY: &str = include_str!("../../../redirector/docs/haproxy.md");
 const TWO_SERVERS: &str = include_str!("../../../redirector/docs/two-servers.md");
 
 const TWO_SERVERS_HOSTS: [GuideHost; 3] = [
-    GuideHost { name: "web1", lab_host: "n1", address: "192.0.2.1" },
-    GuideHost { name: "web2", lab_host: "n2", address: "192.0.2.2" },
+    GuideHost { name: "web1", lab_host: "n1", address: "192.0.2.21" },
+    GuideHost { name: "web2", lab_host: "n2", address: "192.0.2.22" },
     GuideHost { name: "client", lab_host: "c1", address: "192.0.2.100" },
 ];
 
