@@ -141,10 +141,12 @@ fn backend_that_is_not_ready_keeps_its_flows_on_the_last_path_that_works() -> Re
 #[test]
 fn lossy_link_does_not_delay_the_return_of_a_server_that_reboots_later() -> Result {
     let mut site = start(Kind::TwoServers, 2, 2, |_| {})?;
-    site.run_with_lossy_link(LinkLoss::both_ways(NodeId(2), 50), 30)?;
-    site.repair_link()?;
+    for _ in 0..3 {
+        site.run_with_lossy_link(LinkLoss { node: NodeId(2), sent: 50, received: 0 }, 4)?;
+        site.repair_link()?;
+    }
     site.kill_node(2);
-    site.settle()?;
+    site.run_for(2)?;
     site.repair_nodes()?;
     assert!(is_used(&mut site, 2));
     Ok(())

@@ -232,10 +232,14 @@ fn flow_that_needs_its_entry_evicts_a_redundant_connection_before_a_diverted_one
         });
         flows
     };
-    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
-    let diverted = establish(&tables, 100);
-    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(previous, previous, false));
-    establish(&tables, 2_000);
+    // In turns, so that spare buckets get both kinds too.
+    let mut diverted = Vec::new();
+    for _ in 0..40 {
+        node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
+        diverted.extend(establish(&tables, 4));
+        node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(previous, previous, false));
+        establish(&tables, 16);
+    }
 
     for packet in (0..100).map(|_| flow(&mut random, true)) {
         node::send(&tables, &packet.bytes());
