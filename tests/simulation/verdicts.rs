@@ -240,6 +240,22 @@ fn busy_primary_stays_and_is_a_problem() -> Result {
 }
 
 #[test]
+fn node_without_an_agent_follows_a_pool_that_rejects_its_clients() -> Result {
+    let mut site = start(Kind::Tier, 3, 1, |layout| layout.pools[0].settings = "health.probe_selects_role = true")?;
+    site.kill_agent(1);
+    site.run_for(3)?;
+    for (health, outcome) in [(Health::FailsProbe, Outcome::Rejected), (Health::Up, Outcome::Reached(1))] {
+        site.set_health(1, health);
+        site.settle()?;
+        for _ in 0..30 {
+            let flow = site.new_flow(0);
+            assert_eq!(site.send_by(1, flow, Segment::Syn), outcome);
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn new_connections_prefer_backends_that_are_not_busy() -> Result {
     for kind in [Kind::Tier, Kind::Snat] {
         let mut site = start(kind, 3, 2, |_| {})?;

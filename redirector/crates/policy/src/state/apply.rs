@@ -107,11 +107,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         }
         Command::SetSlowStart { pool, steps } => pools::set_slow_start(state, index, pool, steps)?,
         Command::SetDrainProgress { pool, version, parts } => pools::set_drain_progress(state, pool, *version, parts)?,
-        Command::SetPanicMode(pools) => {
-            state.pools_in_panic = pools.clone();
-            // A pool may have been removed after the proposal.
-            state.pools_in_panic.retain(|name, _| state.pools.contains_key(name));
-        }
+        Command::SetPanicMode(healthy_shares) => pools::set_panic_mode(state, index, healthy_shares),
 
         Command::RotateKeys { salt, ca } => state.rotate_keys(*salt, ca.clone(), index)?,
         Command::KeyRotationStep { since, next_keys } => state.step_key_rotation(*since, next_keys, index)?,

@@ -135,6 +135,19 @@ fn slow_start<'a>(all: &'a BTreeMap<String, BTreeMap<String, u8>>, pool: &str) -
     all.get(pool).unwrap_or(&NONE)
 }
 
+/// Sets the pools that have too few healthy backends, each with its healthy share.
+pub(super) fn set_panic_mode(state: &mut ClusterState, index: LogIndex, healthy_shares: &BTreeMap<String, u8>) {
+    let before = std::mem::replace(&mut state.pools_in_panic, healthy_shares.clone());
+    // A pool may have been removed after the proposal.
+    state.pools_in_panic.retain(|name, _| state.pools.contains_key(name));
+    for (name, pool) in &mut state.pools {
+        // A pool may begin to reject its clients with the same table. `since` shows which nodes still serve them.
+        if before.contains_key(name) != healthy_shares.contains_key(name) {
+            Arc::make_mut(pool).since = index;
+        }
+    }
+}
+
 pub(super) fn set_slow_start(
     state: &mut ClusterState,
     index: LogIndex,

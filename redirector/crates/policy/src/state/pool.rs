@@ -64,7 +64,7 @@ pub struct Pool {
     pub size: u32,
     /// The steps since then.
     pub steps: Vec<PoolChange>,
-    /// Log index of the last step, or of the last failure of a backend if that is later.
+    /// Log index of the last step, or of the last failure of a backend or change of panic mode if that is later.
     pub since: LogIndex,
     /// Set if the pool has `one_active`. Then it has no steps, and no backend is down or joining.
     #[serde(default, skip_serializing_if = "Option::is_none")]
