@@ -9,6 +9,7 @@ use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::raft::log::disk::key;
 use redirector_config::ConfigVersion;
 use redirector_ebpf::heartbeat::Heartbeat;
+use redirector_ebpf::pipeline::hash_fallback;
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_ebpf::tables::Slot;
 use redirector_node::heartbeats::controller::digest;
@@ -390,7 +391,13 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
+            // A handshake that was split between nodes leaves unassured entries on both. Such a flow needs no copy if
+            // the peer's hash finds the same backend.
+            let by_hash = || hash_fallback::backend_by_hash(&theirs.tables.memory, || Some(flow.record), flow.v6);
+            let needs_no_copy =
+                !flow.entry.is_assured() && own.is_some() && by_hash().and_then(|id| theirs.backend(id)) == own;
             (copied.is_none()
+                && !needs_no_copy
                 && (self.checks.guaranteed_clients.contains(&flow.source())
                     || live && self.checks.open_clients.contains(&flow.source())))
             .then(|| {
