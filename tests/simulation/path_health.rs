@@ -28,19 +28,22 @@ fn seconds_until_used(site: &mut Site, server: u8, shall_be_used: bool) -> Resul
 
 #[test]
 fn flapping_backend_stays_out_longer_each_time() -> Result {
-    let mut site = tier(3, 3)?;
-    site.connect(0, 100, Habit::Busy);
-    let mut absences = Vec::new();
-    for _ in 0..7 {
-        site.set_health(3, Health::Refusing);
-        assert!(seconds_until_used(&mut site, 3, false)? <= 2);
-        site.set_health(3, Health::Up);
-        absences.push(seconds_until_used(&mut site, 3, true)?);
-        site.run_for(1)?;
+    for has_fabrics in [false, true] {
+        let mut site = start(Kind::Tier, 3, 3, |layout| layout.has_fabrics = has_fabrics)?;
+        site.connect(0, 100, Habit::Busy);
+        let mut absences = Vec::new();
+        for _ in 0..7 {
+            site.set_health(3, Health::Refusing);
+            assert!(seconds_until_used(&mut site, 3, false)? <= 2);
+            site.set_health(3, Health::Up);
+            absences.push(seconds_until_used(&mut site, 3, true)?);
+            site.run_for(1)?;
+        }
+        // The seventh hold-down is 16 s, and begins with the failure.
+        assert!(absences[0] <= 4 && absences[6] >= 14, "{absences:?}");
+        finish(site)?;
     }
-    // The seventh hold-down is 16 s, and begins with the failure.
-    assert!(absences[0] <= 4 && absences[6] >= 14, "{absences:?}");
-    finish(site)
+    Ok(())
 }
 
 #[test]

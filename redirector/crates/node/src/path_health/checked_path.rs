@@ -1,5 +1,6 @@
 //! One path, with the results of its checks.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -20,12 +21,12 @@ use super::shared_probe::SharedProbe;
 use super::tracking::Tracking;
 
 /// How badly a path fails. The least among a backend's paths is the fallback if none is alive.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Severity {
     has_no_carrier: bool,
-    /// Checks without a response. Any response shows that the path carries packets.
-    timeouts: usize,
-    failed_checks: usize,
+    /// For each failed check, the worst first: whether it has timed out, and its verdict. Any response is better than a
+    /// timeout, since it shows that the path carries packets.
+    failures: Vec<(bool, BackendVerdict)>,
 }
 
 /// One path to a backend: its state, and the checks that decide it.
@@ -128,16 +129,21 @@ impl<P: SharedProbe> CheckedPath<P> {
         self.health.admitted && !self.is_pending() && !self.results().contains(&CheckResult::Unhealthy)
     }
 
-    /// Returns how badly it fails. Missed heartbeats and a failed passive check each count as a timeout.
+    /// Returns how badly it fails. Missed heartbeats and a failed passive check each count as a check without any response.
     pub(super) fn severity(&self, seen: &Observation, now: Time) -> Severity {
-        let failed = || self.checks().filter(|check| check.check_result() == CheckResult::Unhealthy);
-        let timed_out = failed().filter_map(|check| check.failure()).filter(|failure| failure.verdict.is_timeout());
-        let is_ejected = self.passive.ejected(Scope::Path, now).next().is_some();
-        Severity {
-            has_no_carrier: !seen.carrier,
-            timeouts: timed_out.count() + usize::from(seen.is_timed_out) + usize::from(is_ejected),
-            failed_checks: failed().count(),
-        }
+        let failed = self.checks().filter(|check| check.check_result() == CheckResult::Unhealthy);
+        let mut verdicts: Vec<BackendVerdict> = failed.filter_map(|check| check.machine().verdict()).collect();
+        verdicts.extend(seen.is_timed_out.then_some(BackendVerdict::Down));
+        verdicts.extend(self.passive.ejected(Scope::Path, now).next().map(|_| BackendVerdict::Down));
+
+        let mut failures: Vec<_> = verdicts.into_iter().map(|verdict| (verdict.is_timeout(), verdict)).collect();
+        failures.sort_unstable_by_key(|failure| Reverse(*failure));
+        Severity { has_no_carrier: !seen.carrier, failures }
+    }
+
+    /// Returns whether it is out although its host responds, so that the fault is the server's.
+    pub(super) fn is_out_for_server(&self) -> bool {
+        self.health.is_out_for(PathFault::ServiceFails) || self.health.is_out_for(PathFault::ProbesFail)
     }
 
     /// Returns the verdict on a path that is out.

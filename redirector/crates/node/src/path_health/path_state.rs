@@ -8,8 +8,8 @@
 //!
 //! A path without any result is used: a cluster whose probes have no result yet must serve. A suspect path is used
 //! again if no check fails, enough replies arrived in a row, and its hold-down is over. The hold-down doubles with each
-//! failure, so that a flapping path is used less often. It does not double if all of a backend's paths are suspect:
-//! packets use one of them anyway.
+//! failure, so that a flapping path is used less often. It does not double if the backend's other paths are dead:
+//! packets use this one anyway.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ pub struct Observation {
     pub probes: CheckResult,
     /// The result of the passive check.
     pub flows: CheckResult,
-    /// Whether its backend has several paths and none of them is used.
+    /// Whether its backend has other paths, which are out for faults of their own.
     pub is_needed: bool,
 }
 
@@ -183,7 +183,7 @@ impl PathStateMachine {
         failed.map(|(fault, _)| fault)
     }
 
-    /// Whether the hold-down still applies. If none of the backend's paths is used, it is as long as after one failure.
+    /// Whether the hold-down still applies. If the path is needed, it is as long as after one failure.
     fn is_held_down(&self, now: Time, seen: &Observation) -> bool {
         self.damping.holds(now) && !(seen.is_needed && self.damping.is_hold_down_over(now, HOLD_DOWN))
     }

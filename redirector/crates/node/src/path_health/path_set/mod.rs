@@ -186,7 +186,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         let Some(path) = self.paths.get_mut(&id) else { return false };
         path.seen_results = results;
         let severity = path.severity(&seen, now);
-        let has_other_severity = std::mem::replace(&mut path.seen_severity, severity) != severity;
+        let has_other_severity = severity != path.seen_severity;
+        path.seen_severity = severity;
         let state_before = path.health.state;
         let why_before = path.health.why;
         let action = path.health.observe(now, &seen);
@@ -210,6 +211,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         let awaits_reply = monitor.is_some() && path.health.is_out_for(PathFault::Unreachable);
         let is_other_used = self.other_paths(path.tracking.path).any(|other| other.health.admitted);
         let is_ejected = is_other_used && path.passive.ejected(Scope::Path, now).next().is_some();
+        // A server that flaps fails on all paths, and must be held down as with one.
+        let has_path_fault = self.other_paths(path.tracking.path).any(|other| !other.is_out_for_server());
         Observation {
             on: path.tracking.is_on(&self.maps),
             carrier: !self.without_carrier.contains(&path.tracking.interface),
@@ -219,7 +222,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             is_host_unreachable: path.is_host_unreachable(),
             probes: path.probe_result(),
             flows: if is_ejected { CheckResult::Unhealthy } else { CheckResult::Unknown },
-            is_needed: !is_other_used && self.other_paths(path.tracking.path).next().is_some(),
+            is_needed: !is_other_used && has_path_fault,
         }
     }
 
