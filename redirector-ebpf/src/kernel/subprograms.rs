@@ -149,6 +149,14 @@ extern "C" fn distrust_replica() -> u32 {
     established::distrust_replica(&MapTables::new(&NO_PACKET), &context.packet, context.hash).is_some().into()
 }
 
+/// Renews the version of the current packet's flow. Not inlined, so that its branches end here.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn renew_version() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    reroute::renew_version(&MapTables::new(&NO_PACKET), context).is_some().into()
+}
+
 /// Checks the current packet's client. Not inlined, since its key needs stack.
 #[inline(never)]
 fn is_client_allowed(ctx: &XdpContext) -> u32 {
@@ -357,6 +365,11 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn distrust_replica(&self, _: &PacketContext) {
         distrust_replica();
+    }
+
+    #[inline(always)]
+    fn renew_version(&self, _: &PacketContext) {
+        renew_version();
     }
 
     #[inline(always)]

@@ -38,7 +38,7 @@ pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8
 /// Makes a midstream pickup lose every conflict. Returns whether it has not been given up before.
 #[inline(always)]
 fn give_up_pickup<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
-    Some(tables.shared_record(context.packet.v6, find_index(tables, context)?)?.clear_version())
+    Some(tables.shared_record(context.packet.v6, find_index(tables, context)?)?.set_version(0))
 }
 
 /// Returns the index of the record of the packet's flow.
@@ -52,7 +52,17 @@ fn find_index<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
 /// target may know that this one has failed, and choose another. If the guess replaced that choice, the connection would break.
 #[inline(always)]
 fn yield_to_target<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
-    tables.shared_record(context.packet.v6, find_index(tables, context)?)?.lower_version();
+    tables
+        .shared_record(context.packet.v6, find_index(tables, context)?)?
+        .set_version((context.version as u32).saturating_sub(1));
+    Some(())
+}
+
+/// Gives a flow that this node has reopened and serves the version of its slot. With that of the port's previous connection,
+/// which may have yielded, the new one would lose a conflict against that one's replica.
+#[inline(always)]
+pub fn renew_version<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+    tables.shared_record(context.packet.v6, find_index(tables, context)?)?.set_version(context.version as u32);
     Some(())
 }
 

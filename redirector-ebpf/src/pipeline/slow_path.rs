@@ -58,6 +58,8 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
     let context = barrier_ref(context);
     if context.service.is_some() && Destination::from_word(context.destination).is_node() {
         tables.distrust_replica(context);
+    } else if context.has_new_entry && context.has_flow_entry {
+        tables.renew_version(context);
     }
     let context = barrier_ref(context);
     context.verdict = match send(frame, tables, context) {

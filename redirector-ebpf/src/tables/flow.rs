@@ -585,22 +585,13 @@ impl SharedRecord {
         self.version_and_binding.compare_exchange(word(old), word(new))
     }
 
-    /// Lowers the version by one, unless it is 0. The flow then loses a conflict with a choice under the same slot table.
+    /// Sets the version, by which the later choice of a backend wins a conflict. Returns whether this has changed it.
     #[inline(always)]
-    pub fn lower_version(&self) {
-        let position = 32 - Self::BINDING;
-        let old = self.version_and_binding.load();
-        if (old >> position) as u32 != 0 {
-            self.version_and_binding.compare_exchange(old, old - (1 << position));
-        }
-    }
-
-    /// Sets the version to 0, so that the flow loses every conflict. Returns whether this has changed it.
-    #[inline(always)]
-    pub fn clear_version(&self) -> bool {
+    pub fn set_version(&self, version: u32) -> bool {
         let old = self.version_and_binding.load();
         let binding = old & u64::from(u32::MAX) << Self::BINDING;
-        old != binding && self.version_and_binding.compare_exchange(old, binding)
+        let new = binding | u64::from(version) << (32 - Self::BINDING);
+        old != new && self.version_and_binding.compare_exchange(old, new)
     }
 }
 

@@ -258,6 +258,21 @@ fn entry_of_a_rerouted_syn_yields_to_the_choice_of_its_target() {
 }
 
 #[test]
+fn next_connection_from_a_port_does_not_yield_as_the_rerouted_one_did() {
+    let mut tables = owner_without(&ALL);
+    node::set_ranks(&mut tables, [1, 2, 0, 0]);
+    tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
+    let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
+    for segment in [packet.clone().syn(), packet.clone(), packet.clone().fin()] {
+        send(&tables, &segment.bytes());
+    }
+    tables.paths_off.clear();
+    send(&tables, &packet.syn().bytes());
+    let flow = tables.flows.iter(&tables.desired.node.hash_key).next().unwrap();
+    assert_eq!(flow.record.version, 7);
+}
+
+#[test]
 fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
     let mut tables = owner_without(&["l2/a"]);
     node::set_ranks(&mut tables, [1, 2, 0, 0]);

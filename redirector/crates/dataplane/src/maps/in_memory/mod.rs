@@ -561,6 +561,10 @@ impl Subprograms for MemoryTables {
         established::distrust_replica(self, &context.packet, context.hash);
     }
 
+    fn renew_version(&self, context: &PacketContext) {
+        reroute::renew_version(self, context);
+    }
+
     fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool {
         hash_fallback::evict_redundant_flow(self, context, bucket).is_some()
     }
