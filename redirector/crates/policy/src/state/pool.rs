@@ -368,10 +368,10 @@ impl Pool {
         [current, next]
     }
 
-    /// Returns whether the announced change takes new flows from a backend that is down.
+    /// Returns whether the announced changes together take new flows from a backend that is down.
     pub(crate) fn removes_failed_backend(&self) -> bool {
-        let before = self.steps.iter().rev().filter_map(PoolChange::definition).nth(1).unwrap_or(&self.base);
-        self.is_announced() && self.down.iter().any(|name| before.has_weight(name) && !self.latest().has_weight(name))
+        let [current, next] = self.tables_in_use();
+        self.down.iter().any(|name| current.has_weight(name) && !next.has_weight(name))
     }
 
     /// Computes the entries with temporary backend ids. Also returns the backends' names, indexed by these ids.

@@ -176,6 +176,16 @@ fn failed_backend_waits_one_second_for_late_nodes() {
     assert_eq!(find(&mut world, 50, dead), MigrationPhase::Settled);
 }
 
+#[test]
+fn later_change_does_not_delay_the_removal_of_a_failed_backend() {
+    let mut world = with_slow_start(3, &["one", "two", "three"], 1, 0);
+    world.reports.remove(&NodeId(3));
+    let dead: &[(&[u8], &str)] = &[(&[1, 2], "one")];
+    assert_eq!(find(&mut world, 8, dead), MigrationPhase::Announced);
+    world.set_backends("a", [("one", 1), ("two", 5), ("three", 1)]);
+    assert_eq!(find(&mut world, 7, dead), MigrationPhase::Switched);
+}
+
 /// The agent of node 3 is away, or the whole node.
 #[test]
 fn new_weight_does_not_wait_for_long_for_late_nodes() {
