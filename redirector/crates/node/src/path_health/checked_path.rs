@@ -141,9 +141,11 @@ impl<P: SharedProbe> CheckedPath<P> {
         Severity { has_no_carrier: !seen.carrier, failures }
     }
 
-    /// Returns whether it is out although its host responds, so that the fault is the server's.
+    /// Returns whether it is out although its checks get responses, so that the fault is the server's.
     pub(super) fn is_out_for_server(&self) -> bool {
-        self.health.is_out_for(PathFault::ServiceFails) || self.health.is_out_for(PathFault::ProbesFail)
+        let fails_check =
+            self.health.is_out_for(PathFault::ServiceFails) || self.health.is_out_for(PathFault::ProbesFail);
+        fails_check && self.failure().is_some_and(|failure| !failure.verdict.is_timeout())
     }
 
     /// Returns the verdict on a path that is out.
