@@ -212,7 +212,7 @@ fn fallback_path_is_used_if_no_path_is_alive(cluster: &Cluster) -> Result<()> {
     cluster.lab.unlink(&Place::fabric(Between::A))?;
     wait_for_ranks(cluster, &[2, 3], "b2")?;
     wait_for_traffic_on(cluster, &long, 2)?;
-    let fallback = "no path is alive: rank 2 is the first whose interface has a carrier";
+    let fallback = "no path is alive: rank 2 fails the fewest checks";
     ensure_explained(cluster, 2, [fallback, "rank 2 is the first that is alive"])?;
     cluster.lab.heal()?;
     let long = long.finish();
