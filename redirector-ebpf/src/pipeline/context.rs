@@ -42,6 +42,8 @@ pub struct PacketContext {
     pub entry_before: u64,
     /// Whether this packet has created or reopened that entry.
     pub has_new_entry: bool,
+    /// The index of its record, if this packet has reopened it.
+    pub flow_index: u32,
     /// 1: it is a SYN, and the last connection of its tuple has certainly ended.
     pub follows_ended_connection: u8,
     /// Whether its flow is new, so that it may still get another backend.

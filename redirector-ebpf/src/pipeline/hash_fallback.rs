@@ -17,7 +17,8 @@ use crate::packet::{PacketKind, protocol};
 use crate::reason::Reason;
 use crate::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use crate::tables::service::{option, tracking};
-use crate::tables::{BackendState, Path, Service, Tables, eviction, service_cache};
+use crate::tables::{BackendState, Path, Service, Tables, service_cache};
+use crate::verifier::barrier_index;
 
 /// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
 /// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
@@ -46,8 +47,11 @@ pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &Packet
     let current = lookup.maglev_entry.backend();
     let previous = lookup.maglev_entry.previous_backend();
     let has_fallback = context.service.is_none_or(|service| service.has_hash_fallback(context.packet.tuple.protocol));
-    let is_recorded = !has_fallback && make_room(tables, context) && tables.replace_handshake(context, current);
-    if is_recorded || current == previous || !context.packet.is_syn() {
+    if !has_fallback && make_room(tables, context) {
+        tables.replace_handshake(context, current);
+        return current;
+    }
+    if current == previous || !context.packet.is_syn() {
         return current;
     }
     let state = || tables.backend(previous).map(|backend| BackendState::from_number(backend.state));
@@ -118,8 +122,15 @@ pub fn yields_to_diverted_flow<T: Subprograms>(tables: &T, context: &PacketConte
 #[inline(always)]
 fn has_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext, bucket: u32) -> Option<bool> {
     let entries = tables.bucket(context.packet.v6, bucket)?;
-    let victim = eviction::find_redundant(entries, |way| tables.backend_by_hash(context, tuple_index(bucket, way)));
-    Some(victim.is_some())
+    let mut way = 0;
+    while way < WAYS {
+        let backend = tables.backend_by_hash(context, tuple_index(bucket, way));
+        if backend == Some(FlowEntry(entries.word(way).load()).backend()) {
+            return Some(true);
+        }
+        way = barrier_index(way + 1);
+    }
+    Some(false)
 }
 
 /// Returns the backend that the flow with this record would reach without its entry. `None` if the flow cannot work

@@ -13,9 +13,9 @@ use crate::tables::{Backend, BackendState, Pool, Service, Tables};
 use crate::verifier::barrier_index;
 
 /// Maglev entries that are tried, including the flow's own: it may name another backend by now. If one of two backends has
-/// failed, one of its new flows in 512 finds no other. They are spread over the table, since neighbours in a large one
+/// failed, one of its new flows in 128 finds no other. They are spread over the table, since neighbours in a large one
 /// mostly name one backend.
-const TRIES: u32 = 10;
+const TRIES: u32 = 8;
 
 /// The new backend of a flow and the path to it. In one word, so that a BPF subprogram can return it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

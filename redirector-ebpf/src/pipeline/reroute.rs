@@ -10,6 +10,7 @@
 //! and gives up a pickup once.
 
 use super::context::PacketContext;
+use super::destination::Destination;
 use super::flow;
 use super::owner::{Cause, Owners, choose_node, first_alive};
 use crate::tables::flow::FlowEntry;
@@ -19,26 +20,15 @@ use crate::tables::{BackendState, ForwardedBy, Tables};
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
 pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
-    let has_new_entry =
-        context.has_new_entry || !context.is_new_flow && FlowEntry(context.entry_before).needs_minimum_age();
-    let target = find(tables, context, has_new_entry).unwrap_or(0);
-    if target == 0 {
-        return 0;
-    }
+    let target = find(tables, context).unwrap_or(0);
     // A pickup has no replica for seconds, so the owner keeps asking. One returned packet gives it an entry of its own.
-    if context.forwarded_by.is_final() && !context.is_new_flow {
-        return if give_up_pickup(tables, context) == Some(true) { target } else { 0 };
+    let returns_pickup = context.forwarded_by.is_final() && !context.is_new_flow;
+    if target == 0 || !(returns_pickup || context.has_new_entry || context.is_new_flow) {
+        return target;
     }
-    if context.has_new_entry || context.is_new_flow {
-        yield_to_target(tables, context);
-    }
-    target
-}
-
-/// Makes a midstream pickup lose every conflict. Returns whether it has not been given up before.
-#[inline(always)]
-fn give_up_pickup<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
-    Some(tables.shared_record(context.packet.v6, find_index(tables, context)?)?.set_version(0))
+    let version = if returns_pickup { 0 } else { (context.version as u32).saturating_sub(1) };
+    let had_yielded = yield_to_target(tables, context, version) != Some(true);
+    if returns_pickup && had_yielded { 0 } else { target }
 }
 
 /// Returns the index of the record of the packet's flow.
@@ -48,26 +38,27 @@ fn find_index<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)
 }
 
-/// Makes the entry of a new, rerouted flow lose a conflict, also at a retransmitted SYN. It only guesses the backend: the
-/// target may know that this one has failed, and choose another. If the guess replaced that choice, the connection would break.
+/// Gives the entry of a new, rerouted flow an earlier `version`, so that it loses a conflict, also at a retransmitted SYN. It
+/// only guesses the backend: the target may know that this one has failed, and choose another. If the guess replaced that
+/// choice, the connection would break. Returns whether the version has changed.
 #[inline(always)]
-fn yield_to_target<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
-    tables
-        .shared_record(context.packet.v6, find_index(tables, context)?)?
-        .set_version((context.version as u32).saturating_sub(1));
-    Some(())
+fn yield_to_target<T: Tables>(tables: &T, context: &PacketContext, version: u32) -> Option<bool> {
+    Some(tables.shared_record(context.packet.v6, find_index(tables, context)?)?.set_version(version))
 }
 
 /// Gives a flow that this node has reopened and serves the version of its slot. With that of the port's previous connection,
 /// which may have yielded, the new one would lose a conflict against that one's replica.
 #[inline(always)]
 pub fn renew_version<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
-    tables.shared_record(context.packet.v6, find_index(tables, context)?)?.set_version(context.version as u32);
+    if !context.has_new_entry || !context.has_flow_entry || Destination::from_word(context.destination).is_node() {
+        return None;
+    }
+    tables.shared_record(context.packet.v6, context.flow_index)?.set_version(context.version as u32);
     Some(())
 }
 
 #[inline(always)]
-fn find<T: Tables>(tables: &T, context: &PacketContext, has_new_entry: bool) -> Option<u8> {
+fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     let backend = tables.backend(context.backend)?;
     let is_paused = backend.state == BackendState::Paused as u32;
     if !is_paused {
@@ -100,6 +91,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext, has_new_entry: bool) -> 
     let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
     // A node that pauses has an old slot table. An owner that was headless asks the next owner about unknown connections.
     let may_be_asked = is_paused || !context.is_new_flow;
+    let is_pickup = !context.is_new_flow && FlowEntry(context.entry_before).needs_minimum_age();
+    let has_new_entry = context.has_new_entry || is_pickup;
     choose_node(Cause::NoPath { has_new_entry, may_be_asked }, &owners, forwarded_by).target()
 }
 

@@ -58,9 +58,8 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
     let context = barrier_ref(context);
     if context.service.is_some() && Destination::from_word(context.destination).is_node() {
         tables.distrust_replica(context);
-    } else if context.has_new_entry && context.has_flow_entry {
-        tables.renew_version(context);
     }
+    tables.renew_version(context);
     let context = barrier_ref(context);
     context.verdict = match send(frame, tables, context) {
         Ok(verdict) => verdict,
@@ -250,6 +249,9 @@ fn serve<T: Subprograms>(
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => found.entry.0,
         _ => 0,
     };
+    if let Decision::Reopened(location, found, _) = decision {
+        context.flow_index = location.index_of(found);
+    }
     let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, context, decision);
     context.is_new_flow = is_new_flow;
     let is_forwarded = || !context.forwarded_by(tables).is_none();

@@ -63,13 +63,6 @@ impl Victim {
 /// returns the backend that the flow in a way would reach without its entry. Returns the way; `None` if nothing was evicted.
 #[inline(always)]
 pub fn evict_redundant(bucket: &Bucket, backend_by_hash: impl Fn(usize) -> Option<u16>) -> Option<usize> {
-    let (way, entry) = find_redundant(bucket, backend_by_hash)?;
-    bucket.word(way).compare_exchange(entry.0, 0).then_some(way)
-}
-
-/// Returns the way and the entry that [`evict_redundant`] would empty.
-#[inline(always)]
-pub fn find_redundant(bucket: &Bucket, backend_by_hash: impl Fn(usize) -> Option<u16>) -> Option<(usize, FlowEntry)> {
     // Priority and victim of the best candidate are one number, so that one comparison is enough.
     let mut best = 0;
     let mut way = 0;
@@ -82,7 +75,8 @@ pub fn find_redundant(bucket: &Bucket, backend_by_hash: impl Fn(usize) -> Option
         }
         way = barrier_index(way + 1);
     }
-    if best == 0 { None } else { Victim(best as u32).confirm(bucket) }
+    let (way, entry) = if best == 0 { None } else { Victim(best as u32).confirm(bucket) }?;
+    bucket.word(way).compare_exchange(entry.0, 0).then_some(way)
 }
 
 /// The best candidate so far; 0: none. Its rank is one number, so that one comparison is enough.
