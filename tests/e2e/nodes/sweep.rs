@@ -28,6 +28,11 @@ fn one_of_two_servers_leaves_if_it_loses_large_frames() -> Result<()> {
 }
 
 #[test]
+fn one_of_two_servers_gets_no_packets_while_it_cannot_send_to_its_peer() -> Result<()> {
+    sweep(Layout::TwoServers, &["n2 has a wrong neighbour entry for 10.77.1.1"])
+}
+
+#[test]
 fn source_nat_avoids_a_backend_that_fails_only_clients() -> Result<()> {
     sweep(Layout::Snat, &["b1 has a wrong neighbour entry for 10.77.100.", "b1 loses large outbound frames"])
 }

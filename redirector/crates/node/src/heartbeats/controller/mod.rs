@@ -5,6 +5,7 @@ mod eligibility;
 mod events;
 mod headless;
 mod lost_flows;
+mod one_way;
 mod port_sync;
 mod readiness;
 mod replica_lease;
@@ -29,6 +30,7 @@ use siphasher::sip128::SipHasher24 as SipHasher128;
 pub use self::events::ContactLoss;
 use self::headless::HeadlessPeers;
 use self::lost_flows::LostFlows;
+use self::one_way::LastRequest;
 use self::port_sync::{PortSync, quarantine_boot_range};
 use self::readiness::{FLOW_SYNC_TIMEOUT, ReadinessState};
 use super::detector::{FailureDetector, Observation, PeerAction, PeerState as Peer};
@@ -75,6 +77,7 @@ pub struct LivenessController {
     node_status: BTreeMap<NodeId, NodeStatus>,
     headless: HeadlessPeers,
     lost_flows: LostFlows,
+    last_requests: BTreeMap<(NodeId, u8), LastRequest>,
     events: Vec<Event>,
 }
 
@@ -332,6 +335,7 @@ impl LivenessController {
     ) {
         let is_bootstrapped = self.is_bootstrapped(maps, time);
         self.node_status.retain(|node, _| self.allowed.contains(node));
+        let isolated_peers = self.peers_isolated_one_way(maps, time);
         for &node in &self.allowed {
             let mut seen = self.observe(maps, node, time, delivered);
             if seen.responds {
@@ -351,6 +355,7 @@ impl LivenessController {
             // avoid it too: a packet is rerouted only once.
             seen.is_committed &=
                 !self.faulty_peers.get(&node).is_some_and(|links| links.must_be_avoided(self.self_report.links.reach));
+            seen.is_committed &= !isolated_peers.contains(&node);
             // This node's own faulty link causes the suspicions, so they must not lengthen the peer's hold-down. After
             // the repair, this node would otherwise serve the peer's flows without their entries.
             if self.record.verdict == Verdict::Lossy || self.self_report.links.reach.shows_isolation() {
