@@ -3,7 +3,7 @@
 //!
 //! A total says nothing about the present, so they are compared with their last values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
@@ -20,8 +20,12 @@ use crate::doctor::driver_drops;
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Least share of XDP's frames whose loss is a problem, in per cent. A burst can overflow the ring of any driver.
+/// Least share of XDP's frames whose loss is a problem if it lasts for two samples, in per cent. A single burst can overflow
+/// the ring of any driver: for example, when all connections of a backend are reset.
 const LOSS_PERCENT_MIN: u64 = 1;
+
+/// Least share of the clients' frames whose loss is a problem at once, in per cent. Few clients may come after the first one.
+const HEAVY_LOSS_PERCENT_MIN: u64 = 50;
 
 /// How long a loss of clients' frames counts while no further ones come. An operator looks only after a request has timed out.
 const LOSS_LIFETIME: Duration = Duration::from_secs(300);
@@ -53,6 +57,8 @@ pub(super) struct DropWatch {
     last: Option<Sample>,
     /// The frames that each lossy interface dropped between two samples, and until when that counts.
     losses: BTreeMap<String, (u64, Time)>,
+    /// The interfaces that dropped at least [`LOSS_PERCENT_MIN`] between the last two samples.
+    were_lossy: BTreeSet<String>,
     /// Whether XDP sent clients' frames between the last two samples.
     had_clients: bool,
     pub(super) has_wrong_heartbeats: bool,
@@ -93,14 +99,20 @@ impl DropWatch {
             self.has_unreadable_frames = sample.not_linear > last.not_linear;
             let sent = sample.sent.saturating_sub(last.sent);
             // Heartbeats prove nothing: they may take another interface.
-            let has_clients = sample.served > last.served;
+            let served = sample.served.saturating_sub(last.served);
+            let has_clients = served > 0;
             self.losses.retain(|_, (_, until)| !has_clients && now < *until);
             // The driver is read a moment before XDP's counters, so a frame's drop may come one sample later.
             let had_clients = std::mem::replace(&mut self.had_clients, has_clients);
             let until = if has_clients || had_clients { now + LOSS_LIFETIME } else { now };
+            let were_lossy = std::mem::take(&mut self.were_lossy);
             for (name, count) in &sample.dropped {
                 let dropped = count.saturating_sub(last.dropped.get(name).copied().unwrap_or(*count));
-                if dropped > 0 && dropped * 100 >= sent * LOSS_PERCENT_MIN {
+                if dropped == 0 || dropped * 100 < sent * LOSS_PERCENT_MIN {
+                    continue;
+                }
+                self.were_lossy.insert(name.clone());
+                if were_lossy.contains(name) || dropped * 100 >= served * HEAVY_LOSS_PERCENT_MIN {
                     self.losses.insert(name.clone(), (dropped, until));
                 }
             }
@@ -150,6 +162,8 @@ mod tests {
             ("a heartbeat is dropped", 402, 10_106, 70, true),
             ("the next one is not", 404, 10_106, 70, false),
             ("the driver restarts its count", 406, 10_107, 0, false),
+            ("a large burst", 408, 11_107, 100, false),
+            ("the loss lasts", 410, 12_107, 120, true),
         ] {
             let dropped = [("eth0".to_owned(), dropped)].into();
             let sample = Sample { dropped, sent: served + seconds, served, wrong_heartbeats: 7, not_linear: 7 };
