@@ -110,6 +110,9 @@ enum Command {
     /// End the drain of `at-shutdown`. The init system runs this.
     #[command(hide = true)]
     AtBoot(target::Node),
+    /// Remove the floating VIPs that a peer takes over while the agent is stopped. The agent and the init system run this.
+    #[command(hide = true)]
+    WatchEvictions(target::Target),
     /// Upgrade all members, one at a time, to the binary that is installed on their hosts.
     Upgrade(upgrade::Upgrade),
     /// Make a node unreachable for some seconds, and report how the others took over.
@@ -171,6 +174,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Undrain(command) => command.run(),
         Command::AtShutdown(node) => power::at_shutdown(&node),
         Command::AtBoot(node) => power::at_boot(&node),
+        Command::WatchEvictions(target) => target.pins().and_then(|pins| redirector_agent::watch_evictions(&pins)),
         Command::Upgrade(command) => command.run(),
         Command::Drill(command) => command.run(),
         Command::Move(command) => command.run(),

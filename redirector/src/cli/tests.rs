@@ -39,8 +39,9 @@ fn commands_are_few_and_have_one_name() {
     let program = Arguments::command();
     let (hidden, shown): (Vec<_>, Vec<_>) = program.get_subcommands().partition(|command| command.is_hide_set());
     assert!(shown.len() <= COMMANDS_MAX, "there are {} commands", shown.len());
-    // Only the init system and the packaging run these.
-    assert!(hidden.iter().map(|command| command.get_name()).eq(["generate", "at-shutdown", "at-boot"]));
+    // Only the init system, the agent and the packaging run these.
+    let internal = ["generate", "at-shutdown", "at-boot", "watch-evictions"];
+    assert!(hidden.iter().map(|command| command.get_name()).eq(internal));
     assert!(tree(&program).iter().all(|command| command.get_all_aliases().next().is_none()));
     for_each_argument(|name, argument| assert!(argument.get_all_aliases().is_none(), "{name}"));
 }

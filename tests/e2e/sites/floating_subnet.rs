@@ -86,10 +86,10 @@ fn dead_agent_yields_only_to_a_healthy_node(cluster: &Cluster) -> Result<()> {
     start_nginx(lab, "n2", HTTP_PORT)?;
     wait_until_served_by(lab, "n2")?;
     ensure_one_host_answers(lab)?;
+    wait_until_removed(lab, "n1")?;
 
     start_nginx(lab, "n1", HTTP_PORT)?;
     lab.start_agent("n1")?;
-    wait_for_addresses(lab, "n1", 0)?;
     cluster.wait_for_success("n1", &["status"])?;
     wait_until_served_by(lab, "n2")
 }
@@ -100,11 +100,19 @@ fn stopped_agent_yields(lab: &Lab) -> Result<()> {
     agent.signal(libc::SIGSTOP);
     let moved = kill_nginx(lab, "n2").and_then(|()| wait_until_served_by(lab, "n1"));
     println!("n1 serves {:?} after the holder's agent has stopped", stopped.elapsed());
-    let result = moved.and_then(|()| ensure_one_host_answers(lab));
+    let result = moved.and_then(|()| ensure_one_host_answers(lab)).and_then(|()| wait_until_removed(lab, "n2"));
     agent.signal(libc::SIGCONT);
     result?;
-    wait_for_addresses(lab, "n2", 0)?;
     wait_until_served_by(lab, "n1")
+}
+
+/// Waits until a former holder has neither the VIPs nor their local routes. Its own programs then reach the new holder.
+fn wait_until_removed(lab: &Lab, node: &str) -> Result<()> {
+    wait_for_addresses(lab, node, 0)?;
+    wait_until(&format!("{node} has no local route for a VIP"), || {
+        let routes = shell(lab, node, "ip route show table local; ip -6 route show table local")?;
+        Ok(vips().iter().all(|vip| !routes.contains(&format!("local {vip} "))))
+    })
 }
 
 /// Probes from the client. Neither XDP nor the kernel of the former holder may answer.

@@ -42,3 +42,4 @@ pub use request::applied::{Durability, LaggingNode};
 pub use request::drill::DrillOptions;
 pub use request::liveness_status::{LinkStatus, LivenessStatus, PeerStatus};
 pub use request::{Handle, HealthStatus, PeerResponse, Status};
+pub use vip::floating::eviction_watcher::watch_evictions;

@@ -16,6 +16,12 @@ use crate::checked;
 /// Most groups of a process (`NGROUPS_MAX`).
 const GROUPS_MAX: usize = 65_536;
 
+/// Returns a path that starts this program.
+pub fn own_binary() -> PathBuf {
+    // The link also works if a package has replaced the file, but the process is called `exe` then.
+    std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
+}
+
 /// Returns whether this process runs as root.
 pub fn is_root() -> bool {
     geteuid().is_root()

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, path};
 
-use super::store::OWN_BINARY;
+use redirector_base::process::own_binary;
 
 /// Has the [`Role`] of a process that an upgrade has started.
 const ROLE_ENV: &str = "REDIRECTOR_UPGRADE_ROLE";
@@ -26,9 +26,7 @@ pub enum Ending {
 impl Ending {
     /// Runs this program again. It keeps its pid, so a process manager notices nothing.
     pub(crate) fn restart() -> Self {
-        // The link also works if a package has replaced the file, but the process is called `exe` then.
-        let binary = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| OWN_BINARY.into());
-        Self::replace(&binary, if Role::own() == Role::OnTrial { Role::OnTrial } else { Role::Chosen })
+        Self::replace(&own_binary(), if Role::own() == Role::OnTrial { Role::OnTrial } else { Role::Chosen })
     }
 
     pub(super) fn replace(binary: &Path, role: Role) -> Self {

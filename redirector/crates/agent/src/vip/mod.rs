@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use crossbeam::channel::{Receiver, unbounded};
+use floating::eviction_watcher::EvictionWatcher;
 use floating::{FloatingSettings, LocalChecks, LocalGroup};
 pub(crate) use foreign::ReportedMacs;
 use redirector_base::breaker::{Breaker, Breakers, Policy};
@@ -79,6 +80,7 @@ pub(crate) struct Vips {
     announces: bool,
     local_checks: LocalChecks,
     floating: Vec<LocalGroup>,
+    eviction_watcher: EvictionWatcher,
     own_addresses: OwnAddresses,
     /// Whether the last attempt to join the multicast groups has failed.
     lacks_groups: bool,
@@ -112,6 +114,7 @@ impl Vips {
             announces: true,
             local_checks,
             floating,
+            eviction_watcher: EvictionWatcher::new(&config.node.pin_dir),
             own_addresses: OwnAddresses::default(),
             lacks_groups: false,
         })
@@ -200,6 +203,9 @@ impl Vips {
         links: Option<&InterfaceStates>,
     ) {
         self.floating = self.local_checks.configure(config, links.map_or(&[], |links| &links.without_carrier));
+        if !self.floating.is_empty() {
+            self.eviction_watcher.keep_running();
+        }
         let no_plan = BTreeMap::new();
         let moves = committed.map(|state| state.vip_moves.clone());
         let settings = VipSettings::of(config, committed.map_or(&no_plan, |state| &state.vips));
@@ -213,6 +219,7 @@ impl Vips {
     pub(crate) async fn restore(&mut self) {
         if !self.floating.is_empty() {
             self.handle.send(VipInput::RestoreHost);
+            self.eviction_watcher.keep_running();
         }
         if self.announces {
             self.update_routes().await;

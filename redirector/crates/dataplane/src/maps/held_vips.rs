@@ -4,13 +4,45 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
+use aya::maps::{HashMap, Map, MapData};
 use redirector_config::{Advertise, Config};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::HeldVip;
+use redirector_ebpf::tables::liveness::LocalStatus;
 use redirector_tables::address::{address, ip};
 use redirector_tables::error::MapsError;
+use redirector_types::time::Time;
 
-use crate::maps::{Maps, read, written};
+use crate::bpf::mmap::Mapped;
+use crate::maps::{Maps, open, read, written};
+
+/// What the maps say about evictions. Reading it is cheap, since it opens only three maps.
+pub struct Evictions {
+    /// The VIPs that XDP has left to a peer.
+    pub vips: BTreeSet<IpAddr>,
+    /// When an agent was last active.
+    pub agent_active_at: Time,
+}
+
+impl Evictions {
+    /// Reads the maps that are pinned in `directory`.
+    ///
+    /// # Errors
+    /// A map is not pinned there, or has another layout.
+    pub fn read(directory: &Path) -> Result<Self, MapsError> {
+        let held4: HashMap<MapData, u32, u32> = open(directory, "HELD_VIPS4", Map::HashMap)?;
+        let held6: HashMap<MapData, Address, u32> = open(directory, "HELD_VIPS6", Map::HashMap)?;
+        let status = Mapped::<LocalStatus>::of_size(directory, "LOCAL_STATUS", 1)?;
+
+        let v4 = held4.iter().flatten().map(|(word, held)| (ip(&Address::v4(word), false), held));
+        let v6 = held6.iter().flatten().map(|(words, held)| (ip(&words, true), held));
+        let evicted = v4.chain(v6).filter(|(_, held)| HeldVip(*held) == HeldVip::EVICTED);
+        Ok(Self {
+            vips: evicted.map(|(vip, _)| vip).collect(),
+            agent_active_at: Time::from_nanos(status.shared(0).agent.load()),
+        })
+    }
+}
 
 /// Returns the VIPs for which XDP answers on this node.
 ///

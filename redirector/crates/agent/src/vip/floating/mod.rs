@@ -9,6 +9,7 @@
 //! They are not in the [`HolderPlan`](redirector_policy::vip_plan::HolderPlan): a move breaks all their connections, so they stay where
 //! they are.
 
+pub(crate) mod eviction_watcher;
 mod last_resort;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -80,6 +80,23 @@ pub fn sync_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), Host
     Ok(missing.try_for_each(SubnetAddress::add)?)
 }
 
+/// Removes these floating VIPs from the host. Returns the number of addresses and routes that the other ones have.
+///
+/// # Errors
+/// Fails if netlink cannot list or remove an address or a route.
+pub fn remove_floating_vips(directory: &Path, vips: &BTreeSet<IpAddr>) -> Result<usize, HostSetupError> {
+    let mut addresses = subnet::addresses()?.vips;
+    addresses.retain(|address| !vips.contains(&address.address));
+    sync_subnets(directory, &addresses)?;
+
+    let mut routes = loopback::routes()?;
+    routes.retain(|route| route.protocol == PROTOCOL_FLOATING);
+    for route in routes.extract_if(.., |route| vips.contains(&route.address)) {
+        route.remove()?;
+    }
+    Ok(addresses.len() + routes.len())
+}
+
 /// Makes a VIP a host address if another address of its interface already provides the route to its subnet.
 fn with_needed_length(vip: &SubnetAddress, others: &[SubnetAddress]) -> SubnetAddress {
     let has_route = others
