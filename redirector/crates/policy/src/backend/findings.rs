@@ -371,17 +371,8 @@ impl CheckHistory {
             }
         }
 
-        // In two cases an unreachable backend is avoided at once, since a commit would come too late:
-        // - It ran on a peer, whose death may also have ended the quorum.
-        // - All peers have lossy links. They blame these for the first timeouts, and so vote seconds late.
-        let without_votes = checks.failed.keys().filter(|id| {
-            checks.has_only_lossier_peers && catalog.pool_of(**id).is_some_and(|pool| !pool.rules.has_one_active)
-        });
-        for &id in without_votes.chain(&self.failed_on_peers) {
-            if checks.failed.get(&id).is_some_and(|verdict| verdict.is_unreachable())
-                && !checks.has_link_fault
-                && let Some(pool) = catalog.pool_of(id)
-            {
+        for id in self.failed_before_commit(catalog, checks) {
+            if let Some(pool) = catalog.pool_of(id) {
                 closed.entry(id).or_default().extend(&pool.services);
             }
         }
@@ -399,6 +390,25 @@ impl CheckHistory {
             }
         }
         closed
+    }
+
+    /// Returns the failed backends that this node avoids at once, since a commit would come too late.
+    fn failed_before_commit(&self, catalog: &Catalog, checks: &CheckResults) -> Vec<BackendId> {
+        if checks.has_link_fault {
+            return Vec::new();
+        }
+        // The death of a backend's node may also have ended the quorum.
+        let mut failed = self.failed_on_peers.clone();
+        failed.retain(|id| checks.failed.get(id).is_some_and(|verdict| verdict.is_unreachable()));
+
+        // Lossy links delay the peers' checks, their votes and the commit by seconds.
+        if checks.has_only_lossier_peers {
+            for (&id, verdict) in &checks.failed {
+                let may_switch = catalog.pool_of(id).is_some_and(|pool| !pool.rules.has_one_active);
+                failed.extend((may_switch && (verdict.is_unreachable() || verdict.is_refusal())).then_some(id));
+            }
+        }
+        failed
     }
 }
 

@@ -26,7 +26,9 @@ use redirector_base::netlink::nftables::{self, Table};
 use redirector_config::Prefix;
 
 use self::addresses::{is_managed_by_agent, local_prefixes};
-pub use self::addresses::{keep_floating_vips, keep_local_vips, keep_multicast_groups, remove_floating_vips, sync_subnets};
+pub use self::addresses::{
+    keep_floating_vips, keep_local_vips, keep_multicast_groups, remove_floating_vips, sync_subnets,
+};
 pub use self::backend::{FormerSettings, add_backend_vips, note_backend_settings, remove_backend_vips};
 pub use self::filter::sync_filter;
 pub(super) use self::settings::keep_src_valid_mark;
