@@ -153,14 +153,15 @@ impl Site {
         let has_server = |pool: usize| pools[pool].servers.contains(&server);
         let served = || services.iter().enumerate().filter(|(_, service)| has_server(service.pool));
         let udp_ports = served().filter(|(_, service)| service.protocol == Protocol::Udp).count();
-        let mut turns = udp_ports.saturating_sub(PROMPT_UDP_PORTS);
-        // Without a TCP port the backend stays down for 2.5 s after the last ICMP error, which is three turns, and then
-        // for the 2 s that each backend must be healthy.
-        if served().all(|(_, service)| service.protocol == Protocol::Udp) {
-            turns += 2;
+        for (index, service) in served() {
+            let mut turns = udp_ports.saturating_sub(PROMPT_UDP_PORTS);
+            // Without a TCP port in its pool, the backend stays down for 2.5 s after the last ICMP error, which is three
+            // turns, and then for the 2 s that each backend must be healthy.
+            if services.iter().all(|other| other.pool != service.pool || other.protocol == Protocol::Udp) {
+                turns += 2;
+            }
+            self.rechecked_at.insert(index, self.world.now + CLOSED_UDP_PACE * turns as u64);
         }
-        let until = self.world.now + CLOSED_UDP_PACE * turns as u64;
-        self.rechecked_at.extend(served().map(|(index, _)| (index, until)));
     }
 
     /// Lets each node send the pings, L4 checks and probes that are due, and runs its timer of paths.
