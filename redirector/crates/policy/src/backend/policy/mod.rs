@@ -42,7 +42,7 @@ pub struct BackendPolicy {
     decision: Decision,
     reports: BackendReports,
     summary: Arc<BackendSummary>,
-    /// Since when each backend behind NAT has been unreachable from this node, but not from the cluster.
+    /// The backends behind NAT that are unreachable from this node, but not from the cluster, and when to hand over for each.
     missed_behind_nat: BTreeMap<BackendId, Time>,
 }
 
@@ -92,7 +92,7 @@ impl BackendPolicy {
         if !self.findings.is_starting {
             self.outages.plan(&self.catalog, &self.decision, &self.findings, &mut overlay, now);
         }
-        self.missed_behind_nat = self.find_missed_behind_nat(now);
+        self.missed_behind_nat = self.find_missed_behind_nat(&before.records, now);
         // Keep the old votes while paths recover from an isolation. If no other node votes, the leader would take out
         // the backends that recover last, and move their UDP flows.
         if !self.findings.is_recovering {
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
     use crate::backend::catalog::{BackendName, BackendSpec, Location, PoolId, PoolRules, PoolSpec, Server};
     use crate::backend::findings::{CheckResults, ClusterView};
-    use crate::backend::verdict::BackendVerdict;
+    use crate::backend::verdict::{BackendVerdict, ServerState};
 
     /// Returns a pool with the backends b1 to b3.
     fn catalog() -> Arc<Catalog> {
@@ -222,7 +222,7 @@ mod tests {
             name: BackendName { pool: "web".to_owned(), backend: format!("b{}", id.0) },
             pool: Some(PoolId(1)),
             admin: AdminState::Active { weight: 1 },
-            location: Location::Direct,
+            location: Location::BehindNat,
             server: Server::default(),
         };
         let ids = [1, 2, 3].map(BackendId);
@@ -261,6 +261,26 @@ mod tests {
                 PolicyInput { catalog: &catalog, committed: None, installed: &installed, checks: &checks, cluster };
             policy.step(input, Time::ZERO + Duration::from_millis(ms));
             assert_eq!(policy.reports.get("web").map_or(0, BTreeMap::len), reported, "at {ms} ms");
+        }
+    }
+
+    #[test]
+    fn handover_for_a_backend_behind_nat_waits_until_peers_can_have_noticed_its_death() {
+        let catalog = catalog();
+        let installed = Overlay::default();
+        for (state, wait_ms) in [(ServerState::Unhealthy, 500), (ServerState::Refusing, 2000)] {
+            let mut policy = BackendPolicy::new(&installed, Time::ZERO);
+            let now = Time::from_secs(10);
+            for verdict in [BackendVerdict::NotReady(state), BackendVerdict::Down] {
+                let checks = &CheckResults { failed: [(BackendId(1), verdict)].into(), ..CheckResults::default() };
+                let cluster = ClusterView::default();
+                policy.step(
+                    PolicyInput { catalog: &catalog, committed: None, installed: &installed, checks, cluster },
+                    now,
+                );
+            }
+            let scores = [wait_ms - 1, wait_ms].map(|ms| policy.handover_score(now + Duration::from_millis(ms)));
+            assert_eq!(scores, [None, Some(50)], "{state:?}");
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use redirector_config::{BackendState, PoolConfig};
 use redirector_types::time::Time;
@@ -18,6 +19,10 @@ use crate::backend::verdict::BackendVerdict;
 /// Health score of a node that misses the replies of one backend. It is lower than that of any working node, and is
 /// divided by the number of missed backends.
 const SCORE_WITH_ONE_MISSED: u8 = 50;
+
+/// The cluster confirms within this time that a backend which has refused its clients is dead. Closed UDP ports are checked
+/// only once a second, so the nodes notice that death further apart than others.
+const CONFIRMATION_TIME_AFTER_REFUSAL: Duration = Duration::from_secs(2);
 
 impl BackendPolicy {
     /// Returns the records of all backends.
@@ -70,19 +75,29 @@ impl BackendPolicy {
 
         // The replies of a backend behind NAT cannot be rerouted, so another node must become its gateway.
         let is_isolated = self.isolated_at().is_some_and(|at| now - at < EJECTION_TIME);
-        let missed = self.missed_behind_nat.values().filter(|since| is_isolated || now - **since >= EJECTION_TIME);
+        let missed = self.missed_behind_nat.values().filter(|due| is_isolated || now >= **due);
         // If no backend is missed, the division gives `None`.
         SCORE_WITH_ONE_MISSED.checked_div(u8::try_from(missed.count()).unwrap_or(u8::MAX))
     }
 
-    pub(super) fn find_missed_behind_nat(&self, now: Time) -> BTreeMap<BackendId, Time> {
+    /// Returns the new `missed_behind_nat`. `before` are the records of the previous decision.
+    pub(super) fn find_missed_behind_nat(
+        &self,
+        before: &BTreeMap<BackendId, BackendRecord>,
+        now: Time,
+    ) -> BTreeMap<BackendId, Time> {
         // A backend that is removed or not ready still has connections.
         let missed = self.failures_in_use(|record| record.is_only_path_lost || record.phase() == BackendPhase::Suspect);
         let behind_nat = missed.filter(|(_, backend, _)| backend.location == Location::BehindNat);
         let unreachable = behind_nat.filter(|(_, _, failure)| failure.verdict.is_unreachable());
         // The age of the failure does not count. When a dead backend returns, the nodes notice that one after the other, and
         // the last one would hand over at once.
-        unreachable.map(|(id, ..)| (id, self.missed_behind_nat.get(&id).copied().unwrap_or(now))).collect()
+        let due = |id| match (self.missed_behind_nat.get(&id), before.get(&id)) {
+            (Some(due), _) => *due,
+            (None, Some(record)) if record.verdict().is_refusal() => now + CONFIRMATION_TIME_AFTER_REFUSAL,
+            (None, _) => now + EJECTION_TIME,
+        };
+        unreachable.map(|(id, ..)| (id, due(id))).collect()
     }
 
     /// Returns the name of a service whose canary fails its checks, and the name of the backend or pool that does.
