@@ -193,7 +193,10 @@ impl Layout {
             // One more backend doubles the Maglev table at 10, 20, 40 and 81.
             _ => Self::new(kind, random.pick(&[1, 2, 3, 3, 5]), random.pick(&[1, 2, 3, 4, 10, 20, 40, 81, any_size])),
         };
-        layout.flows = random.pick(&[1024, 4096]);
+        // Vanished clients keep their entries for hours, and a long run has a thousand of them. Source NAT must reject new
+        // clients if those fill the table.
+        let small_table = if kind == Snat { 4096 } else { 1024 };
+        layout.flows = random.pick(&[small_table, 4096]);
 
         let services = random.pick(&[2, 3, 5, 12, 40, 100]);
         for number in 0..1 + services as u8 / 8 {
