@@ -89,7 +89,10 @@ impl FlowSender {
                 || peer.wanted.contains(self.slot(&key))
                 || self.view.extra_replica_services.contains(&flow.record.service);
             let replica = self.replicas.replica_at(&key, to);
-            if !wanted || !needs_update(flows, &flow, replica, now) {
+            // A new connection from a reused port may look like the peer's copy of the previous one, but have a later
+            // version. Without that version, the peer's next choice of a backend could lose against this one.
+            let may_be_reopened = waiting.changed.is_some() && flow.entry.is_open();
+            if !wanted || !may_be_reopened && !needs_update(flows, &flow, replica, now) {
                 continue;
             }
             if replica.is_none() && !waiting.is_correction && self.has_ended_unreplicated(&flow, flows, names, now) {

@@ -227,6 +227,18 @@ fn reused_ports_keep_the_backend_of_the_new_connection() {
 }
 
 #[test]
+fn new_owner_keeps_its_choice_after_the_previous_one_has_reopened_the_flow() {
+    let mut world = World::new(2);
+    world.record(NodeId(1), 0, 1, FlowState::Established);
+    for (node, backend, version) in [(1, 2, 1), (1, 2, 9), (2, 3, 9)] {
+        world.run(SECOND);
+        world.reopen(NodeId(node), 0, backend, version);
+    }
+    world.run(SECOND);
+    assert_eq!([1, 2].map(|node| world.backend(NodeId(node), 0)), [Some("pool/b3"); 2]);
+}
+
+#[test]
 fn late_copy_of_a_closed_connection_does_not_replace_one_whose_event_still_waits() {
     let mut world = World::new(2);
     world.record(NodeId(1), 0, 1, FlowState::Established);

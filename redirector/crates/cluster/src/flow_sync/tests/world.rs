@@ -295,6 +295,14 @@ impl World {
         self.node(id).flows.set(key(port), record, entry);
     }
 
+    /// A client connects again from its port, at a node whose slot has this version.
+    pub(super) fn reopen(&mut self, id: NodeId, port: u16, backend: u8, version: u32) {
+        let version = version.max(self.node(id).flow(port).expect("a flow").record.version);
+        self.record(id, port, backend, FlowState::Established);
+        let flow = self.node(id).flow(port).expect("it was just recorded");
+        self.node(id).flows.set(key(port), FlowRecord { version, ..flow.record }, flow.entry);
+    }
+
     /// Records a flow of which a node has seen only the SYN.
     pub(super) fn record_syn(&mut self, id: NodeId, port: u16, backend: u8) {
         self.record_unheard(id, port, backend);
