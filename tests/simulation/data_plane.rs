@@ -77,6 +77,10 @@ impl LivenessTables for Board {
         &self.latches[usize::from(node)]
     }
 
+    fn is_headless(&self) -> bool {
+        self.timer_state.is_headless.load() != 0
+    }
+
     fn alive(&self) -> NodeSet {
         self.alive
     }

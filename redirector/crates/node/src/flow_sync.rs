@@ -36,6 +36,8 @@ pub struct SyncInput<'a> {
     pub extra_replica_services: BTreeSet<u16>,
     /// Whether this node returns from isolation. It is then in no rank of `slots`, although it still serves.
     pub is_returning: bool,
+    /// Whether this node still uses [headless forwarding](redirector_ebpf::pipeline::headless).
+    pub is_headless: bool,
     /// The source addresses of source NAT.
     pub snat_sources: SnatSources,
 }

@@ -39,6 +39,9 @@ pub trait LivenessTables {
     /// Returns the alive bits of all nodes.
     fn alive(&self) -> NodeSet;
 
+    /// Returns whether XDP uses [headless forwarding](redirector_ebpf::pipeline::headless).
+    fn is_headless(&self) -> bool;
+
     /// Returns entry `index` of the list of tracked peers.
     fn tracked_peer(&self, index: usize) -> &TrackedPeerCell;
 

@@ -31,6 +31,8 @@ pub struct View {
     pub extra_replica_services: BTreeSet<u16>,
     /// Whether this node returns from isolation. It is then in no rank of `slots`, although it still serves.
     pub is_returning: bool,
+    /// Whether this node still uses [headless forwarding](redirector_ebpf::pipeline::headless).
+    pub is_headless: bool,
     /// The addresses for source NAT. Their members need all flows, also while they have no slots: they get the replies to
     /// their address, and must know which of their ports are in use.
     pub snat_sources: SnatSources,

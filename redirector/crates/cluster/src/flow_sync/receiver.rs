@@ -90,6 +90,7 @@ impl FlowReceiver {
 
     /// Applies a slot table and the alive nodes.
     pub fn handle_view(&mut self, view: View) {
+        self.own.renew_after_headless(&self.view, &view);
         self.view = view;
     }
 

@@ -37,6 +37,7 @@ struct ViewKey {
     to_all_ranks: bool,
     extra_replica_services: BTreeSet<u16>,
     is_returning: bool,
+    is_headless: bool,
     snat_sources: SnatSources,
 }
 
@@ -52,7 +53,16 @@ impl SyncTargets {
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
     pub fn poll_view(&mut self, input: SyncInput<'_>) -> Option<View> {
-        let SyncInput { slots, digest, alive, committed, extra_replica_services, is_returning, snat_sources } = input;
+        let SyncInput {
+            slots,
+            digest,
+            alive,
+            committed,
+            extra_replica_services,
+            is_returning,
+            is_headless,
+            snat_sources,
+        } = input;
         let (alive, to_all_ranks) = match committed {
             CommittedView::NoConsensus => (alive, false),
             CommittedView::Unknown => (alive, true),
@@ -64,13 +74,22 @@ impl SyncTargets {
             to_all_ranks,
             extra_replica_services: extra_replica_services.clone(),
             is_returning,
+            is_headless,
             snat_sources,
         };
         if self.seen.as_ref() == Some(&key) {
             return None;
         }
         self.seen = Some(key);
-        Some(View { slots: slots.to_vec(), alive, to_all_ranks, extra_replica_services, is_returning, snat_sources })
+        Some(View {
+            slots: slots.to_vec(),
+            alive,
+            to_all_ranks,
+            extra_replica_services,
+            is_returning,
+            is_headless,
+            snat_sources,
+        })
     }
 }
 

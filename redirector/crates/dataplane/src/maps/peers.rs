@@ -78,6 +78,10 @@ impl LivenessTables for LivenessMaps {
         self.latches.shared(usize::from(node))
     }
 
+    fn is_headless(&self) -> bool {
+        self.timer_state().is_headless.load() != 0
+    }
+
     fn alive(&self) -> NodeSet {
         NodeSet { words: std::array::from_fn(|at| self.alive.shared(0)[at].load()) }
     }

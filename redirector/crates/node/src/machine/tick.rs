@@ -113,6 +113,7 @@ impl Node {
             committed,
             extra_replica_services,
             is_returning,
+            is_headless: liveness.is_headless(),
             snat_sources: desired.node.snat_sources,
         });
     }

@@ -113,6 +113,9 @@ impl FlowSender {
 
     /// Applies a slot table and the alive nodes. Starts a full sync of each peer that now needs more flows.
     pub fn handle_view(&mut self, view: View) {
+        if self.own.renew_after_headless(&self.view, &view) {
+            self.peers.values_mut().for_each(Peer::repeat_status);
+        }
         self.view_version = view.version();
         let has_more_extra_replicas = !view.extra_replica_services.is_subset(&self.view.extra_replica_services);
         // A node stops refreshing the replicas of a slot that it has left. Without a last full sync, the owners would

@@ -108,6 +108,17 @@ fn restarted_peer_gets_all_flows() {
 }
 
 #[test]
+fn copy_that_headless_forwarding_has_deleted_is_sent_again() {
+    let mut world = World::new(2);
+    world.record(NodeId(1), 0, 1, FlowState::Established);
+    world.run(SECOND);
+    world.delete_headless(NodeId(2), 0);
+    world.run(200 * MILLISECOND);
+    assert_eq!(world.backend(NodeId(2), 0), Some("pool/b1"));
+    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
+}
+
+#[test]
 fn restarted_peer_gets_all_flows_at_once_over_its_new_connection() {
     let mut world = World::new(2);
     (0..200).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));

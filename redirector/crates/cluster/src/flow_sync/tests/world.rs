@@ -398,6 +398,16 @@ impl World {
         self.set_view();
     }
 
+    /// Headless forwarding on a node deletes a flow, and then ends.
+    pub(super) fn delete_headless(&mut self, id: NodeId, port: u16) {
+        let view = View { is_headless: true, ..self.view.clone() };
+        let node = self.node_mut(id);
+        node.machine.handle_view(view.clone());
+        node.receiver.handle_view(view);
+        node.flows.set(key(port), node.flow(port).expect("a flow").record, FlowEntry(0));
+        self.set_view();
+    }
+
     fn set_view(&mut self) {
         for node in self.nodes.values_mut() {
             node.machine.handle_view(self.view.clone());
