@@ -315,3 +315,19 @@ fn previous_owner_without_a_path_gives_up_a_connection_that_it_has_picked_up() -
     assert!(before.iter().map(|(outcome, _)| (*outcome, NodeId(2))).eq(after));
     Ok(())
 }
+
+#[test]
+fn host_that_has_stalled_takes_no_clients_with_its_old_tables() -> Result {
+    let mut site = tier(3, 3)?;
+    site.inject(Fault::Pause, 3);
+    site.run_for(2)?;
+    site.await_redundancy()?;
+    site.change(|layout| layout.pools[0].servers.push(4))?;
+    assert!(site.connect(0, 100, Habit::Busy).contains(&4));
+    site.end_node_faults()?;
+    for _ in 0..20 {
+        site.step()?;
+        site.use_all_connections();
+    }
+    finish(site)
+}

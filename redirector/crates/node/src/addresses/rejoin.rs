@@ -8,13 +8,16 @@
 //! connected ─► isolated ─ a peer responds ─┬─ this node has clients, or its peers may have none ─► connected
 //!                                          └─► withdrawn ─ a peer marks it alive, or none serves ─► connected
 //! ```
+//!
+//! A host that has stalled, such as a paused virtual machine, was isolated without noticing it. It withdraws too, if its
+//! peers have gone on without it.
 
 use std::time::Duration;
 
 use redirector_types::time::Time;
 
 /// A shorter pause between two packets does not show that the clients have left.
-const IDLE_MIN: Duration = Duration::from_millis(500);
+pub(crate) const IDLE_MIN: Duration = Duration::from_millis(500);
 
 /// After the repair of a link, peers and health checks recover within this time of the first backend.
 const RECOVERY_TIME: Duration = Duration::from_millis(1500);
@@ -38,6 +41,8 @@ pub(crate) enum OtherSide {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Observation {
     pub(crate) is_isolated: bool,
+    /// Whether the agent has not run for [`IDLE_MIN`]. It cannot tell whether the whole host has stalled.
+    pub(crate) has_stalled: bool,
     pub(crate) reaches_no_backend: bool,
     /// The total of the packets that it has sent to backends. It must be current only in isolation.
     pub(crate) served_packets: u64,
@@ -49,6 +54,10 @@ pub(crate) enum Rejoin {
     #[default]
     Connected,
     Isolated(Isolation),
+    /// The first heartbeats after a stall have waited in a queue, so only later ones show what the peers have done.
+    Resumed {
+        at: Time,
+    },
     Withdrawn {
         isolation: Isolation,
         until: Time,
@@ -96,7 +105,7 @@ impl Isolation {
 }
 
 impl Rejoin {
-    /// Takes one step. `other_side` is called only after an isolation.
+    /// Takes one step. `other_side` is called only after an isolation or a stall.
     pub(crate) fn step(&mut self, seen: Observation, other_side: impl Fn() -> OtherSide, now: Time) {
         *self = match *self {
             Self::Isolated(isolation) if seen.is_isolated => Self::Isolated(isolation.observe(seen, now)),
@@ -108,6 +117,12 @@ impl Rejoin {
             Self::Withdrawn { isolation, until } if now < until && other_side() != OtherSide::NotServing => {
                 Self::Withdrawn { isolation: isolation.observe(seen, now), until }
             }
+            _ if seen.has_stalled => Self::Resumed { at: now },
+            Self::Resumed { .. } if other_side() == OtherSide::Connected => {
+                tracing::info!("node has stalled: leaving the VIPs to its peers until it has their flows");
+                Self::Withdrawn { isolation: Isolation::new(now), until: now + WITHDRAWN_MAX }
+            }
+            Self::Resumed { at } if now - at < RECOVERY_TIME => Self::Resumed { at },
             _ => Self::Connected,
         };
     }
@@ -116,7 +131,7 @@ impl Rejoin {
     /// record different backends for new flows than the peers to which it reroutes them.
     pub(crate) fn awaits_checks(&self, now: Time) -> bool {
         match self {
-            Self::Connected => false,
+            Self::Connected | Self::Resumed { .. } => false,
             Self::Isolated(isolation) | Self::Withdrawn { isolation, .. } => isolation.had_dead_link(now),
         }
     }
@@ -131,13 +146,15 @@ mod tests {
     use super::OtherSide::{Connected, NotServing, Serving};
     use super::*;
 
-    const BACK: Observation = Observation { is_isolated: false, reaches_no_backend: false, served_packets: 0 };
+    const BACK: Observation =
+        Observation { is_isolated: false, has_stalled: false, reaches_no_backend: false, served_packets: 0 };
 
     /// Returns the state after an isolation of 10 s, with clients for its first seconds.
     fn after_isolation(busy_s: u64, reaches_no_backend: bool, other_side: OtherSide) -> Rejoin {
         let mut rejoin = Rejoin::default();
         for second in 0..=10 {
-            let seen = Observation { is_isolated: true, reaches_no_backend, served_packets: second.min(busy_s) };
+            let seen =
+                Observation { is_isolated: true, reaches_no_backend, served_packets: second.min(busy_s), ..BACK };
             rejoin.step(seen, || other_side, Time::from_secs(second));
             assert!(!rejoin.is_withdrawn(), "the last node serves");
         }

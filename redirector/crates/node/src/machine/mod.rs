@@ -87,6 +87,8 @@ pub struct Node {
     is_refused: bool,
     /// Set while all nodes serve and nothing changes. `None`: the next tick checks the peers.
     quiet: Option<Quiet>,
+    /// When a tick last checked the peers.
+    checked_peers_at: Option<Time>,
 
     /// The last report to the leader, and when it was sent.
     reported: Option<(NodeReport, Time)>,
@@ -125,6 +127,7 @@ impl Node {
             cannot_catch_up: false,
             is_refused: false,
             quiet: None,
+            checked_peers_at: None,
             reported: None,
             view: ClusterLiveness::default(),
             unserved: BTreeSet::new(),

@@ -13,7 +13,7 @@ use super::context::{Context, MapTypes};
 use super::output::Output;
 use super::steps::Step;
 use crate::addresses::paused;
-use crate::addresses::rejoin::{Observation, OtherSide};
+use crate::addresses::rejoin::{IDLE_MIN, Observation, OtherSide};
 use crate::committed_view::CommittedView;
 use crate::eligibility::Reach;
 use crate::flow_sync::{FlowSyncStatus, SyncInput, extra_replica_services};
@@ -148,6 +148,7 @@ impl Node {
     fn update_rejoin(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
         let seen = Observation {
             is_isolated: self.record().is_isolated,
+            has_stalled: self.checked_peers_at.replace(now).is_some_and(|at| now - at >= IDLE_MIN),
             reaches_no_backend: self.backends.checks.is_isolated,
             served_packets: self.measurement.served_packets,
         };

@@ -148,9 +148,14 @@ impl LivenessController {
     /// Returns whether the peers that respond serve without this node, which has applied `state`.
     pub(crate) fn other_side(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> OtherSide {
         let mut other_side = OtherSide::NotServing;
+        let ahead = self.peers_ahead(maps, Some(state.index));
         for (node, rx) in self.live_links(maps, time).filter(|(node, _)| self.has_active_agent(*node)) {
             let view = reported_view(rx);
             if view.is_alive(self.me.0) {
+                // A peer that has stalled together with this node has not seen it fail.
+                if !ahead.contains(&node) && ahead.iter().any(|peer| self.has_active_agent(*peer)) {
+                    continue;
+                }
                 return OtherSide::NotServing;
             }
             let status = NodeStatus::of(rx.node_status.load());
@@ -158,7 +163,7 @@ impl LivenessController {
             // A peer that has booted waits for this node.
             if has_links && status.state != DRAINING && state.is_up_as(node, rx.incarnation.load() as u32) {
                 let has_peer = self.allowed.iter().any(|other| *other != node && view.is_alive(other.0));
-                let is_connected = has_peer || rx.applied.load() > state.index.0;
+                let is_connected = has_peer || ahead.contains(&node);
                 other_side = other_side.max(if is_connected { OtherSide::Connected } else { OtherSide::Serving });
             }
         }
