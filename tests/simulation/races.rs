@@ -331,3 +331,23 @@ fn host_that_has_stalled_takes_no_clients_with_its_old_tables() -> Result {
     }
     finish(site)
 }
+
+#[test]
+fn suspected_peer_gets_the_flows_of_a_node_that_is_cut_off_from_it() -> Result {
+    let mut site = stateful_tier(3, 2)?;
+    let link_to_n3 = |node| [(NodeId(node), NodeId(3)), (NodeId(3), NodeId(node))];
+    site.network().cuts.extend(link_to_n3(2));
+    site.run_for(1)?;
+    let before = site.flows_with_replicas();
+    for _ in 0..50 {
+        let flow = site.new_flow(0);
+        [Segment::Syn, Segment::Ack].into_iter().for_each(|segment| _ = site.send_by(2, flow, segment));
+    }
+    site.step()?;
+    site.network().cuts.extend(link_to_n3(1));
+    (0..4).try_for_each(|_| site.step())?;
+    site.network().cuts = link_to_n3(2).into();
+    site.run_for(1)?;
+    assert_eq!(site.flows_with_replicas() - before, 3 * 50);
+    Ok(())
+}

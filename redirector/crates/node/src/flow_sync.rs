@@ -1,6 +1,6 @@
 //! Flow sync as the rules see it: which nodes need copies of flows, and which peers are in sync.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::tables::names::kind;
@@ -38,6 +38,8 @@ pub struct SyncInput<'a> {
     pub is_returning: bool,
     /// Whether this node still uses [headless forwarding](redirector_ebpf::pipeline::headless).
     pub is_headless: bool,
+    /// For each peer, a number that changes when it needs a full sync before it is marked alive again.
+    pub resyncs: BTreeMap<NodeId, u64>,
     /// The source addresses of source NAT.
     pub snat_sources: SnatSources,
 }

@@ -1,7 +1,7 @@
 //! Decides which nodes need a copy of a flow, and which of two conflicting claims on a flow wins. Pure functions.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_ebpf::abi::RANKS;
 use redirector_ebpf::pipeline::owner::first_alive;
@@ -16,7 +16,7 @@ pub(super) const CLOCK_SKEW_S: u64 = 3;
 pub(super) const IN_USE_WITHIN_S: u64 = 5;
 
 /// Slot table and alive nodes, as the agent last applied them.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct View {
     /// The slots. Their number is a power of two, or zero.
     pub slots: Vec<Slot>,
@@ -33,6 +33,8 @@ pub struct View {
     pub is_returning: bool,
     /// Whether this node still uses [headless forwarding](redirector_ebpf::pipeline::headless).
     pub is_headless: bool,
+    /// For each peer, a number that changes when it needs a full sync before it is marked alive again.
+    pub resyncs: BTreeMap<NodeId, u64>,
     /// The addresses for source NAT. Their members need all flows, also while they have no slots: they get the replies to
     /// their address, and must know which of their ports are in use.
     pub snat_sources: SnatSources,

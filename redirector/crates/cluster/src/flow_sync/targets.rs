@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_ebpf::tables::NodeSet;
-use redirector_ebpf::tables::snat::SnatSources;
 use redirector_node::committed_view::CommittedView;
 use redirector_node::flow_sync::{FlowSyncStatus, SyncInput};
 use redirector_policy::state::ClusterState;
@@ -26,19 +25,8 @@ pub fn sync_status(peers: &BTreeMap<NodeId, PeerCounters>, complete_from: BTreeS
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    seen: Option<ViewKey>,
-}
-
-/// A [`View`] with a digest in place of its slots, so that it is cheap to compare.
-#[derive(Debug, PartialEq)]
-struct ViewKey {
-    slots_digest: u64,
-    alive: NodeSet,
-    to_all_ranks: bool,
-    extra_replica_services: BTreeSet<u16>,
-    is_returning: bool,
-    is_headless: bool,
-    snat_sources: SnatSources,
+    /// The last view without its slots, and their digest. That is cheap to compare.
+    seen: Option<(View, u64)>,
 }
 
 impl SyncTargets {
@@ -53,43 +41,26 @@ impl SyncTargets {
     /// cluster, the first two `alive` ranks need them. Until this node knows the committed state, it assumes all ranks.
     /// Otherwise it could report a peer as in sync too early.
     pub fn poll_view(&mut self, input: SyncInput<'_>) -> Option<View> {
-        let SyncInput {
-            slots,
-            digest,
-            alive,
-            committed,
-            extra_replica_services,
-            is_returning,
-            is_headless,
-            snat_sources,
-        } = input;
-        let (alive, to_all_ranks) = match committed {
-            CommittedView::NoConsensus => (alive, false),
-            CommittedView::Unknown => (alive, true),
+        let (alive, to_all_ranks) = match input.committed {
+            CommittedView::NoConsensus => (input.alive, false),
+            CommittedView::Unknown => (input.alive, true),
             CommittedView::Applied(state) => (present(state), true),
         };
-        let key = ViewKey {
-            slots_digest: digest,
+        let view = View {
+            slots: Vec::new(),
             alive,
             to_all_ranks,
-            extra_replica_services: extra_replica_services.clone(),
-            is_returning,
-            is_headless,
-            snat_sources,
+            extra_replica_services: input.extra_replica_services,
+            is_returning: input.is_returning,
+            is_headless: input.is_headless,
+            resyncs: input.resyncs,
+            snat_sources: input.snat_sources,
         };
-        if self.seen.as_ref() == Some(&key) {
+        if self.seen.as_ref().is_some_and(|(seen, digest)| *seen == view && *digest == input.digest) {
             return None;
         }
-        self.seen = Some(key);
-        Some(View {
-            slots: slots.to_vec(),
-            alive,
-            to_all_ranks,
-            extra_replica_services,
-            is_returning,
-            is_headless,
-            snat_sources,
-        })
+        self.seen = Some((view.clone(), input.digest));
+        Some(View { slots: input.slots.to_vec(), ..view })
     }
 }
 

@@ -9,7 +9,7 @@
 //!
 //! The agent marks a peer alive if all of these hold:
 //! - The peer replies and reports that it is active or draining.
-//! - It has all flows that this node must send it.
+//! - It has all flows that this node must send it. After a suspicion, a new full sync must show that.
 //! - The cluster has committed that it serves. This does not apply without consensus.
 //! - Its hold-down is over. It starts with a suspicion and doubles with each further one. It does not apply while this
 //!   node's own link loses frames.
@@ -107,6 +107,10 @@ pub struct Peer {
     pub suspicions: u64,
     /// Number of suspicions after which the same incarnation came back: the peer had not failed.
     pub false_suspicions: u64,
+    /// Number of full syncs that were requested for its returns. Flow sync starts one whenever this number changes.
+    pub(crate) resyncs: u64,
+    /// Whether the present return has had its request.
+    has_resynced: bool,
     /// Whether it was suspected and has not become alive again.
     was_suspected: bool,
     incarnation: u32,
@@ -125,6 +129,8 @@ impl Peer {
             has_failed_unreplicated: false,
             suspicions: 0,
             false_suspicions: 0,
+            resyncs: 0,
+            has_resynced: false,
             was_suspected: false,
             incarnation: 0,
             responds_since: None,
@@ -150,11 +156,19 @@ impl Peer {
         }
         if !seen.responds || seen.incarnation == 0 {
             self.responds_since = None;
+            self.has_resynced = false;
             self.enter(if self.was_suspected { PeerState::Suspect } else { PeerState::Unknown }, now);
             return None;
         }
-        let ready =
-            matches!(seen.node_status.state, state::ACTIVE | state::DRAINING) && seen.delivered && seen.is_committed;
+        let is_active = matches!(seen.node_status.state, state::ACTIVE | state::DRAINING);
+        // Its connection may have outlasted the suspicion, and an old "in sync" does not cover the replicas that this node
+        // has got since. Their sender may be cut off from the peer. The sync runs during the end of the hold-down.
+        let needs_resync = self.was_suspected && self.incarnation == seen.incarnation && !self.has_resynced;
+        if needs_resync && is_active && !self.damping.holds(now + HOLD_DOWN) {
+            self.resyncs += 1;
+            self.has_resynced = true;
+        }
+        let ready = is_active && seen.delivered && seen.is_committed && !needs_resync;
         let responds_since = *self.responds_since.get_or_insert(now);
         let is_settling = self.was_suspected && now - responds_since < SETTLING;
         if !ready || is_settling || self.damping.holds(now) {
@@ -189,6 +203,7 @@ impl Peer {
         self.was_suspected = true;
         self.has_failed_unreplicated |= !self.has_agent;
         self.responds_since = None;
+        self.has_resynced = false;
         self.suspicions += 1;
         self.damping.record_failure(now, HOLD_DOWN, HOLD_DOWN_MAX);
         self.enter(PeerState::Suspect, now);

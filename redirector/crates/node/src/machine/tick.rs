@@ -114,6 +114,7 @@ impl Node {
             extra_replica_services,
             is_returning,
             is_headless: liveness.is_headless(),
+            resyncs: self.controller.detector().peers().iter().map(|(id, peer)| (*id, peer.resyncs)).collect(),
             snat_sources: desired.node.snat_sources,
         });
     }

@@ -126,7 +126,8 @@ impl FlowSender {
         for (&id, peer) in &mut self.peers {
             let wanted = SlotSet::wanted(&view, self.own.node, id);
             let before = std::mem::replace(&mut peer.wanted, wanted);
-            if has_more_extra_replicas || has_left_slot || peer.wanted.exceeds(&before) {
+            let is_requested = view.resyncs.get(&id) != self.view.resyncs.get(&id);
+            if is_requested || has_more_extra_replicas || has_left_slot || peer.wanted.exceeds(&before) {
                 peer.resynchronise();
             }
         }
