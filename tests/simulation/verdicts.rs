@@ -369,3 +369,21 @@ fn every_port_of_a_pool_is_checked() -> Result {
     assert_eq!(servers_of(&mut site, 39), [1, 3]);
     site.await_problem(ProblemKind::BackendDown)
 }
+
+/// The log on disk does not say yet that its last entry is committed.
+#[test]
+fn restarted_agent_does_not_undo_the_return_of_a_backend() -> Result {
+    let mut site = start(Kind::Tier, 3, 2, |layout| layout.pools[0].settings = "health.probe_selects_role = true")?;
+    for (server, health) in [(1, Health::Dead), (2, Health::Refusing), (2, Health::Up)] {
+        site.set_health(server, health);
+        site.settle()?;
+    }
+    site.kill_agent(3);
+    site.run_for(5)?;
+    site.start_node(3);
+    for _ in 0..10 {
+        assert_eq!(servers_of(&mut site, 0), [2]);
+        site.step()?;
+    }
+    Ok(())
+}

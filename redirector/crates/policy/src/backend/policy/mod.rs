@@ -20,6 +20,7 @@ use super::overlay::Overlay;
 use super::pool_overrides::OverrideTracker;
 use super::record::{BackendRecord, Rotation};
 use super::summary::BackendSummary;
+use super::trust::Trust;
 use crate::planner::{BackendReport, BackendReports, NodeReport};
 use crate::state::{ClusterState, LogIndex};
 
@@ -84,9 +85,12 @@ impl BackendPolicy {
         if keeps_pools_frozen {
             self.decision.frozen_pools.extend(before.frozen_pools);
         }
+        // After a restart, the log may be older than the maps. It would undo a backend's return, or end a panic mode or
+        // a pool override that other nodes still follow. Only a node without a quorum cannot wait for the rest of its log.
+        let Findings { is_current, is_alone, trust, .. } = self.findings;
         let mut overlay = match input.committed {
-            Some(state) => self.overlay(state, input.installed),
-            None => input.installed.clone(),
+            Some(state) if is_current || is_alone || trust == Trust::Lost => self.overlay(state, input.installed),
+            _ => input.installed.clone(),
         };
         // A new agent does not know yet why backends have failed, and would let the clients of a dead service wait again.
         if !self.findings.is_starting {
@@ -144,12 +148,9 @@ impl BackendPolicy {
             }
         }
 
-        // A log that is older than the maps would end a panic mode or a pool override that other nodes still follow.
-        if self.findings.is_current || self.findings.is_alone {
-            overlay.panic_pools = self.decision.pool_modes.keys().copied().collect();
-            overlay.panic_pools.retain(|id| self.catalog.pools[id].rules.panic_threshold > 0);
-            self.overrides.plan(&self.catalog, state, &self.decision, &self.findings, &mut overlay);
-        }
+        overlay.panic_pools = self.decision.pool_modes.keys().copied().collect();
+        overlay.panic_pools.retain(|id| self.catalog.pools[id].rules.panic_threshold > 0);
+        self.overrides.plan(&self.catalog, state, &self.decision, &self.findings, &mut overlay);
         overlay
     }
 
