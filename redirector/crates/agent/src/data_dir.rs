@@ -26,7 +26,7 @@ const GROUPS: &str = "groups";
 const FORGOTTEN: &str = "forgotten";
 
 /// Names with which the agent's files and directories start.
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "applied-file",
     "availability",
     "committed",
@@ -42,6 +42,7 @@ const FILES: [&str; 15] = [
     "token",
     "tunnel-sources",
     "upgrade",
+    "wakeups",
 ];
 
 /// Makes all files private that this process creates from now on.
