@@ -101,14 +101,12 @@ fn backend_that_boots_does_not_make_a_lossy_link_look_clean() -> Result {
 }
 
 #[test]
-fn failed_backend_gets_no_flows_while_the_only_peer_has_a_lossy_link() -> Result {
-    for health in [Health::Dead, Health::Refusing] {
-        let mut site = start(Kind::Tier, 2, 3, |layout| layout.has_probes = false)?;
-        site.run_with_lossy_link(LinkLoss::both_ways(NodeId(2), 50), 1)?;
-        site.set_health(1, health);
-        (0..11).try_for_each(|_| site.step())?;
-        assert!(!is_used(&mut site, 1), "{health:?}");
-    }
+fn dead_backend_gets_no_flows_while_the_only_peer_has_a_lossy_link() -> Result {
+    let mut site = start(Kind::Tier, 2, 3, |layout| layout.has_probes = false)?;
+    site.run_with_lossy_link(LinkLoss::both_ways(NodeId(2), 50), 1)?;
+    site.set_health(1, Health::Dead);
+    (0..11).try_for_each(|_| site.step())?;
+    assert!(!is_used(&mut site, 1));
     Ok(())
 }
 

@@ -286,6 +286,26 @@ mod tests {
     }
 
     #[test]
+    fn node_with_only_lossy_peers_avoids_a_backend_without_a_server_before_the_commit() {
+        use BackendVerdict::{Down, NotReady};
+        for (verdict, is_avoided) in
+            [(Down, true), (NotReady(ServerState::Refusing), true), (NotReady(ServerState::Unhealthy), false)]
+        {
+            let failed = [(BackendId(1), verdict)].into();
+            let checks = CheckResults { failed, has_only_lossier_peers: true, ..CheckResults::default() };
+            assert_eq!(!avoided_backends(&checks).is_empty(), is_avoided, "{verdict:?}");
+        }
+    }
+
+    /// Returns the backends that new flows avoid without a commit.
+    fn avoided_backends(checks: &CheckResults) -> BTreeSet<BackendId> {
+        let mut history = CheckHistory::new(&Overlay::default(), Time::ZERO);
+        let cluster = ClusterView::default();
+        let findings = history.observe(&Findings::default(), &BTreeSet::new(), &catalog(), checks, cluster, Time::ZERO);
+        findings.closed.into_keys().collect()
+    }
+
+    #[test]
     fn large_pings_steer_flows_only_while_half_of_the_pool_is_beyond_doubt() {
         let ids = |numbers: &[u16]| numbers.iter().copied().map(BackendId).collect::<BTreeSet<_>>();
         // Backends without large pings, those that fail clients for certain, and those that new flows avoid.
@@ -295,16 +315,7 @@ mod tests {
                 behind_faulty_links: ids(faulty),
                 ..CheckResults::default()
             };
-            let mut history = CheckHistory::new(&Overlay::default(), Time::ZERO);
-            let findings = history.observe(
-                &Findings::default(),
-                &BTreeSet::new(),
-                &catalog(),
-                &checks,
-                ClusterView::default(),
-                Time::ZERO,
-            );
-            assert_eq!(findings.closed.into_keys().collect::<BTreeSet<_>>(), ids(avoided), "{doubted:?}, {faulty:?}");
+            assert_eq!(avoided_backends(&checks), ids(avoided), "{doubted:?}, {faulty:?}");
         }
     }
 }
