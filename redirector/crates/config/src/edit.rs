@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Item, Table, TableLike, TomlError, Value};
+use toml_edit::{ArrayOfTables, DocumentMut, InlineTable, Item, Table, TableLike, TomlError, Value};
 
 use super::text::{self, Part};
 
@@ -190,10 +190,7 @@ impl ObjectKind {
 }
 
 /// A list of objects in the file: `[[pool]]`, or `pool = [{ … }]`.
-enum ObjectList<'a> {
-    Tables(&'a mut ArrayOfTables),
-    Values(&'a mut Array),
-}
+struct ObjectList<'a>(&'a mut Item);
 
 /// Returns the list that has, or would have, an object of this kind, and the object's name in it.
 fn find_list<'a, 'b>(text: &'a mut DocumentMut, kind: ObjectKind, name: &'b str) -> Result<(ObjectList<'a>, &'b str)> {
@@ -211,48 +208,36 @@ fn find_list<'a, 'b>(text: &'a mut DocumentMut, kind: ObjectKind, name: &'b str)
 impl<'a> ObjectList<'a> {
     fn of(table: &'a mut dyn TableLike, key: &str) -> Result<Self> {
         let item = table.entry(key).or_insert_with(|| Item::ArrayOfTables(ArrayOfTables::new()));
-        match item {
-            Item::ArrayOfTables(tables) => Ok(Self::Tables(tables)),
-            Item::Value(Value::Array(values)) => Ok(Self::Values(values)),
-            _ => Err(EditError::NotAList(key.to_owned())),
+        if item.is_array_of_tables() || item.is_array() {
+            Ok(Self(item))
+        } else {
+            Err(EditError::NotAList(key.to_owned()))
         }
     }
 
     fn index(&self, kind: ObjectKind, name: &str) -> Option<usize> {
-        match self {
-            Self::Tables(tables) => {
-                tables.iter().position(|table| table.get(kind.key()).and_then(Item::as_str) == Some(name))
-            }
-            Self::Values(values) => values
-                .iter()
-                .map(|value| value.as_inline_table()?.get(kind.key())?.as_str())
-                .position(|key| key == Some(name)),
-        }
+        let mut objects = (0..).map_while(|index: usize| self.0.get(index));
+        objects.position(|object| object.get(kind.key()).and_then(Item::as_str) == Some(name))
     }
 
     fn find(self, kind: ObjectKind, name: &str) -> Option<&'a mut dyn TableLike> {
         let index = self.index(kind, name)?;
-        match self {
-            Self::Tables(tables) => tables.get_mut(index).map(|table| table as &mut dyn TableLike),
-            Self::Values(values) => {
-                values.get_mut(index)?.as_inline_table_mut().map(|table| table as &mut dyn TableLike)
-            }
-        }
+        self.0.get_mut(index)?.as_table_like_mut()
     }
 
     fn push(&mut self, object: Table) {
-        match self {
-            Self::Tables(tables) => tables.push(object),
-            Self::Values(values) => values.push(InlineTable::from_iter(
-                object.into_iter().filter_map(|(key, item)| Some((key, item.into_value().ok()?))),
-            )),
+        if let Some(tables) = self.0.as_array_of_tables_mut() {
+            tables.push(object);
+        } else if let Some(values) = self.0.as_array_mut() {
+            values.push(object.into_inline_table());
         }
     }
 
     fn remove(&mut self, index: usize) {
-        match self {
-            Self::Tables(tables) => drop(tables.remove(index)),
-            Self::Values(values) => drop(values.remove(index)),
+        if let Some(tables) = self.0.as_array_of_tables_mut() {
+            tables.remove(index);
+        } else if let Some(values) = self.0.as_array_mut() {
+            values.remove(index);
         }
     }
 }
