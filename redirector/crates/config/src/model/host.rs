@@ -72,15 +72,15 @@ pub(crate) fn health(r: &mut Reader<'_>) -> HealthConfig {
     let default = HealthConfig::default();
     HealthConfig {
         drain_when_unhealthy: r.flag("drain_when_unhealthy").unwrap_or(default.drain_when_unhealthy),
-        track: tracked(r).unwrap_or_default(),
+        track: tracked(r),
     }
 }
 
-fn tracked(r: &mut Reader<'_>) -> Option<Vec<IpAddr>> {
+fn tracked(r: &mut Reader<'_>) -> Vec<IpAddr> {
     let fix = "write a few addresses that answer pings, as in [\"192.0.2.254\"]";
-    let items = r.item("track")?.elements(fix)?;
+    let items = r.elements("track", fix);
     if items.len() > TRACKED_MAX {
         r.report("track", format!("at most {TRACKED_MAX} addresses can be tracked"), fix);
     }
-    Some(items.iter().filter_map(|item| item.parsed(values::address)).collect())
+    items.iter().filter_map(|item| item.parsed(values::address)).collect()
 }

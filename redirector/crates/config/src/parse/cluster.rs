@@ -23,34 +23,17 @@ const LIFETIME: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::f
 /// again.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Returns the settings of a node whose file has no `[cluster]`.
-pub(super) fn cluster_of_one() -> ClusterConfig {
-    ClusterConfig {
-        id: 1,
-        key: None,
-        slots: SLOTS,
-        skip_latency_check: false,
-        path_heartbeat_key: None,
-        identity: None,
-        ca_key: None,
-        certificate_lifetime: None,
-        agent_port: 4201,
-    }
-}
-
 pub(super) fn cluster(r: &mut Reader<'_>, directory: &Path) -> ClusterConfig {
-    let default = cluster_of_one();
     let key = r.parsed("key", values::key);
     let key_of_file = r.parsed("key_file", |name| read_key_file(&directory.join(name)));
     if r.has("key") && r.has("key_file") {
         r.report("key_file", "the cluster's key is set twice", "keep one of the two lines");
     }
-    let id = r.number("id", 0..=u32::MAX).unwrap_or(default.id);
-    let skip_latency_check = r.flag("skip_latency_check").unwrap_or(default.skip_latency_check);
+    let id = r.number("id", 0..=u32::MAX).unwrap_or(1);
+    let skip_latency_check = r.flag("skip_latency_check").unwrap_or(false);
     let path_heartbeat_key = r.parsed("path_heartbeat_key", values::key);
     let identity = identity(r, directory);
     let (ca_key, certificate_lifetime) = renewal(r, directory);
-    let agent_port = r.number("agent_port", 1..=u16::MAX).unwrap_or(default.agent_port);
     ClusterConfig {
         id,
         key: key.or(key_of_file),
@@ -60,7 +43,7 @@ pub(super) fn cluster(r: &mut Reader<'_>, directory: &Path) -> ClusterConfig {
         identity,
         ca_key,
         certificate_lifetime,
-        agent_port,
+        agent_port: r.number("agent_port", 1..=u16::MAX).unwrap_or(4201),
     }
 }
 

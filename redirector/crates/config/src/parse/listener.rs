@@ -4,19 +4,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::reader::Reader;
 use super::values::InvalidValue;
-use crate::NodeConfig;
 
 /// The listener has no authentication, so by default only this host can reach it.
 pub(super) const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4202);
 
-pub(super) fn read(r: &mut Reader<'_>, node: &mut NodeConfig) {
-    node.http = r.parsed("http", address).unwrap_or(node.http);
+pub(super) fn host_names(r: &mut Reader<'_>) -> Vec<String> {
     let fix = "write a list of host names, as in [\"lb1.example.com\"]";
-    let names = r.item("http_names").and_then(|item| item.elements(fix)).unwrap_or_default();
-    node.http_names = names.iter().filter_map(|item| item.parsed(host_name)).collect();
+    r.elements("http_names", fix).iter().filter_map(|item| item.parsed(host_name)).collect()
 }
 
-fn address(text: &str) -> Result<Option<SocketAddr>, InvalidValue> {
+pub(super) fn address(text: &str) -> Result<Option<SocketAddr>, InvalidValue> {
     match text.parse::<SocketAddr>() {
         Ok(address) if address.port() != 0 => Ok(Some(address)),
         _ if text == "off" => Ok(None),

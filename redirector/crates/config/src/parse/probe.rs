@@ -185,8 +185,7 @@ fn step(r: &mut Reader<'_>) -> TcpStep {
 /// Reads `command`: a program and its arguments.
 pub(crate) fn command(r: &mut Reader<'_>) -> Vec<String> {
     let fix = "write an absolute path and arguments, as in command = [\"/usr/local/bin/check\", \"web\"]";
-    let words = r.item("command").and_then(|item| item.elements(fix));
-    let words: Vec<String> = words.iter().flatten().filter_map(|word| word.parsed(plain)).collect();
+    let words: Vec<String> = r.elements("command", fix).iter().filter_map(|word| word.parsed(plain)).collect();
     r.require("command", fix);
     if r.has("command") && !words.first().is_some_and(|first| first.starts_with('/')) {
         r.report("command", "the command does not begin with an absolute path", fix);

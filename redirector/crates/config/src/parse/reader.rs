@@ -24,7 +24,8 @@ type Parser<T> = fn(&str) -> Result<T, InvalidValue>;
 
 /// One table being read.
 pub(crate) struct Reader<'a> {
-    table: &'a DeTable<'a>,
+    /// `None` for a table that the text lacks.
+    table: Option<&'a DeTable<'a>>,
     /// The table from which missing fields are inherited.
     defaults: Option<&'a DeTable<'a>>,
     /// Its full path, such as `pool[0]`.
@@ -47,10 +48,10 @@ pub(crate) struct Item<'a> {
 
 impl<'a> Reader<'a> {
     pub(crate) fn root(table: &'a DeTable<'a>, errors: &'a DiagnosticCollector<'a>) -> Self {
-        Self::new(table, String::new(), errors)
+        Self::new(Some(table), String::new(), errors)
     }
 
-    fn new(table: &'a DeTable<'a>, path: String, errors: &'a DiagnosticCollector<'a>) -> Self {
+    fn new(table: Option<&'a DeTable<'a>>, path: String, errors: &'a DiagnosticCollector<'a>) -> Self {
         Self { table, defaults: None, path: path.into(), known: Vec::new(), errors }
     }
 
@@ -64,17 +65,18 @@ impl<'a> Reader<'a> {
     }
 
     fn get(&self, name: &str) -> Option<&'a DeValue<'a>> {
-        Some(self.table.get(name).or_else(|| self.defaults?.get(name))?.get_ref())
+        Some(self.table?.get(name).or_else(|| self.defaults?.get(name))?.get_ref())
     }
 
     /// Takes the fields that this table lacks from another one.
     pub(super) fn inherit(&mut self, defaults: Option<&Self>) {
-        self.defaults = defaults.map(|defaults| defaults.table);
+        self.defaults = defaults.and_then(|defaults| defaults.table);
     }
 
     /// Returns a subtable for a look at its fields. Unlike [`Reader::table`], this reports nothing.
     pub(super) fn peek(&self, name: &str) -> Option<Self> {
-        Some(Self::new(self.get(name)?.as_table()?, self.path(name), self.errors))
+        let table = self.get(name)?.as_table()?;
+        Some(Self::new(Some(table), self.path(name), self.errors))
     }
 
     #[cfg(test)]
@@ -97,6 +99,11 @@ impl<'a> Reader<'a> {
         self.record(name, Some(ValueKind::Table));
         let item = self.item(name)?;
         item.table(|| format!("write [{}] on a line of its own", item.header()), read)
+    }
+
+    /// As [`Reader::table`]. A missing table is read as an empty one, so that `read` returns its defaults.
+    pub(super) fn table_or_empty<T>(&mut self, name: &'static str, read: impl Fn(&mut Self) -> T) -> T {
+        self.table(name, &read).unwrap_or_else(|| read(&mut Self::new(None, self.path(name), self.errors)))
     }
 
     /// As [`Reader::table`], for a list of tables. It is empty if the field does not exist.
@@ -181,6 +188,11 @@ impl<'a> Reader<'a> {
         self.item(name).and_then(|item| item.list(fix, |element| element.parsed(read))).unwrap_or_default()
     }
 
+    /// Returns the elements of a list. It may be empty or missing.
+    pub(crate) fn elements(&mut self, name: &'static str, fix: &str) -> Vec<Item<'a>> {
+        self.item(name).and_then(|item| item.elements(fix)).unwrap_or_default()
+    }
+
     /// Reports an error at one of this table's fields.
     pub(crate) fn report(&self, name: &str, message: impl Into<String>, fix: impl Into<String>) {
         self.errors.report(&self.path(name), message, fix);
@@ -188,7 +200,8 @@ impl<'a> Reader<'a> {
 
     /// Reports the fields that no getter has read.
     pub(crate) fn finish(self) {
-        for (key, value) in self.table.iter().filter(|(key, _)| !self.known.contains(&key.get_ref().as_ref())) {
+        let Some(table) = self.table else { return };
+        for (key, value) in table.iter().filter(|(key, _)| !self.known.contains(&key.get_ref().as_ref())) {
             let path = self.path(key.get_ref());
             let has_tables = value.get_ref().is_table() || value.get_ref().is_array();
             let field = UnknownField { name: key.get_ref(), table: &header(&self.path), has_tables };
@@ -303,7 +316,7 @@ impl<'a> Item<'a> {
 
     fn table<T>(&self, fix: impl Fn() -> String, read: impl FnOnce(&mut Reader<'a>) -> T) -> Option<T> {
         let Some(table) = self.value.as_table() else { return self.report_type("a table", &fix()) };
-        let mut reader = Reader::new(table, self.field(), self.errors);
+        let mut reader = Reader::new(Some(table), self.field(), self.errors);
         let value = read(&mut reader);
         reader.finish();
         Some(value)

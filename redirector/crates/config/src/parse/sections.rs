@@ -8,7 +8,7 @@ use std::time::Duration;
 use redirector_ebpf::abi::BACKENDS_MAX;
 use redirector_ebpf::tables::flow::TIMEOUT_MAX_S;
 
-use super::cluster::{cluster, cluster_of_one};
+use super::cluster::cluster;
 use super::node::node;
 use super::pools::pool;
 use super::reader::Reader;
@@ -31,7 +31,7 @@ pub(crate) fn config(root: &mut Reader<'_>, directory: Option<&Path>, running: O
     let interfaces = root.tables("interface", interface);
     let mut config = Config {
         node: node(root),
-        cluster: root.table("cluster", |r| cluster(r, directory)).unwrap_or_else(cluster_of_one),
+        cluster: root.table_or_empty("cluster", |r| cluster(r, directory)),
         map_sizes: root.table("map_sizes", map_sizes).unwrap_or_default(),
         liveness: root.table("liveness", liveness).unwrap_or_default(),
         limits: root.table("limits", limits).unwrap_or_default(),
