@@ -83,14 +83,17 @@ fn ports_of(r: &mut Reader<'_>, protocol: Option<Protocol>) -> Vec<PortRange> {
     if protocol.is_some() {
         r.require("ports", fix);
     }
-    let mut ports: Vec<PortRange> = match &item {
-        Some(item) if item.is_list() => item.elements(fix).unwrap_or_default().iter().filter_map(port_range).collect(),
-        single => single.iter().filter_map(port_range).collect(),
+    let elements = match item {
+        Some(item) if item.is_list() => item.elements(fix).unwrap_or_default(),
+        Some(single) => vec![single],
+        None => return Vec::new(),
     };
-    ports.sort();
-    if item.is_some_and(|item| item.is_list() && item.elements(fix).is_some_and(|list| list.is_empty())) {
+    if elements.is_empty() {
         r.report("ports", "the list of ports is empty", fix);
     }
+
+    let mut ports: Vec<PortRange> = elements.iter().filter_map(port_range).collect();
+    ports.sort();
     if let Some(pair) = ports.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
         let message = format!("ports {} and {} of this service overlap", pair[0], pair[1]);
         r.report("ports", message, "list each port once");
