@@ -90,7 +90,7 @@ fn member_name(part: &Part<'_>) -> Option<String> {
 /// The text is not TOML.
 pub fn remove_members(text: &str) -> Result<String, TomlError> {
     let mut document: DocumentMut = text.parse()?;
-    document.retain(|name, _| !["member", "witness"].contains(&name));
+    document.retain(|name, _| !MEMBERS.contains(&name));
     Ok(document.to_string())
 }
 

@@ -54,7 +54,19 @@ impl ProbeConfig {
     pub fn kind(&self) -> &'static str {
         match self.request {
             ProbeKind::Http { .. } if self.login.tls => "https",
-            _ => self.request.name(),
+            ProbeKind::Tcp { .. } => "tcp",
+            ProbeKind::Http { .. } => "http",
+            ProbeKind::Grpc { .. } => "grpc",
+            ProbeKind::Mysql { .. } => "mysql",
+            ProbeKind::Postgres { .. } => "postgres",
+            ProbeKind::Redis { .. } => "redis",
+            ProbeKind::Ldap { .. } => "ldap",
+            ProbeKind::Icmp => "icmp",
+            ProbeKind::Udp { .. } => "udp",
+            ProbeKind::Dns { .. } => "dns",
+            ProbeKind::Sip { .. } => "sip",
+            ProbeKind::Neighbour => "neighbour",
+            ProbeKind::Command { .. } => "command",
         }
     }
 }
@@ -273,24 +285,6 @@ impl ProbeKind {
         match self {
             Self::Mysql { query, .. } | Self::Postgres { query, .. } | Self::Redis { query, .. } => query.as_deref(),
             _ => None,
-        }
-    }
-
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Tcp { .. } => "tcp",
-            Self::Http { .. } => "http",
-            Self::Grpc { .. } => "grpc",
-            Self::Mysql { .. } => "mysql",
-            Self::Postgres { .. } => "postgres",
-            Self::Redis { .. } => "redis",
-            Self::Ldap { .. } => "ldap",
-            Self::Icmp => "icmp",
-            Self::Udp { .. } => "udp",
-            Self::Dns { .. } => "dns",
-            Self::Sip { .. } => "sip",
-            Self::Neighbour => "neighbour",
-            Self::Command { .. } => "command",
         }
     }
 }
