@@ -72,6 +72,7 @@ pub(super) const CASES: &[(&str, &str, &str, &str)] = &[
     ("[node]", "[node]\npin_dir = \"sys\"", "node.pin_dir", "absolute"),
     ("8000-8010", "8010-8000", "service[0].ports[1]", "write \"8000-8010\""),
     ("[80,", "[0,", "service[0].ports[0]", "1 to 65535"),
+    ("ports = 80\n", "ports = [70000]\n", "service[1].ports[0]", "70000"),
 ];
 
 /// Each case: the content of `[pool.probe]`, its only field with an error, words of the message.

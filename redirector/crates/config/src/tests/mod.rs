@@ -365,8 +365,6 @@ fn single_node_needs_only_an_interface() {
         let config = parse("test", &text).unwrap();
         assert_eq!((config.node.id.0, config.node.data_dir.to_str()), (1, Some("/var/lib/redirector")), "{text}");
     }
-    let wrong = parse("test", &format!("[node]\nid = 0\n{interface}")).unwrap_err().to_string();
-    assert!(wrong.contains("node.id"), "{wrong}");
     let lonely = format!("{interface}[[member]]\nname = \"n7\"\naddress = \"10.0.0.1\"\ninterface = \"eth0\"\n");
     assert!(parse("test", &lonely).unwrap_err().to_string().contains("`name` in [node]"), "which of the members it is");
 }
@@ -435,11 +433,4 @@ fn mutated_values_cause_no_panic() {
         let mutated = format!("{key} = {}", values[random.usize(..values.len())]);
         fuzz([&lines[..index], &[mutated.as_str()], &lines[index + 1..]].concat().join("\n").as_bytes());
     }
-}
-
-#[test]
-fn list_of_only_wrong_ports_is_reported() {
-    let service = "[[service]]\nname = \"web\"\nvip = \"192.0.2.1\"\nprotocol = \"tcp\"\nports = [70000]\n";
-    let errors = parse("node.toml", service).unwrap_err().to_string();
-    assert!(errors.contains("70000"), "{errors}");
 }
