@@ -174,7 +174,7 @@ fn tasks(site: &Site) -> Vec<String> {
             "A virtual_server has an address of no vrrp_instance. Route it to the nodes, or set advertise = \"arp\".",
         ),
         (
-            has_mode("nat") && !has_vip(|role| matches!(role, Role::Gateway { .. })),
+            has_mode("nat") && !has_vip(|role| matches!(role, Role::Balanced { is_gateway: true, .. })),
             "Backends in mode \"nat\" must reply through the nodes. Add their gateway as a [[vip]] with advertise = \"arp\".",
         ),
         (has_mode("ipip") || has_mode("gue"), "Run `redirector run --decap` on the backends behind tunnels."),

@@ -60,12 +60,11 @@ fn vip_table(vip: &Vip, default_interface: &str) -> String {
     text.extend(vip.prefix_length.map(|length| format!("prefix_length = {length}\n")));
     text + &match &vip.role {
         Role::Routed => "advertise = \"none\"\n".to_owned(),
-        Role::Balanced { nodes, has_other_ports } => {
-            "advertise = \"arp\"\n".to_owned() + &holder_keys(nodes, *has_other_ports)
-        }
-        Role::Gateway { nodes, has_other_ports } => {
-            "advertise = \"arp\"  # the gateway of backends in mode \"nat\"\n".to_owned()
-                + &holder_keys(nodes, *has_other_ports)
+        Role::Balanced { nodes, has_other_ports, is_gateway } => {
+            let comment = if *is_gateway { "  # the gateway of backends in mode \"nat\"" } else { "" };
+            let action =
+                if *has_other_ports { "default_action = \"pass\"  # the holder gets all other ports\n" } else { "" };
+            format!("advertise = \"arp\"{comment}\nnodes = {}\n{action}", node_names(nodes))
         }
         Role::Follows(first) => format!("advertise = \"floating\"\nfollows = \"{first}\"\n"),
         Role::Floating { nodes, preempt, check } => {
@@ -73,11 +72,6 @@ fn vip_table(vip: &Vip, default_interface: &str) -> String {
             format!("advertise = \"floating\"\nnodes = {}\npreempt = {preempt}\n{probe}", node_names(nodes))
         }
     }
-}
-
-fn holder_keys(nodes: &[usize], has_other_ports: bool) -> String {
-    let action = if has_other_ports { "default_action = \"pass\"  # the holder gets all other ports\n" } else { "" };
-    format!("nodes = {}\n{action}", node_names(nodes))
 }
 
 fn node_names(nodes: &[usize]) -> String {

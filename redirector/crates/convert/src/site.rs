@@ -51,15 +51,12 @@ pub(super) struct Vip {
 pub(super) enum Role {
     /// It has services, and no `vrrp_instance`.
     Routed,
-    /// It has services, and a holder.
+    /// One node answers ARP or ND for it, and all nodes handle its packets.
     Balanced {
         nodes: Vec<usize>,
         has_other_ports: bool,
-    },
-    /// The backends of a NAT pool send their replies to it.
-    Gateway {
-        nodes: Vec<usize>,
-        has_other_ports: bool,
+        /// Whether it has no services, and the backends of a NAT pool send their replies to it.
+        is_gateway: bool,
     },
     Floating {
         nodes: Vec<usize>,

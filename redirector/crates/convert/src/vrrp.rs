@@ -58,15 +58,14 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
             }
             continue;
         }
+        let has_service = site.services.iter().any(|service| service.vip == *address);
         let role = if site.members.contains(&Some(*address)) {
             entry.mark_lost("this is the address of a node: a VIP needs an address of its own");
             continue;
-        } else if site.services.iter().any(|service| service.vip == *address) {
+        } else if has_service || is_gateway(site, own) {
             has_balanced = true;
-            Role::Balanced { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, peers, own) }
-        } else if is_gateway(site, own) {
-            has_balanced = true;
-            Role::Gateway { nodes: election.nodes.clone(), has_other_ports: has_other_ports(site, peers, own) }
+            let has_other_ports = has_other_ports(site, peers, own);
+            Role::Balanced { nodes: election.nodes.clone(), has_other_ports, is_gateway: !has_service }
         } else if let Some(leader) = leader {
             Role::Follows(leader)
         } else {
