@@ -8,7 +8,8 @@ pub(crate) mod query;
 mod tables;
 mod types;
 
-use query::{FlowEnd, Protocol, Query};
+use query::{FlowEnd, Query};
+use redirector_config::Protocol;
 use redirector_ebpf::reason::Reason;
 use serde::{Deserialize, Serialize};
 pub use types::{Explanation, KnownFlow, MaglevRow, NextHop, Rank};

@@ -3,28 +3,18 @@
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use clap::ValueEnum;
 use etherparse::{IpHeaders, Ipv4Header, Ipv6Header, PacketBuilder};
+use redirector_config::Protocol;
 use redirector_dataplane::maps::in_memory::MemoryFrame;
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_tables::address::{address, mac_bytes};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::api::Problem;
 
 /// A locally administered address that no node has, so the packet does not count as forwarded.
 const CLIENT_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0];
 const TTL: u8 = 64;
-
-/// Protocols of flows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Protocol {
-    Tcp,
-    Udp,
-    /// ICMP of the VIP's family.
-    Icmp,
-}
 
 /// One end of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

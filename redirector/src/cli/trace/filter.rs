@@ -84,10 +84,11 @@ fn parts(filter: Option<Endpoint>) -> (Address, Address, u16) {
 
 #[cfg(test)]
 mod tests {
+    use redirector_config::Protocol;
     use redirector_ebpf::packet::Packet;
 
     use super::*;
-    use crate::api::why::query::{Protocol, Query};
+    use crate::api::why::query::Query;
 
     fn packet(client: &str, vip: &str) -> Packet {
         let query = Query::new(Protocol::Tcp, client.parse().unwrap(), vip.parse().unwrap(), false).unwrap();

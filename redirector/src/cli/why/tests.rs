@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use redirector_config::Protocol;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::headers::Ipv6;
@@ -20,7 +21,7 @@ use redirector_types::node::NodeId;
 use crate::api::view::DeniedPackets;
 use crate::api::view::names::Names;
 use crate::api::why::Explanation;
-use crate::api::why::query::{FlowEnd, Protocol, Query};
+use crate::api::why::query::{FlowEnd, Query};
 
 const MAC: u64 = 0x0605_0403_0202;
 
