@@ -1,7 +1,6 @@
 //! A blocking client of the control socket.
 
 use std::io;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -14,7 +13,6 @@ use hyper_util::rt::TokioIo;
 use redirector_agent::DrillOptions;
 use redirector_agent::request::{PeerResponse, Status, StatusPart, StatusResponse};
 use redirector_base::worker;
-use redirector_config::ConfigVersion;
 use redirector_policy::state::backup::Backup;
 use redirector_types::node::NodeId;
 use serde::Serialize;
@@ -23,10 +21,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use super::access::GROUP;
-use super::types::{
-    Changed, Confirmation, Draft, DrainOptions, DrainState, DrillReport, Edits, MovedVip, Recovery, Replacement,
-    Rollback, Switchover, UpgradeOptions,
-};
+use super::types::{Changed, Draft, DrainOptions, DrainState, DrillReport, Edits, Replacement};
 use super::{AGE_HEADER, Problem};
 
 /// How long a client waits for the response.
@@ -179,8 +174,13 @@ impl Client {
         self.request(Method::POST, path)
     }
 
+    /// Makes a request whose parameters are a body of JSON.
+    pub(crate) fn post_json(&self, path: &str, body: &impl Serialize) -> Result<Changed> {
+        self.request_with(Method::POST, path, body)
+    }
+
     pub(crate) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
-        self.request_with(Method::POST, "/v1/config/diff", &Draft { text: text.to_owned(), name: name.to_owned() })
+        self.post_json("/v1/config/diff", &Draft { text: text.to_owned(), name: name.to_owned() })
     }
 
     pub(crate) fn apply(&self, replacement: &Replacement) -> Result<Changed> {
@@ -191,14 +191,6 @@ impl Client {
         self.request_with(Method::PATCH, "/v1/config", edits)
     }
 
-    pub(crate) fn roll_back(&self, version: Option<ConfigVersion>, force: bool) -> Result<Changed> {
-        self.request_with(Method::POST, "/v1/config/rollback", &Rollback { version, expect: None, force })
-    }
-
-    pub(crate) fn confirm(&self, expect: Option<ConfigVersion>) -> Result<Changed> {
-        self.request_with(Method::POST, "/v1/config/confirm", &Confirmation { expect })
-    }
-
     /// Returns the content of a backup file.
     pub(crate) fn backup(&self) -> Result<Bytes> {
         self.call(Method::GET, "/v1/cluster/backup", Vec::new())
@@ -206,10 +198,6 @@ impl Client {
 
     pub(crate) fn restore(&self, backup: &Backup) -> Result<Changed> {
         Ok(serde_json::from_slice(&self.call(Method::POST, "/v1/cluster/restore", backup.seal()?)?)?)
-    }
-
-    pub(crate) fn recover(&self, recovery: &Recovery) -> Result<Changed> {
-        self.request_with(Method::POST, "/v1/cluster/unsafe-recover", recovery)
     }
 
     pub(crate) fn drain_state(&self, node: NodeId) -> Result<DrainState> {
@@ -224,20 +212,8 @@ impl Client {
         self.request(Method::DELETE, &format!("/v1/nodes/{node}/drain"))
     }
 
-    pub(crate) fn move_vip(&self, address: IpAddr, node: NodeId) -> Result<Changed> {
-        self.request_with(Method::POST, &format!("/v1/nodes/{node}/vips"), &MovedVip { address })
-    }
-
-    pub(crate) fn switch_over(&self, node: NodeId, switchover: &Switchover) -> Result<Changed> {
-        self.request_with(Method::POST, &format!("/v1/nodes/{node}/groups"), switchover)
-    }
-
     pub(crate) fn drill(&self, node: NodeId, options: DrillOptions) -> Result<DrillReport> {
         self.request_with(Method::POST, &format!("/v1/nodes/{node}/drill"), &options)
-    }
-
-    pub(crate) fn start_upgrade(&self, options: &UpgradeOptions) -> Result<Changed> {
-        self.request_with(Method::POST, "/v1/upgrade/start", options)
     }
 }
 

@@ -29,7 +29,8 @@ use redirector_config::NodeConfig;
 pub(crate) use server::listen;
 pub use types::{Changed, Configuration, DrainState, DrillReport, Version};
 pub(crate) use types::{
-    DrainOptions, Edits, Recovery, Replacement, Switchover, UpgradeOptions, duration_text, time_within,
+    Confirmation, DrainOptions, Edits, MovedVip, Recovery, Replacement, Rollback, Switchover, UpgradeOptions,
+    duration_text, time_within,
 };
 
 /// Header of a response that is the last known one of a busy agent. It has the age in milliseconds.

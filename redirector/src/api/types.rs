@@ -47,10 +47,10 @@ impl DrillReport {
 /// A floating VIP that a node should hold.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct MovedVip {
+pub(crate) struct MovedVip {
     /// Its address.
     #[schema(value_type = String)]
-    pub(super) address: IpAddr,
+    pub(crate) address: IpAddr,
 }
 
 /// The instance of a standby group that should be active.
@@ -134,22 +134,22 @@ pub(crate) struct Edits {
 /// The return to an earlier version.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Rollback {
+pub(crate) struct Rollback {
     /// The version to return to. Default: the last one that differs from the running version.
-    pub(super) version: Option<ConfigVersion>,
+    pub(crate) version: Option<ConfigVersion>,
     /// Apply only if this version is running.
-    pub(super) expect: Option<ConfigVersion>,
+    pub(crate) expect: Option<ConfigVersion>,
     /// Allow the change to stop what is served, or to leave it without redundancy.
     #[serde(default)]
-    pub(super) force: bool,
+    pub(crate) force: bool,
 }
 
 /// The confirmation of the running version.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Confirmation {
+pub(crate) struct Confirmation {
     /// Confirm only if this version is running.
-    pub(super) expect: Option<ConfigVersion>,
+    pub(crate) expect: Option<ConfigVersion>,
 }
 
 /// Voters that are lost for good.

@@ -18,7 +18,7 @@ use super::connect::{ApplyOptions, Force, NodeAgent, print_changes, print_previe
 use super::output::{self, Output, counted};
 use super::set;
 use super::target::Node;
-use crate::api::time_within;
+use crate::api::{Confirmation, time_within};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Check {
@@ -146,7 +146,10 @@ impl Apply {
                 self.announce_revert();
                 set::edit(&self.node, self.options())
             }
-            None => print_changes(self.node.agent()?.client().confirm(self.expect_version)?),
+            None => {
+                let confirmation = Confirmation { expect: self.expect_version };
+                print_changes(self.node.agent()?.client().post_json("/v1/config/confirm", &confirmation)?)
+            }
         }
     }
 

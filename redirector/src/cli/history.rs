@@ -10,6 +10,7 @@ use redirector_policy::change::rollback::{self, Target};
 use super::connect::{Force, print_changes, print_preview};
 use super::output::{self, Output, cells};
 use super::target::Node;
+use crate::api;
 use crate::api::view::{self, Revision};
 
 #[derive(Debug, clap::Args)]
@@ -85,7 +86,8 @@ impl Rollback {
         if self.dry_run {
             return preview_rollback(&self.node, self.version);
         }
-        print_changes(self.node.agent()?.client().roll_back(self.version, self.force.force)?)
+        let rollback = api::Rollback { version: self.version, expect: None, force: self.force.force };
+        print_changes(self.node.agent()?.client().post_json("/v1/config/rollback", &rollback)?)
     }
 }
 

@@ -37,7 +37,8 @@ impl UnsafeRecover {
         let (staying, gone): (Vec<_>, Vec<_>) =
             lost.into_iter().partition(|member| status.candidates.contains(&member.name));
 
-        let node = agent.client().recover(&Recovery { lost: ids, only_check: self.dry_run })?.node;
+        let recovery = Recovery { lost: ids, only_check: self.dry_run };
+        let node = agent.client().post_json("/v1/cluster/unsafe-recover", &recovery)?.node;
         let names = self.lost.join(", ");
         if self.dry_run {
             println!(

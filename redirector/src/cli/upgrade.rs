@@ -58,7 +58,7 @@ impl Upgrade {
         let Self { action, options, dry_run, node, output } = self;
         match action {
             None if dry_run => output.print(&check_own_binary(node.path())?),
-            None => start(&node.agent()?, |client| client.start_upgrade(&options)),
+            None => start(&node.agent()?, |client| client.post_json("/v1/upgrade/start", &options)),
             Some(Action::Resume(node)) => start(&node.agent()?, |client| client.post("/v1/upgrade/resume")),
             Some(Action::Follow(node)) => {
                 let agent = node.agent()?;

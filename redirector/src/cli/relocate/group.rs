@@ -38,8 +38,8 @@ impl Move {
         }
         self.check_successor(&before, instance)?;
 
-        let Self { force, accept_damage, .. } = self;
-        agent.client().switch_over(target.node, &Switchover { group: name.clone(), force, accept_damage })?;
+        let switchover = Switchover { group: name.clone(), force: self.force, accept_damage: self.accept_damage };
+        agent.client().post_json(&format!("/v1/nodes/{}/groups", target.node), &switchover)?;
         wait_until_active(&agent, &before, node)
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
+use crate::api::MovedVip;
 use crate::api::view::{FloatingVip, Vip};
 use crate::cli::cluster::find_member;
 use crate::cli::connect::NodeAgent;
@@ -25,7 +26,7 @@ pub(super) fn move_to(agent: &NodeAgent, vip: IpAddr, to: &str) -> Result<()> {
     if let Some(why) = before.ineligible_reasons.get(name) {
         bail!("nothing was moved, since {name} cannot hold {vip}: {why}");
     }
-    agent.client().move_vip(vip, target.node)?;
+    agent.client().post_json(&format!("/v1/nodes/{}/vips", target.node), &MovedVip { address: vip })?;
     if let Some(moved) =
         poll(TIMEOUT, || Ok(Some(look_up(agent, vip)?).filter(|now| now.holder.as_ref() == Some(name))))?
     {
