@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::proc::CpuTime;
 use redirector_config::Config;
-use redirector_dataplane::maps::Maps;
+use redirector_dataplane::maps::{Maps, ReasonCounts};
 use redirector_dataplane::program::load;
 use redirector_ebpf::reason::Reason;
 use redirector_health::shedding::capacity::{Capacity, Reading, extrapolate};
@@ -52,9 +52,8 @@ fn notify_agent(config: &Config) -> String {
 
 /// Reads the packet counters and CPU times.
 fn read(maps: &Maps) -> Result<Reading> {
-    let counts = maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
-    let verdicts = Reason::ALL.iter().filter(|reason| !reason.is_note());
-    let packets = verdicts.filter_map(|reason| counts.get(*reason as usize)).sum();
+    let verdicts = Reason::ALL.iter().copied().filter(|reason| !reason.is_note());
+    let packets = ReasonCounts::read(maps)?.sum(verdicts);
     let cpus = CpuTime::per_cpu().context("cannot read /proc/stat")?;
     Ok(Reading { at: Time::now(), packets, cpus })
 }

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use redirector_base::clock::now;
 use redirector_config::Prefix;
 use redirector_dataplane::maps::in_memory::MemoryTables;
-use redirector_dataplane::maps::read;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
 use redirector_ebpf::tables::flow::FlowState;
@@ -18,6 +17,7 @@ use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::word;
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::Flow as TrackedFlow;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -222,7 +222,7 @@ impl FlowReader {
         let sharing = local.maps.services()?.into_iter().filter(|service| service.has(option::SHARED_SLOT));
         Ok(Self {
             slots: local.maps.slots()?,
-            alive: local.maps.alive.get(&0, 0).map_err(read("ALIVE_NODES"))?,
+            alive: local.maps.liveness.alive(),
             backends: backends(&local)?,
             services,
             shared_slots: sharing.map(|service| (service.id, service)).collect(),

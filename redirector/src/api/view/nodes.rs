@@ -7,7 +7,6 @@ use std::net::{IpAddr, SocketAddr};
 use redirector_agent::request::NodesStatus;
 use redirector_agent::{LinkStatus, LivenessStatus, PeerStatus};
 use redirector_base::clock::{TimeExt as _, now};
-use redirector_dataplane::maps::read;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::liveness::slot;
@@ -201,7 +200,7 @@ fn measured(status: &LivenessStatus, names: &Names, id: NodeId) -> Option<Measur
 /// Returns the nodes that the maps know, without the agent's measurements.
 fn list(local: &LocalMaps, consensus: Option<&ConsensusStatus>) -> Result<Vec<Node>, MapsError> {
     let slots = local.maps.slots()?;
-    let alive = local.maps.alive.get(&0, 0).map_err(read("ALIVE_NODES"))?;
+    let alive = local.maps.liveness.alive();
     let mut is_owner = [false; 256];
     slots.iter().flat_map(|slot| slot.ranks).for_each(|id| is_owner[usize::from(id)] = true);
     let mut nodes = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use redirector_dataplane::maps::Maps;
+use redirector_dataplane::maps::{Maps, ReasonCounts};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::names::kind;
 use redirector_health::doctor::driver_drops;
@@ -66,11 +66,8 @@ pub struct Fill {
 /// Returns the counters.
 pub(crate) fn stats(source: &dyn Source) -> Result<Stats, Problem> {
     let local = source.local_maps()?;
-    let counts = local.maps.all_reasons.sums(|cpus| cpus.iter().sum())?;
-    let reasons = Reason::ALL
-        .iter()
-        .map(|reason| (reason.name().to_owned(), counts.get(*reason as usize).copied().unwrap_or_default()))
-        .collect();
+    let counts = ReasonCounts::read(&local.maps)?;
+    let reasons = Reason::ALL.iter().map(|reason| (reason.name().to_owned(), counts.sum([*reason]))).collect();
     let interfaces = local.names.registry.names().filter(|(key, _)| key.kind == kind::INTERFACE);
     let driver_drops = interfaces.map(|(_, name)| (name.to_owned(), driver_drops(name))).collect();
     Ok(Stats { reasons, driver_drops, denied: denied(&local.maps, &local.names)?, flows: FlowTables::read(&local) })

@@ -109,7 +109,7 @@ fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables,
         paths: Arc::new(registry.paths.iter().map(|(id, value)| (*id, *value)).collect()),
         peers,
         slots: maps.slots()?,
-        alive: maps.alive.get(&0, 0).map_err(reading("ALIVE_NODES"))?,
+        alive: maps.liveness.alive(),
         ..DesiredTables::default()
     })
 }
