@@ -195,6 +195,17 @@ fn position(flow: &TrackedFlow) -> u64 {
     (u64::from(flow.v6) << 40) | u64::from(flow.index())
 }
 
+pub(crate) fn age_s(flow: &TrackedFlow, now_ns: u64) -> u64 {
+    now_ns.saturating_sub(flow.record.since) / 1_000_000_000
+}
+
+/// Returns the seconds since a flow's last packet. The timestamp of an assured entry has whole seconds, so it may be
+/// older than the flow. That of another entry wraps after 8 s, but is never refreshed.
+pub(crate) fn idle_s(flow: &TrackedFlow, now_ns: u64) -> u64 {
+    let age_s = age_s(flow, now_ns);
+    if flow.entry.is_assured() { flow.entry.idle(now_ns).min(age_s) } else { age_s }
+}
+
 /// Fields that all flows on a backend share.
 struct FlowBackend {
     pool: String,
@@ -281,7 +292,6 @@ impl FlowReader {
             0 => node.id,
             owner => owner,
         };
-        let since_s = self.now.saturating_sub(flow.record.since) / 1_000_000_000;
         Some(Flow {
             source: flow.source(),
             destination: flow.destination(),
@@ -294,10 +304,8 @@ impl FlowReader {
             slot,
             state: if self.awaits_backend_fin(flow) { HALF_CLOSED } else { state(flow) }.to_owned(),
             assured: flow.entry.is_assured(),
-            // The timestamp of an assured entry has whole seconds, so it may be older than the flow. That of another
-            // entry wraps after 8 s, but is never refreshed.
-            idle_s: if flow.entry.is_assured() { flow.entry.idle(self.now).min(since_s) } else { since_s },
-            since_s,
+            idle_s: idle_s(flow, self.now),
+            since_s: age_s(flow, self.now),
             translated_source: flow.translated_source(&node.snat_sources),
         })
     }

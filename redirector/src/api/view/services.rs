@@ -157,6 +157,15 @@ fn scheduler(service: &MapService) -> Scheduler {
     }
 }
 
+/// Returns the prefixes in the trie `CLIENTS`, each with the number of its list.
+pub(crate) fn client_prefixes(maps: &Maps) -> Result<impl Iterator<Item = (u32, Prefix)>, MapsError> {
+    Ok(entries_of(maps.clients.iter(), "CLIENTS")?.into_iter().map(|(key, v6)| {
+        let [list, words @ ..] = key.data();
+        let length = key.prefix_len().saturating_sub(u32::BITS);
+        (list, Prefix::around(ip(&Address { words }, v6 != 0), length as u8))
+    }))
+}
+
 /// Reads the canary of a service from the maps.
 fn canary_rule(maps: &Maps, names: &Names, service: &MapService) -> Result<Option<CanaryRule>, MapsError> {
     if !service.has_override() {
@@ -166,13 +175,9 @@ fn canary_rule(maps: &Maps, names: &Names, service: &MapService) -> Result<Optio
     if pool_override.canary_pool == 0 {
         return Ok(None);
     }
-    let listed = entries_of(maps.clients.iter(), "CLIENTS")?.into_iter().filter_map(|(key, v6)| {
-        let [list, words @ ..] = key.data();
-        let length = key.prefix_len().saturating_sub(u32::BITS);
-        let is_listed = list == u32::from(service.id) | CANARY_CLIENTS;
-        is_listed.then(|| Prefix::around(ip(&Address { words }, v6 != 0), length as u8))
-    });
-    let mut clients: Vec<Prefix> = listed.collect();
+    let own_list = u32::from(service.id) | CANARY_CLIENTS;
+    let listed = client_prefixes(maps)?.filter(|(list, _)| *list == own_list);
+    let mut clients: Vec<Prefix> = listed.map(|(_, prefix)| prefix).collect();
     clients.sort_unstable();
     // After a canary ends, the pool override still names its pool.
     Ok((pool_override.canary_share != 0 || !clients.is_empty()).then(|| CanaryRule {

@@ -10,6 +10,7 @@ use redirector_types::node::NodeId;
 
 use super::{Contents, Decoder, nonzero};
 use crate::api::view::names::{protocol, state};
+use crate::api::view::{age_s, idle_s};
 use crate::cli::maps::entry::{Entry, entry};
 
 pub(in crate::cli::maps) fn layouts(decoder: &Decoder) -> Result<Contents<'_>> {
@@ -54,12 +55,10 @@ fn in_scope(Decoder { maps, node, scope, .. }: &Decoder) -> impl Iterator<Item =
 }
 
 fn flow_entry(decoder: &Decoder, flow: &Flow) -> Entry {
-    // The stamp of an entry that is not assured wraps after 8 s, so its age is shown. No packet has refreshed it.
-    let idle_s = if flow.entry.is_assured() { flow.entry.idle(now()).min(age_s(flow)) } else { age_s(flow) };
     entry!(protocol: protocol(flow.record.tuple.protocol), client: flow.source(), vip: flow.destination() =>
-        backend: decoder.names.backend_if(flow.entry.backend()), state: state(flow), idle_s: idle_s,
+        backend: decoder.names.backend_if(flow.entry.backend()), state: state(flow), idle_s: idle_s(flow, now()),
         assured: flow.entry.is_assured(), ambiguous: flow.entry.ambiguous().then_some(true),
-        service: decoder.names.service(flow.record.service), age_s: age_s(flow),
+        service: decoder.names.service(flow.record.service), age_s: age_s(flow, now()),
         snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version,
         counted_for: decoder.names.backend_if(decoder.maps.flows.counted_backend(flow.v6, flow.index())))
     .at(flow.index())
@@ -69,10 +68,6 @@ fn snat_port(Decoder { names, node, .. }: &Decoder, flow: &Flow) -> Entry {
     entry!(protocol: protocol(flow.record.tuple.protocol), source: flow.translated_source(&node.snat_sources) =>
         client: flow.source(), backend: names.backend_if(flow.entry.backend()),
         node: names.node(NodeId(flow.record.binding.member())), vip: flow.destination())
-}
-
-fn age_s(flow: &Flow) -> u64 {
-    now().saturating_sub(flow.record.since) / 1_000_000_000
 }
 
 /// Counts the cells of each service. Their keys are hashes, which name no packet.

@@ -16,7 +16,7 @@ use redirector_types::node::NodeId;
 
 use super::{Contents, Decoder, Fill, entries_of};
 use crate::api::view::names::{echo, priority_name, protocol, unmatched};
-use crate::api::view::{Ports, join_ports, port_range, ranges, vips_in_maps};
+use crate::api::view::{Ports, client_prefixes, join_ports, port_range, ranges, vips_in_maps};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::maps::entry::{Entry, entry};
 
@@ -125,9 +125,7 @@ fn options(service: &Service) -> Vec<&'static str> {
 }
 
 pub(in crate::cli::maps) fn clients(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
-    Ok(Contents::sorted(entries_of(maps.clients.iter(), "CLIENTS")?.into_iter().map(|(key, v6)| {
-        let [list, words @ ..] = key.data();
-        let prefix = Prefix::around(ip(&Address { words }, v6 != 0), key.prefix_len().saturating_sub(u32::BITS) as u8);
+    Ok(Contents::sorted(client_prefixes(maps)?.map(|(list, prefix)| {
         let role = match list {
             SNAT_BACKENDS => "snat-backend",
             _ if list & CANARY_CLIENTS != 0 => "canary-client",
