@@ -28,6 +28,10 @@ use super::{Explanation, KnownFlow, MaglevRow, NextHop, Rank};
 use crate::api::view::DeniedPackets;
 use crate::api::view::names::{self, Names, mac, mode, priority_name, state};
 
+const RATE_LIMIT_NOTE: &str = "new flows are rate-limited here, and this result assumes that no limit is reached";
+const SCHEDULER_NOTE: &str = "the service's scheduler or a limit chooses the backend when the packet arrives";
+const DSCP_NOTE: &str = "the service ignores the DSCP: set `priority_from_dscp = true` to use it";
+
 impl Explanation {
     /// Passes a packet of the flow through the pipeline and records the results.
     pub(crate) fn new(tables: &MemoryTables, names: &Names, query: &Query) -> Self {
@@ -107,20 +111,20 @@ impl Explanation {
             denied: Vec::new(),
             notes: Vec::new(),
         };
-        explanation.notes = notes(tables, &explanation, is_forwarded);
-        if is_scheduled && tracked.is_none() {
-            explanation
-                .notes
-                .push("the service's scheduler or a limit chooses the backend when the packet arrives".to_owned());
-        }
-        explanation.notes.extend(canary_note(tables, names, &context, pool));
+
         let to_backend = selected.and_then(|selected| tables.path(selected.path));
-        explanation.notes.extend(to_backend.and_then(|path| translation_note(&explanation, path)));
-        if service.is_some_and(|service| !service.has(option::DSCP) && query.dscp != 0) {
-            explanation
-                .notes
-                .push("the service ignores the DSCP: set `priority_from_dscp = true` to use it".to_owned());
-        }
+        let ignores_dscp = service.is_some_and(|service| !service.has(option::DSCP) && query.dscp != 0);
+        let notes = [
+            owner_note(&explanation).filter(|_| is_forwarded),
+            unused_entry_note(&explanation),
+            shedding_note(&explanation, node.shed_level),
+            (node.new_flows != 0 || node.new_flows_per_source != 0).then(|| RATE_LIMIT_NOTE.to_owned()),
+            (is_scheduled && tracked.is_none()).then(|| SCHEDULER_NOTE.to_owned()),
+            canary_note(tables, names, &context, pool),
+            to_backend.and_then(|path| translation_note(&explanation, path)),
+            ignores_dscp.then(|| DSCP_NOTE.to_owned()),
+        ];
+        explanation.notes = notes.into_iter().flatten().collect();
         explanation
     }
 
@@ -299,39 +303,36 @@ fn next_hop(tables: &MemoryTables, names: &Names, path: &Path) -> NextHop {
     }
 }
 
-fn notes(tables: &MemoryTables, explanation: &Explanation, is_forwarded: bool) -> Vec<String> {
-    let mut notes = Vec::new();
-    let migrating = explanation.maglev_entry.as_ref().is_some_and(|row| row.is_migrating);
-    if is_forwarded && let (Some(owner), Some(backend)) = (&explanation.owner, &explanation.backend) {
-        let old = match &explanation.maglev_entry {
-            Some(MaglevRow { previous_backend: Some(previous), resets_old_flows: true, .. }) => {
-                format!("; an older TCP flow is reset, because {previous} is down")
-            }
-            Some(MaglevRow { previous_backend: Some(previous), .. }) if migrating => {
-                format!("; a flow from before the pool's change stays on {previous}")
-            }
-            _ => String::new(),
-        };
-        notes
-            .push(format!("{owner} decides by its flow table: run `why` there. The Maglev entry names {backend}{old}"));
+/// Refers to the owner of a forwarded packet, since only the owner knows the flow's backend for certain.
+fn owner_note(explanation: &Explanation) -> Option<String> {
+    let owner = explanation.owner.as_ref()?;
+    let backend = explanation.backend.as_ref()?;
+    let old = match &explanation.maglev_entry {
+        Some(MaglevRow { previous_backend: Some(previous), resets_old_flows: true, .. }) => {
+            format!("; an older TCP flow is reset, because {previous} is down")
+        }
+        Some(MaglevRow { previous_backend: Some(previous), is_migrating: true, .. }) => {
+            format!("; a flow from before the pool's change stays on {previous}")
+        }
+        _ => String::new(),
+    };
+    Some(format!("{owner} decides by its flow table: run `why` there. The Maglev entry names {backend}{old}"))
+}
+
+fn unused_entry_note(explanation: &Explanation) -> Option<String> {
+    let backend = explanation.flow.as_ref()?.backend.as_deref().unwrap_or("none");
+    let is_unused = explanation.backend_from.as_deref() == Some("maglev");
+    is_unused.then(|| format!("this node tracks the flow on {backend}, but has not used that entry"))
+}
+
+fn shedding_note(explanation: &Explanation, level: u8) -> Option<String> {
+    if level == 0 {
+        return None;
     }
-    if let (Some(known), "maglev") = (&explanation.flow, explanation.backend_from.as_deref().unwrap_or_default()) {
-        let backend = known.backend.as_deref().unwrap_or("none");
-        notes.push(format!("this node tracks the flow on {backend}, but has not used that entry"));
-    }
-    let level = tables.desired.node.shed_level;
-    if level != 0 {
-        let denied = [3, 2, 1].into_iter().filter(|kind| is_shed(*kind, level)).map(priority_name);
-        let denied = denied.collect::<Vec<_>>().join(", ");
-        // Without an owner, no node knows which datagram begins a flow.
-        let has_no_owner =
-            explanation.owner.is_none() && explanation.service.is_some() && explanation.protocol != "tcp";
-        let exception = if has_no_owner { "; for this service, only datagrams of priority low at level 3" } else { "" };
-        notes.push(format!("shed level {level}: new flows of priority {denied} are denied{exception}"));
-    }
-    let rate_limits = [tables.desired.node.new_flows, tables.desired.node.new_flows_per_source];
-    if rate_limits != [0, 0] {
-        notes.push("new flows are rate-limited here, and this result assumes that no limit is reached".to_owned());
-    }
-    notes
+    let denied = [3, 2, 1].into_iter().filter(|priority| is_shed(*priority, level)).map(priority_name);
+    let denied = denied.collect::<Vec<_>>().join(", ");
+    // Without an owner, no node knows which datagram begins a flow.
+    let has_no_owner = explanation.owner.is_none() && explanation.service.is_some() && explanation.protocol != "tcp";
+    let exception = if has_no_owner { "; for this service, only datagrams of priority low at level 3" } else { "" };
+    Some(format!("shed level {level}: new flows of priority {denied} are denied{exception}"))
 }
