@@ -64,7 +64,7 @@ impl Backend {
 /// Returns the backends, with their state if the agent runs.
 pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     let local = source.local_maps()?;
-    let (backends, (mut statuses, configured)) = while_asking(|| ask_agent(source), || backends_in_maps(&local));
+    let ((mut statuses, configured), backends) = while_asking(|| ask_agent(source), || backends_in_maps(&local));
     Ok(backends?
         .into_iter()
         .map(|(id, backend)| {

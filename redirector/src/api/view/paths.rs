@@ -43,7 +43,7 @@ pub struct Path {
 /// Returns the paths, with the agent's checks if it runs.
 pub(crate) fn paths(source: &dyn Source) -> Result<Vec<Path>, Problem> {
     let local = source.local_maps()?;
-    let (paths, mut statuses) = while_asking(|| path_statuses(source), || paths_in_maps(&local));
+    let (mut statuses, paths) = while_asking(|| path_statuses(source), || paths_in_maps(&local));
     Ok(paths?.into_iter().map(|(id, path)| Path { health: statuses.remove(&id), ..path }).collect())
 }
 

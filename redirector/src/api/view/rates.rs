@@ -40,7 +40,7 @@ pub struct NodeRates {
 pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
     let local = source.local_maps()?;
 
-    let (own, peers) =
+    let (peers, own) =
         while_asking(|| source.ask_peers::<RatesStatus>().unwrap_or_default(), || source.request_status(Status::Rates));
     // A busy agent does not fail the view: it counts as unanswered.
     let own = (local.names.node(NodeId(local.node.id)), own?.into_part::<RatesStatus>());

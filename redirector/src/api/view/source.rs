@@ -47,9 +47,10 @@ impl dyn Source + '_ {
 }
 
 /// Asks the agent, and reads the maps at the same time. In large sites, both take a while.
-pub(super) fn while_asking<A: Default + Send, M>(ask: impl FnOnce() -> A + Send, read: impl FnOnce() -> M) -> (M, A) {
+pub(super) fn while_asking<A: Default + Send, M>(ask: impl FnOnce() -> A + Send, read: impl FnOnce() -> M) -> (A, M) {
     thread::scope(|scope| {
         let response = scope.spawn(ask);
-        (read(), response.join().unwrap_or_default())
+        let from_maps = read();
+        (response.join().unwrap_or_default(), from_maps)
     })
 }

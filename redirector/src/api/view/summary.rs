@@ -179,7 +179,7 @@ pub(crate) struct Survey {
 pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let own = source.status_soon::<NodeSnapshot>();
     let has_agent = own.is_some();
-    let (objects, responses) = while_asking(
+    let (responses, objects) = while_asking(
         || if has_agent { source.ask_peers::<NodeSnapshot>().unwrap_or_default() } else { Vec::new() },
         || Ok::<_, Problem>((nodes(source)?, services(source)?, vips(source)?, backends(source)?)),
     );
