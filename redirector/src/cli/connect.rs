@@ -9,7 +9,7 @@ use redirector_agent::request::NodesStatus;
 use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 use redirector_status::consensus::ConsensusStatus;
 
-use super::output;
+use super::output::{self, print_warnings};
 use super::wait::poll;
 use crate::api::{self, Changed, Client, ClientError, Configuration, Edits, Problem, Replacement};
 
@@ -80,7 +80,7 @@ impl NodeAgent {
     /// Asks what a text would change, and which version is running. Prints warnings.
     pub(super) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
         let done = self.client().diff(name, text)?;
-        print_warnings(&done);
+        print_warnings(&done.warnings);
         Ok(done)
     }
 
@@ -190,10 +190,6 @@ impl NodeAgent {
     }
 }
 
-pub(super) fn print_warnings(changed: &Changed) {
-    changed.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-}
-
 /// Prints the changes of a dry run.
 pub(super) fn print_preview(changed: &Changed) -> Result<()> {
     output::print(output::changes(
@@ -205,8 +201,7 @@ pub(super) fn print_preview(changed: &Changed) -> Result<()> {
 
 /// Prints the changes, and where they are not applied.
 pub(super) fn print_changes(changed: Changed) -> Result<()> {
-    print_warnings(&changed);
-    changed.losses.iter().for_each(|loss| eprintln!("warning: {loss}"));
+    print_warnings(changed.warnings.iter().chain(&changed.losses));
     let Changed { version, changes, lagging, .. } = changed;
     let (down, lagging): (Vec<_>, Vec<_>) = lagging.into_iter().partition(|node| node.is_down);
     let applied_note = if lagging.is_empty() { " is applied on all live nodes" } else { "" };

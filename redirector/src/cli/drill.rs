@@ -10,7 +10,7 @@ use redirector_types::node::NodeId;
 
 use super::cluster::find_member;
 use super::connect::NodeAgent;
-use super::output::{Output, cell, duration, text_pairs, yes};
+use super::output::{Output, cell, duration, print_warnings, text_pairs, yes};
 use super::target::Node;
 use crate::api::{ClientError, DrillReport};
 
@@ -79,14 +79,13 @@ impl Drill {
                     continue;
                 }
             };
-            checked.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            print_warnings(&checked.warnings);
             if self.dry_run {
                 return Ok(checked);
             }
             eprintln!("{} becomes unreachable for {}", checked.node, duration(self.duration.as_millis() as u64));
             let report = client.drill(node, options)?;
-            let further = report.warnings.iter().filter(|warning| !checked.warnings.contains(warning));
-            further.for_each(|warning| eprintln!("warning: {warning}"));
+            print_warnings(report.warnings.iter().filter(|warning| !checked.warnings.contains(warning)));
             return Ok(report);
         }
         Err(rejection.context("no drill: no node serves. `redirector status` says more")?.into())

@@ -96,6 +96,6 @@ fn preview_rollback(node: &Node, version: Option<ConfigVersion>) -> Result<()> {
     let agent = node.agent()?;
     let saved = store::peek(&agent.0.data_dir).context("cannot read the history")?;
     let Target { version, text, warning } = rollback::select(&saved, &node.config()?, version)?;
-    warning.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    output::print_warnings(warning);
     print_preview(&agent.diff(&format!("version {version}"), &text)?)
 }

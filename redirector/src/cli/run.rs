@@ -21,7 +21,7 @@ use redirector_dataplane::program::offloads::Restored;
 use redirector_dataplane::program::{attach, load};
 use redirector_transport::quic::Identity;
 
-use super::connect::{print_changes, print_warnings};
+use super::connect::print_changes;
 use super::target::{Node, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output, setup};
 use crate::api;
@@ -85,7 +85,7 @@ pub(super) fn reload(node: &Node) -> Result<()> {
     if !done.changes.is_empty() {
         return print_changes(done);
     }
-    print_warnings(&done);
+    output::print_warnings(&done.warnings);
     println!("nothing to apply: version {} stays", done.version);
     Ok(())
 }

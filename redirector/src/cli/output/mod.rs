@@ -161,6 +161,10 @@ pub(super) fn print_note(line: impl Display) {
     let _ = writeln!(io::stderr(), "{line}");
 }
 
+pub(super) fn print_warnings(warnings: impl IntoIterator<Item = impl Display>) {
+    warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
+}
+
 /// Formats changes of the configuration, one in a line, and their number.
 pub(super) fn changes(changes: &[String], from_to: impl Display) -> String {
     let lines: String = changes.iter().map(|change| format!("{change}\n")).collect();

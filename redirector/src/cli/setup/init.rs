@@ -26,6 +26,7 @@ use super::token::{self, Validity};
 use super::{live_cluster, restore, service};
 use crate::api::{Changed, ClientError, duration_text};
 use crate::cli::connect::NodeAgent;
+use crate::cli::output::print_warnings;
 use crate::cli::target::Node;
 
 #[derive(Debug, clap::Args)]
@@ -279,7 +280,7 @@ fn bootstrap_once(agent: &NodeAgent) -> Result<()> {
         }
         Err(error) => return Err(error.into()),
     };
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    print_warnings(warnings);
     println!("created a cluster with {node} and its configuration, version {version}");
     Ok(())
 }
