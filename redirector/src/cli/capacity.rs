@@ -13,8 +13,8 @@ use redirector_ebpf::reason::Reason;
 use redirector_health::shedding::capacity::{Capacity, Reading, extrapolate};
 use redirector_types::time::Time;
 
-use super::connect::NodeAgent;
 use super::output::text_pairs;
+use crate::api;
 
 /// The kernel counts CPU time in steps of 10 ms. A shorter measurement would be too coarse.
 const MIN_DURATION: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ fn notify_agent(config: &Config) -> String {
     if config.shedding.capacity != 0 {
         return "saved, but not used: the configuration sets a capacity in [shedding]".to_owned();
     }
-    match NodeAgent(config.node.clone()).client().post("/v1/capacity/reload").map_err(anyhow::Error::new) {
+    match api::Client::new(api::path(&config.node)).post("/v1/capacity/reload").map_err(anyhow::Error::new) {
         Ok(_) => "saved: the agent uses it from now on".to_owned(),
         Err(error) => format!("saved: the agent uses it from its next start on ({error:#})"),
     }

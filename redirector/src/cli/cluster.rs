@@ -33,7 +33,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<()> {
         Ok(member) => member.node,
         Err(error) => find_in_configuration(node, name)?.ok_or(error)?,
     };
-    if id == agent.0.id {
+    if id == agent.settings.id {
         bail!("{name} cannot remove itself: run the command on another node");
     }
     let kinds = [ObjectKind::Member, ObjectKind::Witness];

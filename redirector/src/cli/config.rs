@@ -173,10 +173,11 @@ impl Apply {
 
     /// Returns the agent of the node. Without another configuration, the new file itself says which one.
     fn agent(&self, file: &Path) -> Result<NodeAgent> {
-        Ok(NodeAgent(match self.node.settings()? {
+        let settings = match self.node.settings()? {
             Some(settings) => settings,
             None => redirector_config::load_node(file)?,
-        }))
+        };
+        Ok(NodeAgent { settings })
     }
 
     fn options(&self) -> ApplyOptions {

@@ -20,7 +20,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The agent of the node with this configuration.
-pub(super) struct NodeAgent(pub(super) NodeConfig);
+pub(super) struct NodeAgent {
+    pub(super) settings: NodeConfig,
+}
 
 /// How a text is applied.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,7 +60,7 @@ pub(super) fn read_consensus(client: &Client) -> Result<ConsensusStatus> {
 
 impl NodeAgent {
     pub(super) fn client(&self) -> Client {
-        Client::new(api::path(&self.0))
+        Client::new(api::path(&self.settings))
     }
 
     /// Returns a client with a short time limit, for commands that also work without the agent.
@@ -157,12 +159,13 @@ impl NodeAgent {
             "to apply it nevertheless, use `--expect-version {}`, or remove its first line for good",
             now.version
         );
-        let old = store::peek(&self.0.data_dir).ok().and_then(|saved| saved.content_of(base)).with_context(|| {
-            format!(
-                "{name} is a copy of version {base}, which the history does not have: check \
+        let old =
+            store::peek(&self.settings.data_dir).ok().and_then(|saved| saved.content_of(base)).with_context(|| {
+                format!(
+                    "{name} is a copy of version {base}, which the history does not have: check \
                  `redirector apply {name} --dry-run`; {advice}"
-            )
-        })?;
+                )
+            })?;
         let back = self.client().diff(&format!("version {base}"), &old.text)?.changes;
         let undone: String =
             now.changes.iter().filter(|change| back.contains(change)).map(|change| format!("{change}\n")).collect();

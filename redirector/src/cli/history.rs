@@ -53,7 +53,7 @@ pub(super) fn print(version: Option<ConfigVersion>, node: &Node) -> Result<()> {
 
 /// Returns the node's copy of the history.
 fn saved(node: &Node) -> Result<view::History> {
-    Ok(view::History::read(&node.agent()?.0.data_dir)?)
+    Ok(view::History::read(&node.agent()?.settings.data_dir)?)
 }
 
 impl History {
@@ -94,7 +94,7 @@ impl Rollback {
 /// Prints what the return to a version would change.
 fn preview_rollback(node: &Node, version: Option<ConfigVersion>) -> Result<()> {
     let agent = node.agent()?;
-    let saved = store::peek(&agent.0.data_dir).context("cannot read the history")?;
+    let saved = store::peek(&agent.settings.data_dir).context("cannot read the history")?;
     let Target { version, text, warning } = rollback::select(&saved, &node.config()?, version)?;
     output::print_warnings(warning);
     print_preview(&agent.diff(&format!("version {version}"), &text)?)

@@ -22,30 +22,30 @@ const MARKER: &str = "shutdown.drains";
 pub(super) fn at_shutdown(node: &Node) -> Result<()> {
     let agent = node.agent()?;
     // The data plane may have served without its agent until now.
-    if load::directory(&agent.0.pin_dir).exists() {
-        note_data_plane(&agent.0.data_dir);
+    if load::directory(&agent.settings.pin_dir).exists() {
+        note_data_plane(&agent.settings.data_dir);
     }
     if !agent.consensus()?.quorum {
-        println!("{} is not drained, since it has no quorum", agent.0.name);
+        println!("{} is not drained, since it has no quorum", agent.settings.name);
         return Ok(());
     }
-    if let Err(error) = DrainClient::new(&agent.0, MARKER).start() {
+    if let Err(error) = DrainClient::new(&agent.settings, MARKER).start() {
         // The agent does not drain the last node that serves. That must not fail the systemd unit.
-        println!("{} is not drained: {error:#}", agent.0.name);
+        println!("{} is not drained: {error:#}", agent.settings.name);
         return Ok(());
     }
-    wait_until_drained(&agent, agent.0.id, &agent.0.name, DRAIN_TIMEOUT).context("the shutdown continues")
+    wait_until_drained(&agent, agent.settings.id, &agent.settings.name, DRAIN_TIMEOUT).context("the shutdown continues")
 }
 
 pub(super) fn at_boot(node: &Node) -> Result<()> {
     let agent = node.agent()?;
-    let mut drain = DrainClient::new(&agent.0, MARKER);
+    let mut drain = DrainClient::new(&agent.settings, MARKER);
     let mut last_error = String::new();
     // After a shutdown of the whole site, the quorum may come hours later.
     while let Err(error) = drain.end() {
         let error = format!("{error:#}");
         if error != last_error {
-            println!("{} is still drained, retrying: {error}", agent.0.name);
+            println!("{} is still drained, retrying: {error}", agent.settings.name);
             last_error = error;
         }
         thread::sleep(RETRY_INTERVAL);

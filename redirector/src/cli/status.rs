@@ -86,7 +86,7 @@ fn read(node: Node) -> Result<Summary> {
         Err(ClientError::NoAgent(..) | ClientError::NoResponse(_)) if require_capabilities().is_ok() => {}
         response => return Ok(response?),
     }
-    let settings = node.agent()?.0;
+    let settings = node.agent()?.settings;
     if load::directory(&settings.pin_dir).exists() {
         return Ok(view::summary(&Target::from(node))?);
     }

@@ -82,7 +82,7 @@ impl Node {
     }
 
     pub(super) fn agent(&self) -> Result<NodeAgent> {
-        self.settings()?.map(NodeAgent).with_context(no_config_message)
+        Ok(NodeAgent { settings: self.settings()?.with_context(no_config_message)? })
     }
 
     /// Returns whether this user may not read the default configuration. It may hold the cluster's key.
@@ -97,7 +97,7 @@ impl Node {
             return only_socket(Path::new(RUN_DIR)).map(Client::new);
         }
         match self.settings()? {
-            Some(settings) => Ok(NodeAgent(settings).client()),
+            Some(settings) => Ok(NodeAgent { settings }.client()),
             None => only_socket(Path::new(RUN_DIR)).map(Client::new).ok().with_context(no_config_message),
         }
     }
@@ -203,7 +203,8 @@ impl Source for Target {
     }
 
     fn request_status_soon(&self, status: Status) -> Option<StatusResponse> {
-        NodeAgent(self.settings().ok()??).quick_client().status_response(status).ok()
+        let agent = NodeAgent { settings: self.settings().ok()?? };
+        agent.quick_client().status_response(status).ok()
     }
 
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {

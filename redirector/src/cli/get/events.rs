@@ -28,9 +28,9 @@ impl Events {
             return self.print_from_api(&self.node.client()?);
         }
         let agent = self.node.agent()?;
-        match fs::read_dir(&agent.0.data_dir) {
+        match fs::read_dir(&agent.settings.data_dir) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => self.print_from_api(&agent.client()),
-            _ => self.print_from_disk(&agent.0),
+            _ => self.print_from_disk(&agent.settings),
         }
     }
 

@@ -20,9 +20,9 @@ pub(in crate::cli) fn forget(node: &Node) -> Result<()> {
 
 /// Unloads the data plane if there is one, and sets the agent's data aside.
 pub(super) fn forget_data(files: &NodeFiles) -> Result<()> {
-    let agent = NodeAgent(files.node()?);
+    let agent = NodeAgent { settings: files.node()? };
     ensure!(!service::is_running(&agent), "nothing was changed: the agent or witness runs, so stop it first");
-    let node = agent.0;
+    let node = agent.settings;
     detach(&node.pin_dir, Some(&node))?;
     let data = &node.data_dir;
     if let Some(aside) = data_dir::set_aside(data).with_context(|| format!("cannot empty {}", data.display()))? {

@@ -275,7 +275,7 @@ fn bootstrap_once(agent: &NodeAgent) -> Result<()> {
     let Changed { node, version, warnings, .. } = match agent.client().post("/v1/cluster") {
         Ok(done) => done,
         Err(_) if service::is_member(agent) => {
-            println!("{} is in a cluster already", agent.0.name);
+            println!("{} is in a cluster already", agent.settings.name);
             return Ok(());
         }
         Err(error) => return Err(error.into()),

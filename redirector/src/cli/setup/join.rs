@@ -71,13 +71,13 @@ impl Join {
         let id = if let Past::Member(id) = past { Some(id) } else { None };
         files.create_directory()?;
         let next_key = create_key(&files)?;
-        let agent = NodeAgent(files.node()?);
+        let agent = NodeAgent { settings: files.node()? };
         let (welcome, interface) = match runtime()?.block_on(self.ask(server, &token, &files, id)) {
             Ok(response) => response,
             // A script that runs again may have an expired token.
             Err(error) if id.is_some() && service::is_member(&agent) => {
                 eprintln!("warning: {error:#}");
-                println!("{} is a member of this cluster already", agent.0.name);
+                println!("{} is a member of this cluster already", agent.settings.name);
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -125,7 +125,7 @@ impl Join {
                 self.server
             );
             ensure!(
-                !service::is_running(&NodeAgent(node)),
+                !service::is_running(&NodeAgent { settings: node }),
                 "nothing was changed: this host has served alone, and its agent still runs. If `redirector get config` \
                  shows nothing that you need, stop the agent, as by `systemctl stop redirector`, and join again"
             );
@@ -134,9 +134,9 @@ impl Join {
 
         // An agent that starts without its data creates empty files.
         let has_committed = self.witness || store::peek(&node.data_dir).is_ok_and(|saved| saved.is_committed);
-        let id = node.id;
-        let has_no_log = NodeAgent(node).consensus().is_ok_and(|consensus| consensus.version == ConfigVersion::NONE);
-        Ok(if has_committed && !has_no_log { Past::Member(id) } else { Past::Blank })
+        let agent = NodeAgent { settings: node };
+        let has_no_log = agent.consensus().is_ok_and(|consensus| consensus.version == ConfigVersion::NONE);
+        Ok(if has_committed && !has_no_log { Past::Member(agent.settings.id) } else { Past::Blank })
     }
 
     /// Returns the node's response, and the interface that has this host's address.
@@ -238,7 +238,7 @@ fn write_files(files: &mut NodeFiles, welcome: &Welcome, interface: &str, cluste
 }
 
 fn wait_until_member(agent: &NodeAgent) -> Result<()> {
-    let own = &agent.0;
+    let own = &agent.settings;
     service::wait(&format!("{} takes no part in the cluster", own.name), || {
         let consensus = agent.consensus().ok().filter(|consensus| consensus.quorum)?;
         let member = consensus.members.into_iter().find(|member| member.node == own.id)?;

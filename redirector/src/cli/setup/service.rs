@@ -27,7 +27,7 @@ pub(super) fn is_running(agent: &NodeAgent) -> bool {
 /// Returns whether the agent is a member of a cluster that accepts it.
 pub(super) fn is_member(agent: &NodeAgent) -> bool {
     let Ok(consensus) = agent.consensus() else { return false };
-    consensus.refused_by.is_empty() && consensus.members.iter().any(|member| member.node == agent.0.id)
+    consensus.refused_by.is_empty() && consensus.members.iter().any(|member| member.node == agent.settings.id)
 }
 
 /// Lets a running agent start again with its new files.
