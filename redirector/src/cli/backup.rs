@@ -8,7 +8,7 @@ use redirector_base::file;
 use redirector_base::file::SECRET;
 use redirector_policy::state::backup;
 
-use super::target::Node;
+use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Backup {
@@ -17,7 +17,7 @@ pub(super) struct Backup {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl Backup {

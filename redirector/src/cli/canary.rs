@@ -8,7 +8,7 @@ use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix}
 use redirector_status::backend_state;
 
 use super::connect::{NodeAgent, print_changes};
-use super::target::Node;
+use super::target::NodeArgs;
 use super::wait::poll;
 use crate::api::view::{self, Service};
 use crate::api::{Edits, Version};
@@ -31,7 +31,7 @@ pub(super) struct ServiceArgs {
     /// Name of the service.
     service: String,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 #[derive(Debug, clap::Args)]

@@ -8,7 +8,7 @@ use redirector_policy::state::MemberState;
 use redirector_status::consensus::MemberStatus;
 use redirector_types::node::NodeId;
 
-use super::target::Node;
+use super::target::NodeArgs;
 use super::wait::poll;
 
 /// How long a removed node may stay a member.
@@ -26,7 +26,7 @@ pub(super) fn find_member<'a>(members: &'a [MemberStatus], name: &str) -> Result
 }
 
 /// Removes a node or witness from the configuration, and waits until it has left the cluster.
-pub(super) fn remove(node: &Node, name: &str) -> Result<()> {
+pub(super) fn remove(node: &NodeArgs, name: &str) -> Result<()> {
     let agent = node.agent()?;
     let members = agent.consensus()?.members;
     let id = match find_member(&members, name) {
@@ -47,7 +47,7 @@ pub(super) fn remove(node: &Node, name: &str) -> Result<()> {
 }
 
 /// As [`remove`], but fails for a node: an operator who expects a witness would remove a host that has traffic.
-pub(super) fn remove_witness(node: &Node, name: &str) -> Result<()> {
+pub(super) fn remove_witness(node: &NodeArgs, name: &str) -> Result<()> {
     if let Ok(member) = find_member(&node.agent()?.consensus()?.members, name)
         && member.state != MemberState::Witness
     {
@@ -57,7 +57,7 @@ pub(super) fn remove_witness(node: &Node, name: &str) -> Result<()> {
 }
 
 /// Returns the id of a host that has joined, but whose agent has never started. Only the configuration knows it.
-fn find_in_configuration(node: &Node, name: &str) -> Result<Option<NodeId>> {
+fn find_in_configuration(node: &NodeArgs, name: &str) -> Result<Option<NodeId>> {
     let (_, text) = node.agent()?.configuration()?;
     let config = redirector_config::merge("the running configuration", &text, &node.config()?)?;
     Ok(config.id_of(name))

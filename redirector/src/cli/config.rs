@@ -17,7 +17,7 @@ use redirector_transport::quic::Identity;
 use super::connect::{ApplyOptions, Force, NodeAgent, print_changes, print_preview};
 use super::output::{self, Output, counted};
 use super::set;
-use super::target::Node;
+use super::target::NodeArgs;
 use crate::api::{Confirmation, time_within};
 
 #[derive(Debug, clap::Args)]
@@ -28,7 +28,7 @@ pub(super) struct Check {
     #[arg(long, value_enum, conflicts_with = "file", num_args = 0..=1, default_missing_value = "small")]
     example: Option<Example>,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -134,7 +134,7 @@ pub(super) struct Apply {
     #[command(flatten)]
     force: Force,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl Apply {

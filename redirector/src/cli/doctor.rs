@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::capacity;
 use super::output::Output;
-use super::target::{Node, require_capabilities};
+use super::target::{NodeArgs, require_capabilities};
 use crate::advice;
 
 #[derive(Debug, clap::Args)]
@@ -38,7 +38,7 @@ pub(super) struct Doctor {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }

@@ -11,7 +11,7 @@ use redirector_types::node::NodeId;
 use super::cluster::find_member;
 use super::connect::NodeAgent;
 use super::output::{Output, cell, duration, print_warnings, text_pairs, yes};
-use super::target::Node;
+use super::target::NodeArgs;
 use crate::api::{ClientError, DrillReport};
 
 /// How much longer than the agent the command waits.
@@ -38,7 +38,7 @@ pub(super) struct Drill {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }

@@ -9,7 +9,7 @@ use redirector_policy::change::rollback::{self, Target};
 
 use super::connect::{Force, print_changes, print_preview};
 use super::output::{self, Output, cells};
-use super::target::Node;
+use super::target::NodeArgs;
 use crate::api;
 use crate::api::view::{self, Revision};
 
@@ -21,7 +21,7 @@ pub(super) struct History {
     /// The other version.
     to: Option<ConfigVersion>,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -36,11 +36,11 @@ pub(super) struct Rollback {
     #[command(flatten)]
     force: Force,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 /// Prints the running configuration, or an earlier version of it.
-pub(super) fn print(version: Option<ConfigVersion>, node: &Node) -> Result<()> {
+pub(super) fn print(version: Option<ConfigVersion>, node: &NodeArgs) -> Result<()> {
     let text = match version {
         Some(version) => saved(node)?.content(version)?.text.to_string(),
         None => {
@@ -52,7 +52,7 @@ pub(super) fn print(version: Option<ConfigVersion>, node: &Node) -> Result<()> {
 }
 
 /// Returns the node's copy of the history.
-fn saved(node: &Node) -> Result<view::History> {
+fn saved(node: &NodeArgs) -> Result<view::History> {
     Ok(view::History::read(&node.agent()?.settings.data_dir)?)
 }
 
@@ -92,7 +92,7 @@ impl Rollback {
 }
 
 /// Prints what the return to a version would change.
-fn preview_rollback(node: &Node, version: Option<ConfigVersion>) -> Result<()> {
+fn preview_rollback(node: &NodeArgs, version: Option<ConfigVersion>) -> Result<()> {
     let agent = node.agent()?;
     let saved = store::peek(&agent.settings.data_dir).context("cannot read the history")?;
     let Target { version, text, warning } = rollback::select(&saved, &node.config()?, version)?;

@@ -66,7 +66,7 @@ enum Command {
     /// takes over a loaded one.
     Run(run::Run),
     /// Apply the edits of cluster.toml, unless they undo other changes.
-    Reload(target::Node),
+    Reload(target::NodeArgs),
     /// Load and attach the data plane without an agent.
     Load(run::Load),
     /// Detach the data plane and remove its BPF maps.
@@ -106,10 +106,10 @@ enum Command {
     Undrain(drain::Undrain),
     /// Drain this node until `at-boot`. The init system runs this.
     #[command(hide = true)]
-    AtShutdown(target::Node),
+    AtShutdown(target::NodeArgs),
     /// End the drain of `at-shutdown`. The init system runs this.
     #[command(hide = true)]
-    AtBoot(target::Node),
+    AtBoot(target::NodeArgs),
     /// Remove the floating VIPs that a peer takes over while the agent is stopped. The agent and the init system run this.
     #[command(hide = true)]
     WatchEvictions(target::Target),

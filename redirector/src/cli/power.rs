@@ -8,7 +8,7 @@ use redirector_agent::history::note_data_plane;
 use redirector_dataplane::program::load;
 
 use super::drain::wait_until_drained;
-use super::target::Node;
+use super::target::NodeArgs;
 use crate::supervise::node_drain::DrainClient;
 
 /// Longest time by which the drain delays a shutdown. A UPS may be running out.
@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Name of the file in the data directory that remembers the drain across the boot.
 const MARKER: &str = "shutdown.drains";
 
-pub(super) fn at_shutdown(node: &Node) -> Result<()> {
+pub(super) fn at_shutdown(node: &NodeArgs) -> Result<()> {
     let agent = node.agent()?;
     // The data plane may have served without its agent until now.
     if load::directory(&agent.settings.pin_dir).exists() {
@@ -37,7 +37,7 @@ pub(super) fn at_shutdown(node: &Node) -> Result<()> {
     wait_until_drained(&agent, agent.settings.id, &agent.settings.name, DRAIN_TIMEOUT).context("the shutdown continues")
 }
 
-pub(super) fn at_boot(node: &Node) -> Result<()> {
+pub(super) fn at_boot(node: &NodeArgs) -> Result<()> {
     let agent = node.agent()?;
     let mut drain = DrainClient::new(&agent.settings, MARKER);
     let mut last_error = String::new();

@@ -7,13 +7,13 @@ use redirector_policy::state::MemberState;
 
 use super::connect::{NodeAgent, read_consensus};
 use super::output::duration;
-use super::target::Node;
+use super::target::NodeArgs;
 use super::wait::poll_agent;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct RotateKeys {
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     /// Longest time to wait until all members use the new keys.
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = redirector_config::parse_duration)]
     wait: Duration,

@@ -22,12 +22,12 @@ use redirector_dataplane::program::{attach, load};
 use redirector_transport::quic::Identity;
 
 use super::connect::print_changes;
-use super::target::{Node, Target, interface_pins, require_capabilities};
+use super::target::{NodeArgs, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output, setup};
 use crate::api;
 
 /// Runs an agent or a witness. During an upgrade, another binary takes this process over.
-fn run_member(node: &Node, member: impl Future<Output = Result<Ending>>) -> Result<()> {
+fn run_member(node: &NodeArgs, member: impl Future<Output = Result<Ending>>) -> Result<()> {
     let log = logging::start(node.log_format());
     let ending = runtime()?.block_on(upgrade::launch(node.path(), Box::pin(member)))?;
     drop(log);
@@ -42,7 +42,7 @@ fn run_member(node: &Node, member: impl Future<Output = Result<Ending>>) -> Resu
 #[derive(Debug, clap::Args)]
 pub(super) struct Run {
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     /// Attach XDP in this mode instead of the configured one. With `auto`, the log shows the mode in use.
     #[arg(long, value_enum)]
     mode: Option<XdpMode>,
@@ -78,7 +78,7 @@ impl Run {
 }
 
 /// Does what `SIGHUP` does, and fails if a file cannot be used.
-pub(super) fn reload(node: &Node) -> Result<()> {
+pub(super) fn reload(node: &NodeArgs) -> Result<()> {
     // The agent only logs an error in a certificate, and a witness does not read the other files.
     Identity::load(&node.config()?.cluster)?;
     let done = node.agent()?.client().post("/v1/config/reload")?;
@@ -93,7 +93,7 @@ pub(super) fn reload(node: &Node) -> Result<()> {
 #[derive(Debug, clap::Args)]
 pub(super) struct Load {
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     /// Only attach a program that passes all packets to this interface. The far end of a veth pair needs one to receive
     /// packets that XDP sends. It stays until the `redirector unload` command that is printed.
     #[arg(long, value_name = "IFACE")]

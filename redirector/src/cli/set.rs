@@ -9,7 +9,7 @@ use redirector_config::{EditAction, ObjectEdit, ObjectKind, text};
 
 use super::cluster;
 use super::connect::{ApplyOptions, Force};
-use super::target::Node;
+use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
 struct Object {
@@ -30,7 +30,7 @@ pub(super) struct Set {
     #[command(flatten)]
     force: Force,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -41,7 +41,7 @@ pub(super) struct Add {
     #[arg(value_name = "FIELD=VALUE")]
     fields: Vec<String>,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -51,11 +51,11 @@ pub(super) struct Remove {
     #[command(flatten)]
     force: Force,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl Object {
-    fn edit(self, node: &Node, action: EditAction, force: bool) -> Result<()> {
+    fn edit(self, node: &NodeArgs, action: EditAction, force: bool) -> Result<()> {
         let Self { kind, name } = self;
         node.agent()?.edit(vec![ObjectEdit { kind, name, action }], force)
     }
@@ -84,7 +84,7 @@ impl Remove {
 }
 
 /// Applies what the user makes of the running configuration in an editor.
-pub(super) fn edit(node: &Node, options: ApplyOptions) -> Result<()> {
+pub(super) fn edit(node: &NodeArgs, options: ApplyOptions) -> Result<()> {
     let agent = node.agent()?;
     let (version, text) = agent.configuration()?;
     // The text names its version. So a later `apply` of this file cannot undo what somebody else has changed.

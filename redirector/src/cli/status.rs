@@ -12,7 +12,7 @@ use redirector_policy::state::DrillResult;
 use redirector_status::problem::PROBLEMS_PER_KIND;
 
 use super::output::{LINE_MAX, Output, duration, labelled, time_in_seconds, wrap};
-use super::target::{Node, Target, require_capabilities};
+use super::target::{NodeArgs, Target, require_capabilities};
 use super::upgrade;
 use crate::advice;
 use crate::api::ClientError;
@@ -49,7 +49,7 @@ const BAD: Style = AnsiColor::Red.on_default().bold();
 #[derive(Debug, clap::Args)]
 pub(super) struct Status {
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -81,7 +81,7 @@ impl NotWell {
 }
 
 /// Asks the agent. If it does not respond, root reads the maps.
-fn read(node: Node) -> Result<Summary> {
+fn read(node: NodeArgs) -> Result<Summary> {
     match node.client()?.within(RESPONSE_TIMEOUT).get("/v1/status") {
         Err(ClientError::NoAgent(..) | ClientError::NoResponse(_)) if require_capabilities().is_ok() => {}
         response => return Ok(response?),

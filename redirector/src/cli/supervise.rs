@@ -19,7 +19,7 @@ use rustix::process::Signal;
 use rustix::thread::CapabilitySet;
 
 use super::config_link::RUN_DIR;
-use super::target::Node;
+use super::target::NodeArgs;
 use crate::supervise::alone::{self, SupervisedTarget};
 use crate::supervise::liveness_check::LivenessCheck;
 use crate::supervise::node_drain::NodeDrain;
@@ -79,7 +79,7 @@ pub(crate) struct Supervise {
     #[arg(long, value_name = "ADDRESS:PORT", conflicts_with = "config")]
     health_listen: Option<SocketAddr>,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     /// The application and its arguments. It must stay in the foreground. A keepalive is `WATCHDOG=1` or any
     /// datagram to the Unix socket in NOTIFY_SOCKET, as for systemd, or any line to the Unix stream socket in
     /// KEEPALIVE_SOCKET.

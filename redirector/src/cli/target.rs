@@ -29,13 +29,13 @@ static FOUND_CONFIG: LazyLock<PathBuf> = LazyLock::new(|| config_link::read().un
 
 /// A node with its configuration.
 #[derive(Debug, Default, clap::Args)]
-pub(super) struct Node {
+pub(super) struct NodeArgs {
     /// The node's configuration file [default: that of the loaded data plane, or /etc/redirector/node.toml].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-impl Node {
+impl NodeArgs {
     pub(super) fn path(&self) -> &Path {
         self.config.as_deref().unwrap_or(&FOUND_CONFIG)
     }
@@ -131,7 +131,7 @@ fn no_config_message() -> String {
 #[derive(Debug, Default, clap::Args)]
 pub(super) struct Target {
     #[command(flatten)]
-    pub(super) node: Node,
+    pub(super) node: NodeArgs,
     /// Directory of the node's pinned maps, if there is no configuration file.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     pins: Option<PathBuf>,
@@ -146,8 +146,8 @@ pub(super) struct ListArgs {
     pub(super) output: Output,
 }
 
-impl From<Node> for Target {
-    fn from(node: Node) -> Self {
+impl From<NodeArgs> for Target {
+    fn from(node: NodeArgs) -> Self {
         Self { node, pins: None }
     }
 }

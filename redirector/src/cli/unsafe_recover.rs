@@ -11,7 +11,7 @@ use redirector_types::node::NodeId;
 use super::cluster::find_member;
 use super::connect::NodeAgent;
 use super::setup::edit_vip_nodes;
-use super::target::Node;
+use super::target::NodeArgs;
 use crate::api::Recovery;
 
 #[derive(Debug, clap::Args)]
@@ -23,7 +23,7 @@ pub(super) struct UnsafeRecover {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl UnsafeRecover {

@@ -11,7 +11,7 @@ use redirector_types::time::Time;
 
 use super::connect::NodeAgent;
 use super::output::{self, Output, wrap};
-use super::target::Node;
+use super::target::NodeArgs;
 use crate::api::{Changed, Client, ClientError, UpgradeOptions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,7 +36,7 @@ pub(super) struct Upgrade {
     #[arg(long, conflicts_with = "binary")]
     dry_run: bool,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }
@@ -44,13 +44,13 @@ pub(super) struct Upgrade {
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// Show the progress of the upgrade until it ends.
-    Follow(Node),
+    Follow(NodeArgs),
     /// Start a stopped or aborted upgrade again. Members that run the new binary are not restarted.
-    Resume(Node),
+    Resume(NodeArgs),
     /// End the upgrade. The member whose turn it is returns to its old binary, and the others stay as they are.
-    Abort(Node),
+    Abort(NodeArgs),
     /// Raise the cluster version. Afterwards, releases that do not support it cannot return.
-    Finish(Node),
+    Finish(NodeArgs),
 }
 
 impl Upgrade {

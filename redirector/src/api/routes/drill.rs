@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use utoipa_axum::routes;
 
 use super::source::with_source;
-use super::{JsonBody, Node, Routes};
+use super::{Api, JsonBody, Routes};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::types::DrillReport;
@@ -35,29 +35,29 @@ pub(super) fn restricted() -> Routes {
     params(("id" = NodeId, Path)), request_body = DrillOptions, responses((status = OK, body = DrillReport))
 )]
 async fn drill(
-    node: Node,
+    api: Api,
     Extension(caller): Extension<Caller>,
     Path(id): Path<NodeId>,
     JsonBody(options): JsonBody<DrillOptions>,
 ) -> Result<Json<DrillReport>, Problem> {
     // The task goes on if the client disconnects.
-    tokio::spawn(run(node, caller.name(), id, options)).await.map_err(anyhow::Error::new)?.map(Json)
+    tokio::spawn(run(api, caller.name(), id, options)).await.map_err(anyhow::Error::new)?.map(Json)
 }
 
-async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Result<DrillReport, Problem> {
+async fn run(api: Api, user: String, id: NodeId, options: DrillOptions) -> Result<DrillReport, Problem> {
     let asked_at_ms = wall_clock_ms();
-    let started = node.agent.execute(Operation::Drill { node: id, options }, user.clone()).await?;
+    let started = api.agent.execute(Operation::Drill { node: id, options }, user.clone()).await?;
     let mut report = DrillReport { node: started.node, warnings: started.warnings, result: None, incident: None };
     if options.only_check {
         return Ok(report);
     }
     sleep(LEAD_TIME + Duration::from_millis(options.duration_ms)).await;
-    let is_redundant_again = wait_for_recovery(&node, &mut report, asked_at_ms).await?;
+    let is_redundant_again = wait_for_recovery(&api, &mut report, asked_at_ms).await?;
 
     let (detect_ms, gap_ms) = report.incident.as_ref().map_or((None, None), |one| (one.detect_ms, one.recover_ms));
     let result = DrillResult { detect_ms, gap_ms, is_redundant_again };
     report.result = Some(result);
-    if let Err(reason) = node.agent.execute(Operation::ReportDrill { node: id, result }, user).await {
+    if let Err(reason) = api.agent.execute(Operation::ReportDrill { node: id, result }, user).await {
         report.warnings.push(format!("`redirector status` will not show this result: {reason}"));
     }
     Ok(report)
@@ -65,17 +65,17 @@ async fn run(node: Node, user: String, id: NodeId, options: DrillOptions) -> Res
 
 /// Waits until the cluster is redundant and the incident has ended, or the time is over. Adds the incident to the
 /// report, and returns whether the cluster is redundant.
-async fn wait_for_recovery(node: &Node, report: &mut DrillReport, asked_at_ms: u64) -> Result<bool, Problem> {
+async fn wait_for_recovery(api: &Api, report: &mut DrillReport, asked_at_ms: u64) -> Result<bool, Problem> {
     let deadline = Time::now() + DrillReport::RETURN_TIMEOUT;
     loop {
         sleep(POLL_INTERVAL).await;
-        let is_redundant = is_redundant(node).await;
+        let is_redundant = is_redundant(api).await;
         let is_overdue = Time::now() >= deadline;
         if !is_redundant && !is_overdue {
             continue;
         }
 
-        let all = with_source(node, |source| view::incidents(source)).await?;
+        let all = with_source(api, |source| view::incidents(source)).await?;
         report.incident = all.incidents.into_iter().rfind(|incident| is_drill_of(incident, &report.node, asked_at_ms));
         let has_ended = report.incident.as_ref().is_none_or(|incident| incident.ended_at_ms.is_some());
         // The timeline is incomplete while the events of a node are missing.
@@ -85,8 +85,8 @@ async fn wait_for_recovery(node: &Node, report: &mut DrillReport, asked_at_ms: u
     }
 }
 
-async fn is_redundant(node: &Node) -> bool {
-    match node.agent.fresh_status::<NodesStatus>().await {
+async fn is_redundant(api: &Api) -> bool {
+    match api.agent.fresh_status::<NodesStatus>().await {
         Ok(NodesStatus { liveness: Some(liveness), consensus: Some(consensus) }) => {
             rejection_reason(&consensus, &liveness).is_none()
         }

@@ -7,7 +7,7 @@ use redirector_agent::request::managed::{ManagedChange, ManagedRevision, Managed
 use utoipa_axum::routes;
 
 use super::changes::{Outcome, User, change};
-use super::{JsonBody, Node, Routes};
+use super::{Api, JsonBody, Routes};
 use crate::api::Problem;
 use crate::api::types::Changed;
 
@@ -20,27 +20,27 @@ pub(super) fn restricted() -> Routes {
 
 /// Show the VIPs, services and pools that a controller manages.
 #[utoipa::path(get, path = "/v1/managed", tag = "admin", responses((status = OK, body = ManagedView)))]
-async fn managed(node: Node) -> Result<Json<ManagedView>, Problem> {
-    Ok(Json(node.agent.managed().await?))
+async fn managed(api: Api) -> Result<Json<ManagedView>, Problem> {
+    Ok(Json(api.agent.managed().await?))
 }
 
 /// Put or delete bundles of managed objects: all changes or none.
 #[utoipa::path(
     patch, path = "/v1/managed", tag = "admin", request_body = ManagedChange, responses((status = OK, body = Changed))
 )]
-async fn manage(node: Node, user: User, JsonBody(body): JsonBody<ManagedChange>) -> Outcome {
-    change(node, user, Operation::Manage { change: body }).await
+async fn manage(api: Api, user: User, JsonBody(body): JsonBody<ManagedChange>) -> Outcome {
+    change(api, user, Operation::Manage { change: body }).await
 }
 
 /// Show the revision of the managed objects, and whether this node can commit changes.
 #[utoipa::path(get, path = "/v1/managed/revision", tag = "admin", responses((status = OK, body = ManagedRevision)))]
-async fn managed_revision(node: Node) -> Result<Json<ManagedRevision>, Problem> {
-    Ok(Json(node.agent.managed_revision().await?))
+async fn managed_revision(api: Api) -> Result<Json<ManagedRevision>, Problem> {
+    Ok(Json(api.agent.managed_revision().await?))
 }
 
 /// Report that the controller on this host works. After 15 s without this request, `status` reports it as missing.
 #[utoipa::path(post, path = "/v1/managed/heartbeat", tag = "admin", responses((status = NO_CONTENT)))]
-async fn controller_heartbeat(node: Node) -> Result<StatusCode, Problem> {
-    node.agent.controller_heartbeat().await?;
+async fn controller_heartbeat(api: Api) -> Result<StatusCode, Problem> {
+    api.agent.controller_heartbeat().await?;
     Ok(StatusCode::NO_CONTENT)
 }

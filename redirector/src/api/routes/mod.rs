@@ -74,14 +74,14 @@ impl ApiState {
         }
     }
 
-    /// Returns the same node for some routes of the HTTP listener, with one worker of their own.
+    /// Returns the same state for some routes of the HTTP listener, with one worker of their own.
     fn public(&self) -> Arc<Self> {
         Arc::new(Self { workers: Arc::new(Semaphore::new(1)), is_public: true, ..self.clone() })
     }
 }
 
 type Routes = OpenApiRouter<Arc<ApiState>>;
-type Node = axum::extract::State<Arc<ApiState>>;
+type Api = axum::extract::State<Arc<ApiState>>;
 
 #[derive(utoipa::OpenApi)]
 #[openapi(

@@ -12,7 +12,7 @@ use redirector_agent::request::NodesStatus;
 use redirector_policy::state::MemberState;
 
 use super::source::{Outcome, respond};
-use super::{ApiState, Node};
+use super::{Api, ApiState};
 use crate::api::Problem;
 use crate::api::metrics::{self, ScrapeOptions};
 use crate::api::view::{self, NodeState, Source};
@@ -30,9 +30,9 @@ pub(super) fn probes() -> Router<Arc<ApiState>> {
     Router::new().route("/healthz", get(healthz)).route("/readyz", get(readyz))
 }
 
-async fn scrape(node: Node, Query(options): Query<ScrapeOptions>) -> Outcome {
-    let is_witness = node.is_witness;
-    respond(node, move |source| {
+async fn scrape(api: Api, Query(options): Query<ScrapeOptions>) -> Outcome {
+    let is_witness = api.is_witness;
+    respond(api, move |source| {
         let mut views = metrics::Views::read(source, is_witness, options)?;
         views.age = source.age();
         Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], views.encode()?).into_response())
@@ -41,8 +41,8 @@ async fn scrape(node: Node, Query(options): Query<ScrapeOptions>) -> Outcome {
 }
 
 /// Succeeds while the agent's loop runs, and its part in the cluster has started. A failure means that a restart may help.
-async fn healthz(node: Node) -> Outcome {
-    respond(node, |source| {
+async fn healthz(api: Api) -> Outcome {
+    respond(api, |source| {
         let nodes: NodesStatus = <dyn Source>::status(source)?;
         if let Some(age) = source.age().filter(|age| *age > STUCK_AFTER) {
             let error = format!("the agent has not responded for {}s: restart it", age.as_secs());
@@ -57,8 +57,8 @@ async fn healthz(node: Node) -> Outcome {
 }
 
 /// Succeeds while this node should get traffic, or this witness votes.
-async fn readyz(node: Node) -> Outcome {
-    respond(node, |source| match view::nodes(source)?.iter().find(|node| node.is_self).and_then(why_not_ready) {
+async fn readyz(api: Api) -> Outcome {
+    respond(api, |source| match view::nodes(source)?.iter().find(|node| node.is_self).and_then(why_not_ready) {
         Some(reason) => Err(Problem::unavailable(reason)),
         None => Ok("ready\n".into_response()),
     })

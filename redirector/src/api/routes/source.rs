@@ -14,7 +14,7 @@ use redirector_dataplane::program::load;
 use redirector_types::node::NodeId;
 use tokio::sync::oneshot;
 
-use super::{ApiState, Node, with_age};
+use super::{Api, ApiState, with_age};
 use crate::api::Problem;
 use crate::api::view::{LocalMaps, Source};
 
@@ -29,7 +29,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 
 /// The source of the views of one request.
 pub(super) struct AgentSource {
-    node: Arc<ApiState>,
+    api: Arc<ApiState>,
     runtime: tokio::runtime::Handle,
     /// Age of the agent's response, if it is busy.
     age: OnceLock<Duration>,
@@ -47,8 +47,8 @@ impl Source for AgentSource {
     fn request_status(&self, status: Status) -> Result<StatusResponse, Problem> {
         let (response, age) = match self.age() {
             // Each request to a busy agent would take a second.
-            Some(_) => self.node.agent.last_status(status),
-            None => self.runtime.block_on(self.node.agent.status_response(status)),
+            Some(_) => self.api.agent.last_status(status),
+            None => self.runtime.block_on(self.api.agent.status_response(status)),
         };
         if let Some(age) = age {
             self.age.get_or_init(|| age);
@@ -61,23 +61,23 @@ impl Source for AgentSource {
     }
 
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
-        Ok(self.runtime.block_on(self.node.agent.ask_peers(status)))
+        Ok(self.runtime.block_on(self.api.agent.ask_peers(status)))
     }
 
     fn config(&self) -> Result<Option<Config>, Problem> {
         // The error would quote the file, which has keys.
-        Ok(redirector_agent::config::load_running(&self.node.file).ok())
+        Ok(redirector_agent::config::load_running(&self.api.file).ok())
     }
 
     fn node_id(&self) -> Result<Option<NodeId>, Problem> {
-        Ok(Some(self.node.settings.id))
+        Ok(Some(self.api.settings.id))
     }
 
     fn local_maps(&self) -> Result<LocalMaps, Problem> {
         if let Some(local) = self.local.get() {
             return Ok(local.clone());
         }
-        let ApiState { agent, settings, shares, is_witness, is_public, .. } = &*self.node;
+        let ApiState { agent, settings, shares, is_witness, is_public, .. } = &*self.api;
         if *is_witness {
             let error = format!("{} is a witness, which only votes: run this on a node", settings.name);
             return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error));
@@ -93,11 +93,11 @@ impl Source for AgentSource {
 
 /// Runs work that blocks on another thread, as soon as a worker is free.
 pub(super) async fn on_worker<T: Send + 'static>(
-    node: &ApiState,
+    api: &ApiState,
     work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
-    let worker = node.workers.clone().acquire_owned().await.map_err(anyhow::Error::new)?;
-    let is_throttled = node.is_public;
+    let worker = api.workers.clone().acquire_owned().await.map_err(anyhow::Error::new)?;
+    let is_throttled = api.is_public;
     let (result, done) = oneshot::channel();
     tokio::task::spawn_blocking(move || {
         // The work continues if its client disconnects, so it keeps the permit.
@@ -112,16 +112,16 @@ pub(super) async fn on_worker<T: Send + 'static>(
 }
 
 /// Lets a worker make a response from views.
-pub(super) async fn respond(node: Node, respond: impl FnOnce(&AgentSource) -> Outcome + Send + 'static) -> Outcome {
-    with_source(&node, |source| Ok(with_age(respond(source)?, source.age()))).await
+pub(super) async fn respond(api: Api, respond: impl FnOnce(&AgentSource) -> Outcome + Send + 'static) -> Outcome {
+    with_source(&api, |source| Ok(with_age(respond(source)?, source.age()))).await
 }
 
 /// Lets a worker make views.
 pub(super) async fn with_source<T: Send + 'static>(
-    node: &Node,
+    api: &Api,
     work: impl FnOnce(&AgentSource) -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
     let runtime = tokio::runtime::Handle::current();
-    let source = AgentSource { node: node.0.clone(), runtime, age: OnceLock::new(), local: OnceLock::new() };
-    on_worker(node, move || work(&source)).await
+    let source = AgentSource { api: api.0.clone(), runtime, age: OnceLock::new(), local: OnceLock::new() };
+    on_worker(api, move || work(&source)).await
 }

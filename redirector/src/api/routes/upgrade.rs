@@ -10,7 +10,7 @@ use redirector_status::upgrade::UpgradeStatus;
 use utoipa_axum::routes;
 
 use super::changes::{Outcome, User, change};
-use super::{JsonBody, Node, Routes};
+use super::{Api, JsonBody, Routes};
 use crate::api::Problem;
 use crate::api::types::{Changed, UpgradeOptions, time_within};
 
@@ -34,8 +34,8 @@ pub(super) fn restricted() -> Routes {
 
 /// Show the progress of the last rolling upgrade.
 #[utoipa::path(get, path = "/v1/upgrade", tag = "read", responses((status = OK, body = UpgradeStatus)))]
-async fn upgrade_status(node: Node) -> Result<Json<UpgradeStatus>, Problem> {
-    let (nodes, _) = node.agent.status::<NodesStatus>().await?;
+async fn upgrade_status(api: Api) -> Result<Json<UpgradeStatus>, Problem> {
+    let (nodes, _) = api.agent.status::<NodesStatus>().await?;
     Ok(Json(nodes.consensus.map(|status| status.upgrade).unwrap_or_default()))
 }
 
@@ -44,7 +44,7 @@ async fn upgrade_status(node: Node) -> Result<Json<UpgradeStatus>, Problem> {
     post, path = "/v1/upgrade/start", tag = "admin",
     request_body = UpgradeOptions, responses((status = OK, body = Changed))
 )]
-async fn start_upgrade(node: Node, user: User, JsonBody(body): JsonBody<UpgradeOptions>) -> Outcome {
+async fn start_upgrade(api: Api, user: User, JsonBody(body): JsonBody<UpgradeOptions>) -> Outcome {
     let UpgradeOptions { binary, watch, timeout, force } = body;
     let defaults = RolloutOptions::default();
     if let Some(path) = binary.as_ref().filter(|path| !path.starts_with('/')) {
@@ -53,23 +53,23 @@ async fn start_upgrade(node: Node, user: User, JsonBody(body): JsonBody<UpgradeO
     let watch = watch.map_or(Ok(defaults.watch), |text| time_within("watch", &text, &WATCH))?;
     let timeout = timeout.map_or(Ok(defaults.timeout), |text| time_within("timeout", &text, &TIMEOUT))?;
     let request = RolloutRequest::Start(RolloutOptions { binary, watch, timeout, force });
-    change(node, user, Operation::Upgrade { request }).await
+    change(api, user, Operation::Upgrade { request }).await
 }
 
 /// Start a stopped or aborted upgrade again.
 #[utoipa::path(post, path = "/v1/upgrade/resume", tag = "admin", responses((status = OK, body = Changed)))]
-async fn resume_upgrade(node: Node, user: User) -> Outcome {
-    change(node, user, Operation::Upgrade { request: RolloutRequest::Resume }).await
+async fn resume_upgrade(api: Api, user: User) -> Outcome {
+    change(api, user, Operation::Upgrade { request: RolloutRequest::Resume }).await
 }
 
 /// End the upgrade. The member whose turn it is returns to its old binary.
 #[utoipa::path(post, path = "/v1/upgrade/abort", tag = "admin", responses((status = OK, body = Changed)))]
-async fn abort_upgrade(node: Node, user: User) -> Outcome {
-    change(node, user, Operation::Upgrade { request: RolloutRequest::Abort }).await
+async fn abort_upgrade(api: Api, user: User) -> Outcome {
+    change(api, user, Operation::Upgrade { request: RolloutRequest::Abort }).await
 }
 
 /// Raise the cluster version, if all members support the next one.
 #[utoipa::path(post, path = "/v1/upgrade/finish", tag = "admin", responses((status = OK, body = Changed)))]
-async fn finish_upgrade(node: Node, user: User) -> Outcome {
-    change(node, user, Operation::FinishUpgrade).await
+async fn finish_upgrade(api: Api, user: User) -> Outcome {
+    change(api, user, Operation::FinishUpgrade).await
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use utoipa_axum::routes;
 
 use super::source::{Outcome, on_worker, respond};
-use super::{ApiState, Node, Routes};
+use super::{Api, ApiState, Routes};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::view::{
@@ -37,10 +37,10 @@ pub(super) fn private() -> Routes {
 
 /// Makes a view, and responds with its JSON.
 async fn serve<T: Serialize>(
-    node: Node,
+    api: Api,
     view: impl FnOnce(&dyn Source) -> Result<T, Problem> + Send + 'static,
 ) -> Outcome {
-    respond(node, |source| Ok(Json(view(source)?).into_response())).await
+    respond(api, |source| Ok(Json(view(source)?).into_response())).await
 }
 
 /// Defines the routes of the views without parameters, from their function, path, type and description.
@@ -49,8 +49,8 @@ macro_rules! plain_views {
         $(
             #[doc = $summary]
             #[utoipa::path(get, path = $path, tag = "read", responses((status = OK, body = $($body)*)))]
-            async fn $name(node: Node) -> Outcome {
-                serve(node, view::$name).await
+            async fn $name(api: Api) -> Outcome {
+                serve(api, view::$name).await
             }
         )*
 
@@ -81,8 +81,8 @@ plain_views! {
 
 /// Show the state of the whole cluster, and the problems that any node sees.
 #[utoipa::path(get, path = "/v1/status", tag = "read", responses((status = OK, body = view::StatusReport)))]
-async fn status(node: Node) -> Outcome {
-    serve(node, |source| view::summary(source).map(view::StatusReport::from)).await
+async fn status(api: Api) -> Outcome {
+    serve(api, |source| view::summary(source).map(view::StatusReport::from)).await
 }
 
 /// Show the downtime of each service against a budget.
@@ -90,20 +90,20 @@ async fn status(node: Node) -> Outcome {
     get, path = "/v1/availability", tag = "read", params(AvailabilityOptions),
     responses((status = OK, body = view::Availability))
 )]
-async fn availability(node: Node, Query(options): Query<AvailabilityOptions>) -> Outcome {
-    serve(node, move |source| view::availability(source, &options)).await
+async fn availability(api: Api, Query(options): Query<AvailabilityOptions>) -> Outcome {
+    serve(api, move |source| view::availability(source, &options)).await
 }
 
 /// Show the flows that this node tracks, in pages of 1,000 or at most 10,000.
 #[utoipa::path(get, path = "/v1/flows", tag = "read", params(FlowFilter), responses((status = OK, body = view::FlowPage)))]
-async fn flows(node: Node, Query(filter): Query<FlowFilter>) -> Outcome {
-    serve(node, move |source| view::flow_page(source, &filter)).await
+async fn flows(api: Api, Query(filter): Query<FlowFilter>) -> Outcome {
+    serve(api, move |source| view::flow_page(source, &filter)).await
 }
 
 /// Explain where a flow goes, and why.
 #[utoipa::path(get, path = "/v1/why", tag = "read", params(WhyRequest), responses((status = OK, body = Explanation)))]
-async fn why(node: Node, Query(request): Query<WhyRequest>) -> Outcome {
-    serve(node, move |source| explain(source, request)).await
+async fn why(api: Api, Query(request): Query<WhyRequest>) -> Outcome {
+    serve(api, move |source| explain(source, request)).await
 }
 
 /// Show this node's event log. With `follow`, the response has one event in a line, and does not end.
@@ -111,20 +111,20 @@ async fn why(node: Node, Query(request): Query<WhyRequest>) -> Outcome {
     get, path = "/v1/events", tag = "read", params(EventOptions),
     responses((status = OK, content((Vec<Event> = "application/json"), (Event = "application/x-ndjson"))))
 )]
-async fn events(node: Node, Extension(caller): Extension<Caller>, Query(options): Query<EventOptions>) -> Outcome {
-    let settings = node.settings.clone();
-    let (reader, stored) = on_worker(&node, move || EventReader::start(&settings, options.last)).await?;
+async fn events(api: Api, Extension(caller): Extension<Caller>, Query(options): Query<EventOptions>) -> Outcome {
+    let settings = api.settings.clone();
+    let (reader, stored) = on_worker(&api, move || EventReader::start(&settings, options.last)).await?;
     if !options.follow {
         return Ok(Json(visible_to(caller, stored)).into_response());
     }
-    let lines = stream::try_unfold((node, reader, stored), move |(node, reader, stored)| async move {
-        let (reader, events) = wait_for_events(&node, reader, stored).await.map_err(io::Error::other)?;
+    let lines = stream::try_unfold((api, reader, stored), move |(api, reader, stored)| async move {
+        let (reader, events) = wait_for_events(&api, reader, stored).await.map_err(io::Error::other)?;
         let mut lines = Vec::new();
         for event in visible_to(caller, events) {
             serde_json::to_writer(&mut lines, &event)?;
             lines.push(b'\n');
         }
-        io::Result::Ok(Some((lines, (node, reader, Vec::new()))))
+        io::Result::Ok(Some((lines, (api, reader, Vec::new()))))
     });
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
 }
@@ -143,13 +143,13 @@ fn visible_to(caller: Caller, mut events: Vec<Event>) -> Vec<Event> {
 
 /// Returns `events`, or the next ones if it is empty.
 async fn wait_for_events(
-    node: &ApiState,
+    api: &ApiState,
     mut reader: EventReader,
     mut events: Vec<Event>,
 ) -> Result<(EventReader, Vec<Event>), Problem> {
     while events.is_empty() {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
-        (reader, events) = on_worker(node, move || reader.read_new().map(|events| (reader, events))).await?;
+        (reader, events) = on_worker(api, move || reader.read_new().map(|events| (reader, events))).await?;
     }
     Ok((reader, events))
 }

@@ -9,7 +9,7 @@ use anyhow::Result;
 pub(super) use node::wait_until_drained;
 use redirector_config::configured_name;
 
-use super::target::Node;
+use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Drain {
@@ -20,7 +20,7 @@ pub(super) struct Drain {
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = redirector_config::parse_duration)]
     wait: Duration,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -29,7 +29,7 @@ pub(super) struct Undrain {
     #[arg(value_name = "NODE|POOL/NAME")]
     which: String,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl Drain {

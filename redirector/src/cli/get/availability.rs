@@ -5,14 +5,14 @@ use anyhow::Result;
 use super::incidents::{short_list, warn_unanswered};
 use crate::api::view::{self, AvailabilityOptions, Outage, Period};
 use crate::cli::output::{Output, cell, duration, time};
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Availability {
     #[command(flatten)]
     options: AvailabilityOptions,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }

@@ -8,12 +8,12 @@ use redirector_config::NodeConfig;
 use crate::api::Client;
 use crate::api::view::{Event, EventOptions, EventReader, FOLLOW_INTERVAL};
 use crate::cli::output::{Output, Reader, cell, cells, time};
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Events {
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     options: EventOptions,
     #[command(flatten)]

@@ -6,7 +6,7 @@ use crate::api::view::{Incident, Incidents as AllIncidents, TimelineEntry};
 use crate::cli::output::{
     self, Output, cell, cells, duration, list_cell, text_pairs, time, time_in_seconds, variant_name,
 };
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 
 /// Most names in a cell.
 const NAMES_MAX: usize = 3;
@@ -28,7 +28,7 @@ pub(in crate::cli) struct Incidents {
     #[arg(long, requires = "number", conflicts_with = "format")]
     markdown: bool,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
     #[command(flatten)]
     output: Output,
 }

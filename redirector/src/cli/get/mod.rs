@@ -21,7 +21,7 @@ use clap::Subcommand;
 use redirector_config::ConfigVersion;
 
 use super::history;
-use super::target::{ListArgs, Node};
+use super::target::{ListArgs, NodeArgs};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Get {
@@ -47,7 +47,7 @@ pub(super) enum Get {
         #[arg(long, value_name = "NUMBER")]
         version: Option<ConfigVersion>,
         #[command(flatten)]
-        node: Node,
+        node: NodeArgs,
     },
     /// Show earlier versions of the configuration, or what has changed between two of them.
     History(history::History),

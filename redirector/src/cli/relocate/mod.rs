@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::target::Node;
+use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Move {
@@ -24,7 +24,7 @@ pub(super) struct Move {
     #[arg(long, requires = "force")]
     accept_damage: bool,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl Move {

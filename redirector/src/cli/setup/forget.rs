@@ -7,10 +7,10 @@ use super::files::NodeFiles;
 use super::service;
 use crate::cli::connect::NodeAgent;
 use crate::cli::run::detach;
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 
 /// `unload --forget`: leaves the host as before its first `load`, `init` or `join`.
-pub(in crate::cli) fn forget(node: &Node) -> Result<()> {
+pub(in crate::cli) fn forget(node: &NodeArgs) -> Result<()> {
     let mut files = NodeFiles::read(node.path())?;
     forget_data(&files)?;
     files.leave_cluster()?;

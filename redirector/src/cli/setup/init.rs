@@ -27,7 +27,7 @@ use super::{live_cluster, restore, service};
 use crate::api::{Changed, ClientError, duration_text};
 use crate::cli::connect::NodeAgent;
 use crate::cli::output::print_warnings;
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Init {
@@ -48,7 +48,7 @@ pub(in crate::cli) struct Init {
     #[command(flatten)]
     validity: Validity,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl Init {

@@ -20,7 +20,7 @@ use super::forget::forget_data;
 use super::network::Network;
 use super::service;
 use crate::cli::connect::NodeAgent;
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 
 const DAY_S: u64 = 24 * 3600;
 
@@ -45,12 +45,12 @@ pub(in crate::cli) struct Join {
     #[arg(long = "source", value_name = "ADDRESS", conflicts_with = "witness")]
     sources: Vec<IpAddr>,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 /// Whose data a host has before it joins.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Past {
+enum PriorState {
     /// None.
     Blank,
     /// That of a node without peers. Its data plane and its log would form a second cluster, so it forgets them.
@@ -67,8 +67,8 @@ impl Join {
         };
         let server = resolve(&self.server)?;
         let mut files = NodeFiles::read(self.node.path())?;
-        let past = self.past(&files, &token)?;
-        let id = if let Past::Member(id) = past { Some(id) } else { None };
+        let prior_state = self.prior_state(&files, &token)?;
+        let id = if let PriorState::Member(id) = prior_state { Some(id) } else { None };
         files.create_directory()?;
         let next_key = create_key(&files)?;
         let agent = NodeAgent { settings: files.node()? };
@@ -83,7 +83,7 @@ impl Join {
             Err(error) => return Err(error),
         };
         println!("this host is {} {} of the cluster", self.role(), welcome.name);
-        if past == Past::Alone {
+        if prior_state == PriorState::Alone {
             forget_data(&files)?;
         }
         files.write_member_keys(&welcome.member_keys)?;
@@ -109,10 +109,10 @@ impl Join {
     }
 
     /// Returns whose data this host has. Fails if it serves, or has peers, in another cluster: that is probably the one to keep.
-    fn past(&self, files: &NodeFiles, token: &Token) -> Result<Past> {
+    fn prior_state(&self, files: &NodeFiles, token: &Token) -> Result<PriorState> {
         let node = files.node()?;
         if !["committed.json", "raft.redb"].iter().any(|file| node.data_dir.join(file).exists()) {
-            return Ok(Past::Blank);
+            return Ok(PriorState::Blank);
         }
         let trusted = Certificate::read(&files.beside(CA)).unwrap_or_default();
         if !files.cluster_has("certificate") || trusted.iter().all(|ca| ca.fingerprint != token.ca) {
@@ -129,14 +129,14 @@ impl Join {
                 "nothing was changed: this host has served alone, and its agent still runs. If `redirector get config` \
                  shows nothing that you need, stop the agent, as by `systemctl stop redirector`, and join again"
             );
-            return Ok(Past::Alone);
+            return Ok(PriorState::Alone);
         }
 
         // An agent that starts without its data creates empty files.
         let has_committed = self.witness || store::peek(&node.data_dir).is_ok_and(|saved| saved.is_committed);
         let agent = NodeAgent { settings: node };
         let has_no_log = agent.consensus().is_ok_and(|consensus| consensus.version == ConfigVersion::NONE);
-        Ok(if has_committed && !has_no_log { Past::Member(agent.settings.id) } else { Past::Blank })
+        Ok(if has_committed && !has_no_log { PriorState::Member(agent.settings.id) } else { PriorState::Blank })
     }
 
     /// Returns the node's response, and the interface that has this host's address.

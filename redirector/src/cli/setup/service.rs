@@ -10,7 +10,7 @@ use redirector_transport::pki::MemberRole;
 use crate::api::{ClientError, Version};
 use crate::cli::config_link::CONFIG;
 use crate::cli::connect::NodeAgent;
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 use crate::cli::wait::poll;
 
 /// How long an agent may take to start and join. A slow host needs half a minute to verify the BPF programs.
@@ -41,7 +41,7 @@ pub(super) fn restart(agent: &NodeAgent) -> Result<()> {
 }
 
 /// Enables the unit, and starts it unless an agent runs. Without a unit, prints what to type. Returns whether an agent runs.
-pub(super) fn start(node: &Node, role: MemberRole) -> Result<bool> {
+pub(super) fn start(node: &NodeArgs, role: MemberRole) -> Result<bool> {
     let (unit, command) = match role {
         MemberRole::Node => ("redirector.service", "run"),
         MemberRole::Witness => ("redirector-witness.service", "run --witness"),

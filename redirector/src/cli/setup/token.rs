@@ -10,7 +10,7 @@ use redirector_transport::pki::{Authority, MemberRole, Token};
 
 use super::files::DEFAULT_PORT;
 use crate::cli::output;
-use crate::cli::target::Node;
+use crate::cli::target::NodeArgs;
 
 /// Longest validity of a join token. It is limited because a host that joins as a node gets all keys of the cluster.
 const VALIDITY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -40,7 +40,7 @@ pub(in crate::cli) struct NewToken {
     #[arg(long, conflicts_with_all = ["witness", "valid_for"])]
     revoke: bool,
     #[command(flatten)]
-    node: Node,
+    node: NodeArgs,
 }
 
 impl NewToken {
