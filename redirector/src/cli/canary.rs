@@ -7,7 +7,7 @@ use clap::ArgGroup;
 use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
 use redirector_status::backend_state;
 
-use super::connect::{NodeAgent, print_changes};
+use super::agent::{NodeAgent, print_changes};
 use super::target::NodeArgs;
 use super::wait::poll;
 use crate::api::view::{self, Service};

@@ -14,7 +14,7 @@ use redirector_health::backend::probe::{account_advice, files};
 use redirector_health::doctor::latency_check;
 use redirector_transport::quic::Identity;
 
-use super::connect::{ApplyOptions, Force, NodeAgent, print_changes, print_preview};
+use super::agent::{ApplyOptions, Force, NodeAgent, print_changes, print_preview};
 use super::output::{self, Output, counted};
 use super::set;
 use super::target::NodeArgs;

@@ -8,8 +8,8 @@ use redirector_base::wall_clock::wall_clock_ms;
 use redirector_policy::state::{DrillResult, MemberState};
 use redirector_types::node::NodeId;
 
-use super::cluster::find_member;
-use super::connect::NodeAgent;
+use super::agent::NodeAgent;
+use super::members::find_member;
 use super::output::{Output, cell, duration, print_warnings, text_pairs, yes};
 use super::target::NodeArgs;
 use crate::api::{ClientError, DrillReport};

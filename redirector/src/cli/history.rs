@@ -7,7 +7,7 @@ use redirector_agent::config::store;
 use redirector_config::ConfigVersion;
 use redirector_policy::change::rollback::{self, Target};
 
-use super::connect::{Force, print_changes, print_preview};
+use super::agent::{Force, print_changes, print_preview};
 use super::output::{self, Output, cells};
 use super::target::NodeArgs;
 use crate::api;

@@ -4,13 +4,12 @@
 //! Exit status: 0 success, 1 failure, 2 wrong arguments, 3 a change is committed but not applied on all live nodes.
 //! `status` also returns 4 the cluster is degraded, 5 a service is down.
 
+mod agent;
 mod backup;
 mod canary;
 mod capacity;
-mod cluster;
 mod config;
 mod config_link;
-mod connect;
 mod convert;
 mod decap;
 mod doctor;
@@ -22,17 +21,18 @@ mod get;
 mod help;
 mod history;
 mod maps;
+mod members;
 mod output;
 mod pki;
-mod power;
 mod prepare_backend;
 mod relocate;
 mod rotate_keys;
 mod run;
 mod set;
 mod setup;
-mod spelling;
+mod shutdown;
 mod status;
+mod suggestions;
 mod supervise;
 mod target;
 #[cfg(test)]
@@ -172,8 +172,8 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Command::Join(command) => command.run(),
         Command::Drain(command) => command.run(),
         Command::Undrain(command) => command.run(),
-        Command::AtShutdown(node) => power::at_shutdown(&node),
-        Command::AtBoot(node) => power::at_boot(&node),
+        Command::AtShutdown(node) => shutdown::at_shutdown(&node),
+        Command::AtBoot(node) => shutdown::at_boot(&node),
         Command::WatchEvictions(target) => target.pins().and_then(|pins| redirector_agent::watch_evictions(&pins)),
         Command::Upgrade(command) => command.run(),
         Command::Drill(command) => command.run(),
@@ -194,7 +194,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
             output::print_note(format_args!("redirector: {}", crate::advice::adapt(&format!("{error:#}"))));
             if let Some(not_well) = error.downcast_ref::<status::NotWell>() {
                 not_well.exit_code()
-            } else if error.is::<connect::NotApplied>() {
+            } else if error.is::<agent::NotApplied>() {
                 ExitCode::from(NOT_APPLIED)
             } else {
                 ExitCode::FAILURE

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use redirector_policy::state::MemberState;
 
-use super::connect::{NodeAgent, read_consensus};
+use super::agent::{NodeAgent, read_consensus};
 use super::output::duration;
 use super::target::NodeArgs;
 use super::wait::poll_agent;

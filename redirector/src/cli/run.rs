@@ -21,7 +21,7 @@ use redirector_dataplane::program::offloads::Restored;
 use redirector_dataplane::program::{attach, load};
 use redirector_transport::quic::Identity;
 
-use super::connect::print_changes;
+use super::agent::print_changes;
 use super::target::{NodeArgs, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output, setup};
 use crate::api;

@@ -7,8 +7,8 @@ use std::{env, fs};
 use anyhow::{Context as _, Result, ensure};
 use redirector_config::{EditAction, ObjectEdit, ObjectKind, text};
 
-use super::cluster;
-use super::connect::{ApplyOptions, Force};
+use super::agent::{ApplyOptions, Force};
+use super::members;
 use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
@@ -76,8 +76,8 @@ impl Add {
 impl Remove {
     pub(super) fn run(self) -> Result<()> {
         match self.object.kind {
-            ObjectKind::Member => cluster::remove(&self.node, &self.object.name),
-            ObjectKind::Witness => cluster::remove_witness(&self.node, &self.object.name),
+            ObjectKind::Member => members::remove(&self.node, &self.object.name),
+            ObjectKind::Witness => members::remove_witness(&self.node, &self.object.name),
             _ => self.object.edit(&self.node, EditAction::Remove, self.force.force),
         }
     }

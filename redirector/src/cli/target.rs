@@ -15,8 +15,8 @@ use redirector_dataplane::program::load;
 use redirector_types::node::NodeId;
 use serde::de::DeserializeOwned;
 
+use super::agent::NodeAgent;
 use super::config_link::{self, CONFIG, RUN_DIR};
-use super::connect::NodeAgent;
 use super::output::Output;
 use crate::api::view::{LocalMaps, Source};
 use crate::api::{Client, Problem};

@@ -8,8 +8,8 @@ use redirector_policy::state::MemberState;
 use redirector_status::consensus::MemberStatus;
 use redirector_types::node::NodeId;
 
-use super::cluster::find_member;
-use super::connect::NodeAgent;
+use super::agent::NodeAgent;
+use super::members::find_member;
 use super::setup::edit_vip_nodes;
 use super::target::NodeArgs;
 use crate::api::Recovery;

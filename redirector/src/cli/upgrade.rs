@@ -9,7 +9,7 @@ use redirector_base::clock::TimeExt as _;
 use redirector_status::upgrade::{MemberStep, UpgradeState, UpgradeStatus};
 use redirector_types::time::Time;
 
-use super::connect::NodeAgent;
+use super::agent::NodeAgent;
 use super::output::{self, Output, wrap};
 use super::target::NodeArgs;
 use crate::api::{Changed, Client, ClientError, UpgradeOptions};

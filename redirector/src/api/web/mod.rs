@@ -1,7 +1,7 @@
 //! The read-only HTTP listener: metrics, probes, views and the console. It asks for no password, so it trusts no client.
 //!
 //! ```text
-//! client ─► accept ─► guard ─► reuse ─► routes ─► one worker for each kind of client ─► views
+//! client ─► accept ─► guard ─► cache ─► routes ─► one worker for each kind of client ─► views
 //! ```
 //!
 //! | a client that | is limited by |
@@ -11,9 +11,9 @@
 //! | asks often | responses that are reused, and workers that pause |
 //! | is a foreign page in a browser | a check of the host name |
 
+mod cache;
 mod console;
 mod guard;
-mod reuse;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -60,7 +60,7 @@ pub(super) fn start(node: &NodeConfig, state: ApiState) -> Result<()> {
     let routes = routes::public_router(state)
         .merge(console::routes())
         .layer(Extension(Caller::UNKNOWN))
-        .layer(middleware::from_fn_with_state(reuse::ResponseCache::default(), reuse::respond))
+        .layer(middleware::from_fn_with_state(cache::ResponseCache::default(), cache::respond))
         .layer(middleware::from_fn_with_state(guard::HostNames::of(node), guard::check));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .thread_name("http view")

@@ -11,7 +11,7 @@ use redirector_types::time::Time;
 
 use crate::api::Client;
 use crate::api::view::{Backend, Drain};
-use crate::cli::connect::NodeAgent;
+use crate::cli::agent::NodeAgent;
 use crate::cli::output::{duration, print_line};
 use crate::cli::wait::poll_agent;
 

@@ -8,8 +8,8 @@ use redirector_status::consensus::{ConsensusStatus, MemberStatus};
 use redirector_types::node::NodeId;
 
 use crate::api::DrainOptions;
-use crate::cli::cluster::{find_member, member};
-use crate::cli::connect::{NodeAgent, read_consensus};
+use crate::cli::agent::{NodeAgent, read_consensus};
+use crate::cli::members::{find_member, member};
 use crate::cli::output::{duration, print_line};
 use crate::cli::wait::poll_agent;
 

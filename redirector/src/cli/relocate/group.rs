@@ -10,8 +10,8 @@ use redirector_types::time::Time;
 use super::Move;
 use crate::api::Switchover;
 use crate::api::view::{GroupStatus, InstanceRole, InstanceStatus};
-use crate::cli::cluster::find_member;
-use crate::cli::connect::NodeAgent;
+use crate::cli::agent::NodeAgent;
+use crate::cli::members::find_member;
 
 /// How long to wait while no application stops or starts. A fence hook may take 60 s, and a claim several leases.
 const TIMEOUT: Duration = Duration::from_secs(70);

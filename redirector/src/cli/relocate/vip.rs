@@ -7,8 +7,8 @@ use anyhow::{Result, bail};
 
 use crate::api::MovedVip;
 use crate::api::view::{FloatingVip, Vip};
-use crate::cli::cluster::find_member;
-use crate::cli::connect::NodeAgent;
+use crate::cli::agent::NodeAgent;
+use crate::cli::members::find_member;
 use crate::cli::wait::poll;
 
 /// How long the node may take to hold the VIP. The nodes give up on a move after three seconds.

@@ -5,7 +5,7 @@ use redirector_agent::data_dir;
 
 use super::files::NodeFiles;
 use super::service;
-use crate::cli::connect::NodeAgent;
+use crate::cli::agent::NodeAgent;
 use crate::cli::run::detach;
 use crate::cli::target::NodeArgs;
 

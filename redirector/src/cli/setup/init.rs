@@ -25,7 +25,7 @@ use super::network::Network;
 use super::token::{self, Validity};
 use super::{live_cluster, restore, service};
 use crate::api::{Changed, ClientError, duration_text};
-use crate::cli::connect::NodeAgent;
+use crate::cli::agent::NodeAgent;
 use crate::cli::output::print_warnings;
 use crate::cli::target::NodeArgs;
 

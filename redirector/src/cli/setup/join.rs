@@ -19,7 +19,7 @@ use super::files::{CA, CA_KEY, CERTIFICATE, DEFAULT_PORT, NodeFiles, PRIVATE_KEY
 use super::forget::forget_data;
 use super::network::Network;
 use super::service;
-use crate::cli::connect::NodeAgent;
+use crate::cli::agent::NodeAgent;
 use crate::cli::target::NodeArgs;
 
 const DAY_S: u64 = 24 * 3600;

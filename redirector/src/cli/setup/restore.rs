@@ -12,7 +12,7 @@ use redirector_policy::state::backup::Backup;
 use toml_edit::{DocumentMut, Item};
 
 use super::files::{NodeFiles, field, tables};
-use crate::cli::connect::{ApplyOptions, NodeAgent};
+use crate::cli::agent::{ApplyOptions, NodeAgent};
 
 /// Name of the configuration in error messages.
 const NAME: &str = "the backup";

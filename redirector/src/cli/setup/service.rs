@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use redirector_transport::pki::MemberRole;
 
 use crate::api::{ClientError, Version};
+use crate::cli::agent::NodeAgent;
 use crate::cli::config_link::CONFIG;
-use crate::cli::connect::NodeAgent;
 use crate::cli::target::NodeArgs;
 use crate::cli::wait::poll;
 
