@@ -1,4 +1,4 @@
-//! The command line: parses arguments and calls.
+//! Parses the command line, and runs the command.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

@@ -177,7 +177,8 @@ impl NodeAgent {
         Ok(())
     }
 
-    /// Handles a change that was committed first. Nobody has reviewed what the text would undo.
+    /// Handles a concurrent change that was committed first. It does not retry, since the text could undo that change
+    /// without the operator's review.
     fn handle_conflict(&self, name: &str, text: &str, present: ConfigVersion) -> Result<Changed> {
         let compared =
             poll(APPLY_TIMEOUT, || Ok(Some(self.client().diff(name, text)?).filter(|done| done.version >= present)))?;

@@ -87,7 +87,7 @@ impl Remove {
 pub(super) fn edit(node: &NodeArgs, options: ApplyOptions) -> Result<()> {
     let agent = node.agent()?;
     let (version, text) = agent.configuration()?;
-    // The text names its version. So a later `apply` of this file cannot undo what somebody else has changed.
+    // The text names its version. So a later `apply` of this file cannot undo another operator's changes.
     let text = text::with_version(&text, version);
     let prefix = format!("redirector-{version}-");
     let (mut file, path) = tempfile::Builder::new().prefix(&prefix).suffix(".toml").tempfile()?.keep()?;

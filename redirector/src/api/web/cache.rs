@@ -47,7 +47,7 @@ impl ResponseCache {
     }
 }
 
-/// Responds to a request, with the response to an equal one if there is one.
+/// Responds from the cache. Concurrent requests for one URI wait for the same response.
 pub(super) async fn respond(State(cache): State<ResponseCache>, mut request: Request, next: Next) -> Response {
     // The response to HEAD would lack the body. The server leaves that out by itself.
     *request.method_mut() = Method::GET;

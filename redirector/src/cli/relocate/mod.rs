@@ -1,4 +1,6 @@
 //! `move`: moves a floating VIP, or the active role of a standby group, to another node.
+//!
+//! The module has another name, since `move` is a keyword.
 
 mod group;
 mod vip;

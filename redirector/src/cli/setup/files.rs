@@ -108,7 +108,7 @@ impl NodeFiles {
         Ok(())
     }
 
-    /// Says which member this host is. It stays that one if it gets another host name.
+    /// Writes the member's name and id, so that a new host name does not change the node's identity.
     pub(super) fn set_member(&mut self, name: &str, id: NodeId) -> Result<()> {
         self.set("node", "name", name)?;
         self.set("node", "id", i64::from(id.0))

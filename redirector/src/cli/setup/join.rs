@@ -48,14 +48,14 @@ pub(in crate::cli) struct Join {
     node: NodeArgs,
 }
 
-/// Whose data a host has before it joins.
+/// What the data directory of a host shows before it joins.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PriorState {
-    /// None.
+    /// It has no data, or no committed state.
     Blank,
-    /// That of a node without peers. Its data plane and its log would form a second cluster, so it forgets them.
+    /// It has served without peers. Its data plane and its log would form a second cluster, so it forgets them.
     Alone,
-    /// That of a member of the token's cluster.
+    /// It is a member of the token's cluster.
     Member(NodeId),
 }
 
@@ -108,7 +108,7 @@ impl Join {
         if self.witness { MemberRole::Witness } else { MemberRole::Node }
     }
 
-    /// Returns whose data this host has. Fails if it serves, or has peers, in another cluster: that is probably the one to keep.
+    /// Fails if this host serves, or has peers, in another cluster: that cluster is probably the one to keep.
     fn prior_state(&self, files: &NodeFiles, token: &Token) -> Result<PriorState> {
         let node = files.node()?;
         if !["committed.json", "raft.redb"].iter().any(|file| node.data_dir.join(file).exists()) {
