@@ -172,46 +172,19 @@ unsafe fn copy_by_words<V>(from: *const V, to: *mut V, shared: *mut V) {
 /// The type must have no other fields.
 pub(crate) unsafe trait Shared {}
 
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for LocalStatus {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for LinkTx {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for LinkRx {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for TrackedPeerCell {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for SuspectLatch {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for TimerState {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for [SharedU64; 4] {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for SharedU64 {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for PathMonitorTx {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for PathMonitorRx {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for FlowSample {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for SequenceCell {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for Bucket {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for SharedLayout {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for PortClaims {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for BackendLoad {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for PoolClocks {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for SavedSyn {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for FragmentSet {}
-// SAFETY: it consists only of `SharedU64`s.
-unsafe impl Shared for SharedRecord {}
+macro_rules! impl_shared {
+    ($($name:ty),*) => {$(
+        // SAFETY: each type in the list below consists only of `SharedU64`s.
+        unsafe impl Shared for $name {}
+    )*};
+}
+
+impl_shared! {
+    SharedU64, [SharedU64; 4],
+    LocalStatus, LinkTx, LinkRx, TrackedPeerCell, SuspectLatch, TimerState, PathMonitorTx, PathMonitorRx,
+    Bucket, SharedLayout, SharedRecord, FlowSample, SequenceCell, FragmentSet,
+    PortClaims, SavedSyn, BackendLoad, PoolClocks
+}
 
 impl<V: Shared> Mapped<V> {
     /// Returns the value at `index`.
