@@ -14,9 +14,6 @@ pub enum MapsError {
     Open { directory: PathBuf, name: &'static str, source: Box<dyn Error + Send + Sync> },
     #[error("map {name} cannot be {doing}")]
     Use { name: &'static str, doing: &'static str, source: Box<dyn Error + Send + Sync> },
-    /// A system call that the BPF library does not offer failed.
-    #[error("map {name} cannot be {doing}")]
-    System { name: &'static str, doing: &'static str, source: std::io::Error },
     #[error("{needed} {what} are configured, but the data plane was loaded for {size}; see `[map_sizes]`")]
     Full { what: &'static str, needed: usize, size: usize },
     /// A flow table has grown too often, or its generations would be too large together.

@@ -30,7 +30,7 @@ pub trait PathTables {
     /// Returns how many replies this node has translated, by the id of their backend.
     ///
     /// # Errors
-    /// [`MapsError::System`] if the kernel rejects the lookup.
+    /// [`MapsError::Use`] if the kernel rejects the lookup.
     fn reply_counts(&self) -> Result<Vec<u64>, MapsError>;
 
     /// Returns the capacity of the list of tracked paths.

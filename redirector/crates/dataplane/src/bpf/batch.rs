@@ -8,13 +8,14 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path as FilePath;
 
 use aya::Pod;
-use aya::maps::{MapData, MapError};
+use aya::maps::MapData;
 use aya::util::nr_cpus;
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_ARRAY;
 use redirector_base::bpf::bpf;
 use redirector_tables::error::MapsError;
 
 use super::mmap::Mapped;
+use super::pinned::{opened, read, written};
 
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
@@ -47,7 +48,7 @@ fn mapped<V>(map: &MapData, count: usize, name: &'static str) -> Result<Option<M
     }
     if info.value_size() as usize != size_of::<V>() || (info.max_entries() as usize) < count {
         let source = std::io::Error::new(std::io::ErrorKind::InvalidData, "the map has another size");
-        return Err(MapsError::System { name, doing: "mapped", source });
+        return Err(MapsError::Use { name, doing: "mapped", source: Box::new(source) });
     }
     Mapped::of(map, count, name).map(Some)
 }
@@ -68,9 +69,8 @@ pub fn read_array<V: Pod>(map: &MapData, count: u32, name: &'static str) -> Resu
     // Zeros are a valid `V`, so values that the kernel does not fill are valid too.
     let mut values: Vec<V> = std::iter::repeat_with(zeroed).take(count as usize).collect();
     // SAFETY: the vector holds `count` values of the map's value size.
-    let done = unsafe { read(map, 0..count, values.as_mut_ptr().cast(), size_of::<V>()) };
-    let error = |source| MapsError::System { name, doing: "read", source };
-    values.truncate(done.map_err(error)? as usize);
+    let done = unsafe { look_up(map, 0..count, values.as_mut_ptr().cast(), size_of::<V>()) };
+    values.truncate(done.map_err(read(name))? as usize);
     Ok(values)
 }
 
@@ -78,7 +78,7 @@ pub fn read_array<V: Pod>(map: &MapData, count: u32, name: &'static str) -> Resu
 ///
 /// # Safety
 /// `values` must have room for all of them, with `size` bytes each: the kernel writes that much.
-unsafe fn read(map: &MapData, range: Range<u32>, values: *mut u8, size: usize) -> std::io::Result<u32> {
+unsafe fn look_up(map: &MapData, range: Range<u32>, values: *mut u8, size: usize) -> std::io::Result<u32> {
     let count = range.len() as u32;
     let mut keys = vec![0u32; range.len()];
     // The kernel continues after this index.
@@ -138,7 +138,7 @@ pub(crate) fn read_hash<K: Pod, V: Pod>(map: &MapData, name: &'static str) -> Re
                 capacity *= 2;
                 continue;
             }
-            Err(source) => return Err(MapsError::System { name, doing: "read", source }),
+            Err(source) => return Err(read(name)(source)),
         };
         entries.extend(keys.into_iter().zip(values).take(attr.count as usize));
         if is_last {
@@ -164,18 +164,16 @@ impl<V: Pod> Counters<V> {
     /// Opens the pinned map of that name.
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
         const { assert!(size_of::<V>().is_multiple_of(8), "the kernel would pad each value") };
-        let error =
-            |source: MapError| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) };
-        let map = MapData::from_pin(directory.join(name)).map_err(error)?;
-        let count = map.info().map_err(error)?.max_entries();
-        let cpus = nr_cpus().map_err(|(_, source)| MapsError::System { name, doing: "read", source })?;
+        let map = MapData::from_pin(directory.join(name)).map_err(opened(directory, name))?;
+        let count = map.info().map_err(opened(directory, name))?.max_entries();
+        let cpus = nr_cpus().map_err(|(_, source)| read(name)(source))?;
         Ok(Self { map, name, count, cpus, values: PhantomData })
     }
 
     /// Returns all counters. `sum` adds up the values of all CPUs. One system call reads many counters.
     ///
     /// # Errors
-    /// [`MapsError::System`] if the kernel rejects the batch lookup.
+    /// [`MapsError::Use`] if the kernel rejects the batch lookup.
     pub fn sums(&self, sum: impl Fn(&[V]) -> V) -> Result<Vec<V>, MapsError> {
         let mut sums = Vec::with_capacity(self.count as usize);
         self.for_each(|_, cpus| sums.push(sum(cpus)))?;
@@ -193,8 +191,8 @@ impl<V: Pod> Counters<V> {
         for start in (0..*count).step_by(COUNTERS_AT_ONCE as usize) {
             let range = start..(start + COUNTERS_AT_ONCE).min(*count);
             // SAFETY: for each counter the kernel writes a value for every possible CPU.
-            let done = unsafe { read(map, range, values.as_mut_ptr().cast(), cpus * size_of::<V>()) };
-            let done = done.map_err(|source| MapsError::System { name, doing: "read", source })?;
+            let done = unsafe { look_up(map, range, values.as_mut_ptr().cast(), cpus * size_of::<V>()) };
+            let done = done.map_err(read(name))?;
             for (index, cpus) in (start as usize..).zip(values.chunks(*cpus).take(done as usize)) {
                 visit(index, cpus);
             }
@@ -205,7 +203,7 @@ impl<V: Pod> Counters<V> {
     /// Sets a counter to the `value` of each CPU.
     ///
     /// # Errors
-    /// [`MapsError::System`] if the kernel rejects the update.
+    /// [`MapsError::Use`] if the kernel rejects the update.
     pub fn set(&self, index: u32, value: impl Fn(usize) -> V) -> Result<(), MapsError> {
         update(&self.map, &[index], &(0..self.cpus).map(value).collect::<Vec<_>>(), self.name)
     }
@@ -245,7 +243,7 @@ pub(super) fn zeroed_array<V>(count: usize, name: &'static str, flags: u32) -> R
     let key = size_of::<u32>() as u32;
     let value = size_of::<V>() as u32;
     let shape = aya_obj::Map::new_from_params(BPF_MAP_TYPE_ARRAY as u32, key, value, count as u32, flags);
-    MapData::create(shape, name, None).map_err(super::pinned::written(name))
+    MapData::create(shape, name, None).map_err(written(name))
 }
 
 /// Writes `values` to the start of an array.
@@ -279,5 +277,5 @@ fn update<V: Pod>(map: &MapData, keys: &[u32], values: &[V], name: &'static str)
         map_fd: map.fd().as_fd().as_raw_fd() as u32,
         ..Attr::default()
     };
-    call(BPF_MAP_UPDATE_BATCH, &mut attr).map_err(|source| MapsError::System { name, doing: "written", source })
+    call(BPF_MAP_UPDATE_BATCH, &mut attr).map_err(written(name))
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Weak};
 
 use aya::Pod;
-use aya::maps::{MapData, MapError};
+use aya::maps::MapData;
 use memmap2::{MmapOptions, MmapRaw};
 use parking_lot::Mutex;
 use redirector_ebpf::atomic::SharedU64;
@@ -24,6 +24,8 @@ use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::snat::{PortClaims, SavedSyn};
 use redirector_tables::error::MapsError;
+
+use super::pinned::opened;
 
 /// This process's mappings of pinned maps. The key is the map's id, with the mapping's length or the index of an inner
 /// map. Mappings are shared because each one counts as resident memory for `top` and the OOM killer.
@@ -46,15 +48,13 @@ impl<V> Mapped<V> {
     /// Maps the first `count` values of a mappable array.
     pub(super) fn of(map: &MapData, count: usize, name: &'static str) -> Result<Self, MapsError> {
         let mapping = MmapOptions::new().len(count * Self::STRIDE).map_raw(map.fd().as_fd().as_raw_fd());
-        let mapping = mapping.map_err(|source| MapsError::System { name, doing: "mapped", source })?;
+        let mapping = mapping.map_err(|source| MapsError::Use { name, doing: "mapped", source: Box::new(source) })?;
         Ok(Self { mapping: Arc::new(mapping), offset: 0, count, values: PhantomData })
     }
 
     pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
-        let open =
-            |source: MapError| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) };
-        let map = MapData::from_pin(directory.join(name)).map_err(open)?;
-        let info = map.info().map_err(open)?;
+        let map = MapData::from_pin(directory.join(name)).map_err(opened(directory, name))?;
+        let info = map.info().map_err(opened(directory, name))?;
         let count = info.max_entries() as usize;
         Self::share((info.id(), count * Self::STRIDE), count, || Self::of(&map, count, name))
     }

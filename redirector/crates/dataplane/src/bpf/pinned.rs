@@ -1,5 +1,6 @@
 //! Opens pinned maps. Errors name the map.
 
+use std::error::Error;
 use std::path::Path as FilePath;
 
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
@@ -14,21 +15,16 @@ pub fn open<T>(directory: &FilePath, name: &'static str, wrap: fn(MapData) -> Ma
 where
     T: TryFrom<Map, Error = MapError>,
 {
-    T::try_from(wrap(open_data(directory, name)?)).map_err(|source| MapsError::Open {
-        directory: directory.to_owned(),
-        name,
-        source: Box::new(source),
-    })
+    T::try_from(wrap(open_data(directory, name)?)).map_err(opened(directory, name))
 }
 
 /// Opens a pinned map without a type.
 pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapData, MapsError> {
     MapData::from_pin(directory.join(name)).map_err(|source| {
-        let directory = directory.to_owned();
         // Every data plane has this map. If only another one is missing, a different build has loaded it.
         match directory.join("LOCAL_NODE").try_exists() {
-            Ok(false) => MapsError::NotLoaded { directory },
-            _ => MapsError::Open { directory, name, source: Box::new(source) },
+            Ok(false) => MapsError::NotLoaded { directory: directory.to_owned() },
+            _ => opened(directory, name)(source),
         }
     })
 }
@@ -61,13 +57,18 @@ pub(crate) fn open_or_create_hash<K: aya::Pod, V: aya::Pod>(
     HashMap::try_from(Map::HashMap(map))
 }
 
+/// Returns a function for `map_err` that adds the map's name and directory to a failure to open it.
+pub(super) fn opened(directory: &FilePath, name: &'static str) -> impl Fn(MapError) -> MapsError {
+    move |source| MapsError::Open { directory: directory.to_owned(), name, source: Box::new(source) }
+}
+
 /// Returns a function for `map_err` that adds the map's name to a failed read.
-pub fn read(name: &'static str) -> impl Fn(MapError) -> MapsError {
+pub fn read<E: Error + Send + Sync + 'static>(name: &'static str) -> impl Fn(E) -> MapsError {
     move |source| MapsError::Use { name, doing: "read", source: Box::new(source) }
 }
 
 /// Returns a function for `map_err` that adds the map's name to a failed write.
-pub fn written(name: &'static str) -> impl Fn(MapError) -> MapsError {
+pub fn written<E: Error + Send + Sync + 'static>(name: &'static str) -> impl Fn(E) -> MapsError {
     move |source| MapsError::Use { name, doing: "written", source: Box::new(source) }
 }
 
@@ -91,8 +92,7 @@ mod tests {
             })
         };
         let open = MapsError::Open { directory: "/pins".into(), name: "LOCAL_NODE", source: syscall_error().into() };
-        let system =
-            MapsError::System { name: "LOCAL_NODE", doing: "mapped", source: std::io::ErrorKind::NotFound.into() };
+        let system = read("LOCAL_NODE")(std::io::Error::from(std::io::ErrorKind::NotFound));
         for (error, cause) in
             [(open, "os error 7"), (written("LOCAL_NODE")(syscall_error()), "os error 7"), (system, "not found")]
         {

@@ -221,11 +221,8 @@ fn write_interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), Maps
         let number = number as u32;
         maps.interfaces.set(number, interface, 0).map_err(written("INTERFACES"))?;
         if interface.ifindex != 0 {
-            maps.devices.set(number, interface.ifindex, None, 0).map_err(|_| MapsError::System {
-                name: "REDIRECT_DEVS",
-                doing: "written",
-                source: std::io::Error::last_os_error(),
-            })?;
+            let result = maps.devices.set(number, interface.ifindex, None, 0);
+            result.map_err(|_| written("REDIRECT_DEVS")(std::io::Error::last_os_error()))?;
             segments.insert(interface.ifindex, SegmentId::new(number as u8, 0));
         }
     }
