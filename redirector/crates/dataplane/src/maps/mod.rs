@@ -269,10 +269,7 @@ impl Maps {
     /// Fails if the slot table exists but cannot be read.
     pub fn slots(&self) -> Result<Vec<Slot>, MapsError> {
         match current_table(|| self.slots.get(&0, 0)) {
-            Ok(table) => {
-                let count = table.info().map_err(read("SLOTS"))?.max_entries();
-                batch::read_array(&table, count, "SLOTS")
-            }
+            Ok(table) => whole_array(&table, "SLOTS"),
             Err(MapError::KeyNotFound) => Ok(Vec::new()),
             Err(source) => Err(read("SLOTS")(source)),
         }

@@ -18,7 +18,7 @@ use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
 pub use super::error::LoadError;
-use super::private_directory;
+use super::{attach, private_directory};
 use crate::bpf::map_in_map;
 
 /// Pinned maps: all that must outlive the program.
@@ -128,9 +128,7 @@ pub fn is_permitted() -> bool {
 pub fn prepare(pins: &Path) -> Result<PathBuf, LoadError> {
     let own = directory(pins);
     private_directory::create(pins)?;
-    let error = |source| LoadError::Directory { doing: "reading", path: pins.to_owned(), source };
-    for entry in fs::read_dir(pins).map_err(error)? {
-        let path = entry.map_err(error)?.path();
+    for path in attach::pins(pins)? {
         if path != own && path.is_dir() {
             let found = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             return Err(LoadError::OtherVersion { path, parent: pins.display().to_string(), found });

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use aya::maps::{HashMap, Map, MapData, MapError};
+use aya::maps::MapError;
 use redirector_base::net;
 use redirector_base::net::ethtool::Ethtool;
 
@@ -115,12 +115,11 @@ pub fn keep_vlan_tags(directory: &Path, interface: &str, index: u32) -> Result<(
 
 /// Switches recorded offloads on again, on the selected interfaces, and deletes their records.
 pub(super) fn restore(directory: &Path, is_selected: impl Fn(u32) -> bool) -> Result<Vec<Restored>, MapError> {
-    let path = directory.join(PIN);
     let mut all = Vec::new();
-    if !path.exists() {
+    if !directory.join(PIN).exists() {
         return Ok(all);
     }
-    let mut map = HashMap::<_, Key, Bits>::try_from(Map::HashMap(MapData::from_pin(&path)?))?;
+    let mut map = open_or_create_hash::<Key, Bits>(directory, PIN, INTERFACES_MAX, 0)?;
     let own_namespace = namespace();
     let keys: Vec<Key> = map.keys().collect::<Result<_, _>>()?;
     for key in keys.into_iter().filter(|[index, namespace]| is_selected(*index) && *namespace == own_namespace) {
