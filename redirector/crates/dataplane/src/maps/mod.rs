@@ -12,7 +12,6 @@ pub mod route_ranges;
 pub mod services;
 pub mod update;
 
-use std::fmt::Debug;
 use std::path::Path as FilePath;
 use std::sync::Arc;
 
@@ -323,12 +322,6 @@ pub(crate) fn name_of(text: &str) -> Name {
     let len = text.floor_char_boundary(name.bytes.len() - 1);
     name.bytes[..len].copy_from_slice(&text.as_bytes()[..len]);
     name
-}
-
-impl Debug for Maps {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Maps")
-    }
 }
 
 /// The packets of each [`Reason`] since the maps were created, on all CPUs.
