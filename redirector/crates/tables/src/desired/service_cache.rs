@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use redirector_config::Prefix;
-use redirector_ebpf::flow_hash::DestinationHash;
+use redirector_ebpf::flow_hash::{DestinationHash, HashKey};
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::tables::service_cache::{
     BLOCK_PORTS, SETS, ServiceCacheSet, VIP_FILTER_WORDS, reply_filter_bit, set_of, set_of_range, vip_filter_bit,
@@ -32,48 +32,57 @@ struct Run {
     service: Service,
 }
 
+struct CacheBuilder<'a> {
+    cells: Vec<ServiceCacheSet>,
+    hash_key: &'a HashKey,
+    /// The VIPs that are one address, by id.
+    vips: HashMap<u32, IpAddr>,
+}
+
+impl CacheBuilder<'_> {
+    /// Returns the tuple of a service's packets, and whether it is IPv6. `None` if its VIP is not cached.
+    fn destination(&self, key: &ServiceKey) -> Option<(Tuple, bool)> {
+        let vip = *self.vips.get(&key.vip)?;
+        Some((Tuple { dst: address(vip), dport: key.port, protocol: key.protocol, ..Tuple::default() }, vip.is_ipv6()))
+    }
+
+    fn add_port(&mut self, key: &ServiceKey, service: Service) {
+        let Some((tuple, v6)) = self.destination(key) else { return };
+        self.cells[set_of(DestinationHash::of(self.hash_key, &tuple, v6)) as usize].put(&tuple, v6, service);
+    }
+
+    /// Returns false if the run's set is full.
+    fn add_range(&mut self, run: &Run) -> bool {
+        let Some((tuple, v6)) = self.destination(&run.key) else { return true };
+        self.cells[set_of_range(self.hash_key, &tuple, v6) as usize].put_range(&tuple, run.last, v6, run.service)
+    }
+}
+
 impl DesiredTables {
     /// Computes the service cache. Only services on one address are cached.
     ///
     /// The normal lookup finds the others, and those whose set is full.
     pub fn service_cache(&self) -> ServiceCache {
-        let mut cells = vec![ServiceCacheSet::default(); SETS];
-        let key = &self.node.hash_key;
-        let vips: HashMap<u32, IpAddr> = self.single_vips().map(|(prefix, vip)| (vip.id, prefix.address())).collect();
+        let mut cache = CacheBuilder {
+            cells: vec![ServiceCacheSet::default(); SETS],
+            hash_key: &self.node.hash_key,
+            vips: self.single_vips().map(|(prefix, vip)| (vip.id, prefix.address())).collect(),
+        };
         // Sorted by id, so that the same services always get the same cells.
         let mut services: Vec<_> = self.services.iter().filter(|(key, _)| key.protocol != protocol::ICMP).collect();
         services.sort_unstable_by_key(|(key, service)| (service.id, key.vip, key.protocol, key.port));
-        let destination = |service_key: &ServiceKey| {
-            let vip = vips.get(&service_key.vip)?;
-            let tuple = Tuple {
-                dst: address(*vip),
-                dport: service_key.port,
-                protocol: service_key.protocol,
-                ..Tuple::default()
-            };
-            Some((tuple, vip.is_ipv6()))
-        };
-        let put = |cells: &mut [ServiceCacheSet], service_key: &ServiceKey, service: &Service| {
-            if let Some((tuple, v6)) = destination(service_key) {
-                cells[set_of(DestinationHash::of(key, &tuple, v6)) as usize].put(&tuple, v6, *service);
-            }
-        };
-        for (service_key, service) in services {
-            put(&mut cells, service_key, service);
+        for (key, service) in services {
+            cache.add_port(key, *service);
         }
+
         let mut runs = self.runs();
-        // Caches each run as a range, and keeps the runs that found no room.
-        runs.retain(|run| {
-            destination(&run.key).is_some_and(|(tuple, v6)| {
-                !cells[set_of_range(key, &tuple, v6) as usize].put_range(&tuple, run.last, v6, run.service)
-            })
-        });
+        runs.retain(|run| !cache.add_range(run));
         // A block may have more ranges than its set has room for. Their ports take what room is left.
         let ports = runs.iter().flat_map(|run| (u16::from_be(run.key.port)..=run.last).map(move |port| (run, port)));
         for (run, port) in ports.take(SETS) {
-            put(&mut cells, &ServiceKey { port: port.to_be(), ..run.key }, &run.service);
+            cache.add_port(&ServiceKey { port: port.to_be(), ..run.key }, run.service);
         }
-        ServiceCache { cells, vip_filter: self.vip_filter() }
+        ServiceCache { cells: cache.cells, vip_filter: self.vip_filter() }
     }
 
     /// Computes the VIP filter.
