@@ -1,5 +1,4 @@
 use std::net::Ipv4Addr;
-use std::path::Path;
 
 use redirector_golden::Golden;
 use rustls::pki_types::pem::PemObject as _;
@@ -26,11 +25,6 @@ fn request(token: &Token) -> JoinRequest {
     }
 }
 
-fn authority(directory: &Path) -> Authority {
-    let files = pki::init(directory, 7, false).unwrap();
-    Authority::read(&files.certificate, &files.key).unwrap()
-}
-
 /// Returns whether a server with this chain and key gets the join token.
 async fn gets_token(token: &Token, chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> bool {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -47,8 +41,8 @@ async fn gets_token(token: &Token, chain: Vec<CertificateDer<'static>>, key: Pri
 async fn only_a_holder_of_the_cas_key_gets_the_token() {
     let own = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
-    let ca = authority(own.path());
-    let foreign = authority(other.path());
+    let ca = Authority::create_in(own.path());
+    let foreign = Authority::create_in(other.path());
     let token = Token::new(own.path(), MemberRole::Node, 7, &ca, Duration::from_secs(60)).unwrap();
     let (chain, key) = ca.join_server(7).unwrap();
     let public_ca = chain[1].clone();

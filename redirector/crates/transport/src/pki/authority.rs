@@ -92,6 +92,15 @@ impl Authority {
     }
 }
 
+#[cfg(test)]
+impl Authority {
+    /// Creates the CA of cluster 7 in a directory.
+    pub(crate) fn create_in(directory: &Path) -> Self {
+        let files = super::init(directory, 7, false).unwrap();
+        Self::read(&files.certificate, &files.key).unwrap()
+    }
+}
+
 /// Creates a member's private key, unless the file exists.
 ///
 /// # Errors
@@ -176,8 +185,7 @@ mod tests {
     #[test]
     fn request_gets_only_the_name_that_the_signer_chooses() {
         let scratch = tempfile::tempdir().unwrap();
-        let files = crate::pki::init(scratch.path(), 7, false).unwrap();
-        let authority = Authority::read(&files.certificate, &files.key).unwrap();
+        let authority = Authority::create_in(scratch.path());
         let key = new_key().unwrap();
         let mut greedy = CertificateParams::new([join_server_name(7)]).unwrap();
         greedy.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -211,17 +211,12 @@ fn create_salt(data: &Path) -> Result<Vec<u8>, Error> {
 mod tests {
     use super::*;
 
-    fn authority(directory: &Path) -> Authority {
-        let files = crate::pki::init(directory, 7, false).unwrap();
-        Authority::read(&files.certificate, &files.key).unwrap()
-    }
-
     #[test]
     fn only_the_unchanged_token_of_this_node_is_accepted() {
         let own = tempfile::tempdir().unwrap();
         let other = tempfile::tempdir().unwrap();
-        let ca = authority(own.path());
-        let earlier_ca = authority(other.path());
+        let ca = Authority::create_in(own.path());
+        let earlier_ca = Authority::create_in(other.path());
         let make =
             |data: &Path, seconds| Token::new(data, MemberRole::Witness, 7, &ca, Duration::from_secs(seconds)).unwrap();
         let check = |text: &str| text.parse::<Token>()?.verify(own.path(), &ca);

@@ -45,7 +45,7 @@ async fn revoked_key_loses_its_connections_and_gets_no_new_ones() {
     node.transport.set_member_keys(keys);
     assert!(is_refused(supervisor).await);
     assert!(is_refused(dial_as_supervisor(&stolen, &node).await.unwrap()).await);
-    until("the thief is refused", || node.strangers() >= 2).await;
+    until("the thief is refused", || node.unknown_senders() >= 2).await;
     until("the thief is not dialled either", || node.counts(thief.id).rejected_certificates > 0).await;
     assert_eq!(node.transport.connected(), []);
 

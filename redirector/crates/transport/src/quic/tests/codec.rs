@@ -5,7 +5,7 @@ use redirector_golden::{Golden, hex};
 use crate::quic::Channel;
 use crate::quic::frame::{FrameError, HEADER, Header, Kind, PAYLOAD_MAX, VERSION, check_length, header};
 
-fn frame(channel: Channel, kind: Kind, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame(channel: Channel, kind: Kind, payload: &[u8]) -> Vec<u8> {
     [header(channel, kind, payload).as_slice(), payload].concat()
 }
 

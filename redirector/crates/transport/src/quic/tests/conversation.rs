@@ -41,12 +41,7 @@ async fn request_is_answered_declined_or_fails() {
 
     // More requests than allowed, none answered: those above the limit fail at once. After the others are cancelled,
     // new requests succeed.
-    let many = (0..queue::REQUESTS_MAX + 5).map(|_| {
-        let transport = one.transport.clone();
-        tokio::spawn(
-            async move { transport.request(NodeId(2), Channel::Control, b"never".to_vec(), 2 * TIMEOUT).await },
-        )
-    });
+    let many = (0..queue::REQUESTS_MAX + 5).map(|_| one.spawn_request(NodeId(2), b"never", 2 * TIMEOUT));
     let mut rejected = 0;
     let mut waiting = many.collect::<Vec<_>>();
     until("the refusals", || {
@@ -71,9 +66,7 @@ async fn newer_connection_takes_over_without_loss() {
     let rogue = rejection::Rogue::new(&authority.identity(NodeId(2)));
     let address = one.address();
     let connections = one.counts(NodeId(2)).connections;
-    let transport = two.transport.clone();
-    let request =
-        tokio::spawn(async move { transport.request(NodeId(1), Channel::Control, b"?".to_vec(), TIMEOUT).await });
+    let request = two.spawn_request(NodeId(1), b"?", TIMEOUT);
     let TestNode { transport, mut inboxes, .. } = one;
     let pending_request = next(&mut inboxes.control).await;
     // A second connection in the name of node 2, as if both nodes had dialled at once.
@@ -240,10 +233,7 @@ async fn blocked_channel_does_not_block_others() {
         one.transport.send(NodeId(2), Channel::Consensus, payload(number));
         assert_eq!(next(&mut two.inboxes.consensus).await.payload[..4], number.to_be_bytes());
     }
-    let request = tokio::spawn({
-        let transport = one.transport.clone();
-        async move { transport.request(NodeId(2), Channel::Control, b"?".to_vec(), TIMEOUT).await }
-    });
+    let request = one.spawn_request(NodeId(2), b"?", TIMEOUT);
     next(&mut two.inboxes.control).await.reply.unwrap().send(b"!".to_vec()).unwrap();
     assert_eq!(request.await.unwrap(), Ok(b"!".to_vec()));
     // All messages that were not dropped arrive in order.

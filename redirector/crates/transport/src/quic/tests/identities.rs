@@ -11,14 +11,14 @@ async fn certificate_of_foreign_authority_is_rejected_in_both_directions() {
     // Our node dials.
     own.set_peer(NodeId(2), foreign.address());
     until("our refusal", || own.counts(NodeId(2)).rejected_certificates > 0).await;
-    until("their notice", || foreign.strangers() > 0).await;
+    until("their notice", || foreign.unknown_senders() > 0).await;
     own.transport.set_members(Vec::new());
     // The foreign node dials, and trusts our authority.
     let both = ours.bundle_with(&theirs);
     let trusting = TestNode::of(Identity::read(&theirs.files(NodeId(2), &both)).unwrap());
-    let before = own.strangers();
+    let before = own.unknown_senders();
     trusting.set_peer(NodeId(1), own.address());
-    until("our refusal of who dials", || own.strangers() > before).await;
+    until("our refusal of who dials", || own.unknown_senders() > before).await;
     until("their notice", || trusting.counts(NodeId(1)).rejected_certificates > 0).await;
     assert!(own.transport.connected().is_empty() && trusting.transport.connected().is_empty());
     assert_eq!(trusting.counts(NodeId(1)).connections, 0);

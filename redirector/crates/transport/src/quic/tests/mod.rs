@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use redirector_config::IdentityFiles;
 use redirector_types::node::NodeId;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
@@ -94,8 +95,15 @@ impl TestNode {
         self.transport.counters().peers.remove(&peer).unwrap_or_default()
     }
 
-    fn strangers(&self) -> u64 {
+    fn unknown_senders(&self) -> u64 {
         self.transport.counters().unknown_senders
+    }
+
+    /// Sends a request on the control channel from a task of its own.
+    fn spawn_request(&self, to: NodeId, payload: &[u8], limit: Duration) -> JoinHandle<Result<Vec<u8>, RequestError>> {
+        let transport = self.transport.clone();
+        let payload = payload.to_vec();
+        tokio::spawn(async move { transport.request(to, Channel::Control, payload, limit).await })
     }
 
     async fn wait_connected(&self, peer: NodeId) {

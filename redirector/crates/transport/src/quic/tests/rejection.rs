@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::sync::Arc;
 
-use quinn::{ApplicationClose, Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime};
+use quinn::{Connection, ConnectionError, Endpoint, EndpointConfig, TokioRuntime, VarInt};
 use redirector_policy::version::{ClusterVersion, SupportedVersions};
 
 use super::*;
@@ -54,19 +54,25 @@ impl Rogue {
     }
 }
 
-/// Creates a node and a rogue that is connected as node 2.
-async fn connected_rogue() -> (TestNode, Rogue, Connection) {
+/// Creates node 1, which waits until node 2 dials.
+fn waiting_node() -> (Authority, TestNode) {
     let authority = Authority::of(7);
     let node = authority.node(NodeId(1));
-    let rogue = Rogue::new(&authority.identity(NodeId(2)));
     node.set_peer(NodeId(2), NOWHERE);
+    (authority, node)
+}
+
+/// Creates a node and a rogue that is connected as node 2.
+async fn connected_rogue() -> (TestNode, Rogue, Connection) {
+    let (authority, node) = waiting_node();
+    let rogue = Rogue::new(&authority.identity(NodeId(2)));
     let connection = rogue.dial(&node).await;
     node.wait_connected(NodeId(2)).await;
     (node, rogue, connection)
 }
 
 fn frame(kind: Kind, payload: &[u8]) -> Vec<u8> {
-    [header(Channel::Flows, kind, payload).as_slice(), payload].concat()
+    codec::frame(Channel::Flows, kind, payload)
 }
 
 /// Sends the whole content of a stream.
@@ -75,6 +81,14 @@ async fn send(connection: &Connection, bytes: &[u8]) {
     // The node may stop the stream at once.
     let _ = stream.write_all(bytes).await;
     let _ = stream.finish();
+}
+
+/// Waits until the node closes a connection. Returns its error code and its reason.
+async fn close_reason(connection: &Connection) -> (VarInt, String) {
+    match timeout(TIMEOUT, connection.closed()).await.unwrap() {
+        ConnectionError::ApplicationClosed(close) => (close.error_code, String::from_utf8_lossy(&close.reason).into()),
+        other => panic!("{other}"),
+    }
 }
 
 /// Creates an identity signed by the authority, with any names.
@@ -119,9 +133,7 @@ async fn second_host_does_not_replace_a_connected_peer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_must_name_exactly_one_other_member() {
-    let authority = Authority::of(7);
-    let node = authority.node(NodeId(1));
-    node.set_peer(NodeId(2), NOWHERE);
+    let (authority, node) = waiting_node();
     let two = "node-2.cluster-7.redirector";
     let identities = [
         (authority.identity(NodeId(1)), "is the name of the node that was dialled"),
@@ -139,7 +151,7 @@ async fn certificate_must_name_exactly_one_other_member() {
         let connection = Rogue::new(identity).connect_unaccepted(NodeId(1), node.address()).await;
         let reason = timeout(TIMEOUT, connection.closed()).await.unwrap().to_string();
         assert!(reason.contains(words), "{reason:?} does not say {words:?}");
-        until("the count", || node.strangers() == count as u64 + 1).await;
+        until("the count", || node.unknown_senders() == count as u64 + 1).await;
     }
     assert!(node.transport.connected().is_empty());
 }
@@ -199,12 +211,9 @@ async fn too_many_bad_frames_close_the_connection() {
         let _ = stream.write_all(b"anything of sixteen bytes or more").await;
         let _ = stream.finish();
     }
-    let reason = timeout(TIMEOUT, connection.closed()).await.unwrap();
-    let ConnectionError::ApplicationClosed(ApplicationClose { error_code, reason }) = reason else {
-        panic!("{reason}")
-    };
+    let (error_code, reason) = close_reason(&connection).await;
     assert_eq!(error_code, code::DAMAGED);
-    assert!(String::from_utf8_lossy(&reason).contains("16 bad frames"), "{reason:?}");
+    assert!(reason.contains("16 bad frames"), "{reason:?}");
     assert_eq!(node.counts(NodeId(2)).damaged_frames, u64::from(receive::BAD_FRAMES_MAX));
     // The peer may connect again: its fault may be fixed.
     rogue.dial(&node).await;
@@ -216,12 +225,8 @@ async fn unknown_version_closes_the_connection_and_names_both_versions() {
     let mut bytes = frame(Kind::OneWay, b"from the future");
     bytes[4] = VERSION + 1;
     send(&connection, &bytes).await;
-    let reason = timeout(TIMEOUT, connection.closed()).await.unwrap();
-    let ConnectionError::ApplicationClosed(ApplicationClose { error_code, reason }) = reason else {
-        panic!("{reason}")
-    };
+    let (error_code, reason) = close_reason(&connection).await;
     assert_eq!(error_code, code::VERSION);
-    let reason = String::from_utf8_lossy(&reason);
     assert!(reason.contains("version 2") && reason.contains("version 1"), "{reason}");
     assert_eq!(node.counts(NodeId(2)).damaged_frames, 1);
     until("the end of the connection", || node.transport.connected().is_empty()).await;
@@ -229,9 +234,7 @@ async fn unknown_version_closes_the_connection_and_names_both_versions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_node_connects_with_the_common_version() {
-    let authority = Authority::of(7);
-    let node = authority.node(NodeId(1));
-    node.set_peer(NodeId(2), NOWHERE);
+    let (authority, node) = waiting_node();
     let newer = Rogue::with_versions(ANY, &authority.identity(NodeId(2)), SupportedVersions::new(1, 3));
     let connection = newer.dial(&node).await;
     node.wait_connected(NodeId(2)).await;
