@@ -192,16 +192,17 @@ mod tests {
 
     use super::*;
 
-    fn socket_paths(directory: &tempfile::TempDir) -> (PathBuf, PathBuf) {
-        (directory.path().join("sock"), directory.path().join("lines"))
+    /// Returns a listener with its directory, and the paths of its sockets for datagrams and for lines.
+    fn listener() -> (tempfile::TempDir, KeepaliveListener, PathBuf, PathBuf) {
+        let directory = tempfile::tempdir().unwrap();
+        let [sock, lines] = ["sock", "lines"].map(|name| directory.path().join(name));
+        fs::write(&lines, "left by a supervisor that was killed").unwrap();
+        (directory, KeepaliveListener::listen(&sock, &lines).unwrap(), sock, lines)
     }
 
     #[test]
     fn datagrams_and_whole_lines_are_keepalives() {
-        let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = socket_paths(&directory);
-        fs::write(&lines, "left by one that was killed").unwrap();
-        let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
+        let (_directory, mut keepalives, sock, lines) = listener();
         assert!(!keepalives.poll(), "nothing was sent");
         let sender = UnixDatagram::unbound().unwrap();
         for payload in [&b"WATCHDOG=1"[..], b"", &[0xff; 4000]] {
@@ -238,9 +239,7 @@ mod tests {
 
     #[test]
     fn second_listener_leaves_the_sockets_of_the_first() {
-        let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = socket_paths(&directory);
-        let mut first = KeepaliveListener::listen(&sock, &lines).unwrap();
+        let (_directory, mut first, sock, lines) = listener();
         assert_eq!(KeepaliveListener::listen(&sock, &lines).unwrap_err().kind(), ErrorKind::AddrInUse);
         assert!(!first.poll(), "the attempt is no keepalive");
         UnixDatagram::unbound().unwrap().send_to(b"WATCHDOG=1", &sock).unwrap();
@@ -249,9 +248,7 @@ mod tests {
 
     #[test]
     fn endless_line_closes_only_its_connection() {
-        let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = socket_paths(&directory);
-        let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
+        let (_directory, mut keepalives, _, lines) = listener();
         let mut healthy = UnixStream::connect(&lines).unwrap();
         let mut endless = UnixStream::connect(&lines).unwrap();
         endless.write_all(&[b'x'; LINE_BYTES_MAX]).unwrap();
@@ -271,9 +268,7 @@ mod tests {
 
     #[test]
     fn idle_connections_do_not_block_others() {
-        let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = socket_paths(&directory);
-        let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
+        let (_directory, mut keepalives, _, lines) = listener();
         let mut healthy = UnixStream::connect(&lines).unwrap();
         assert!(!keepalives.poll());
         let mut idle = Vec::new();
@@ -290,9 +285,7 @@ mod tests {
 
     #[test]
     fn flood_is_read_in_parts() {
-        let directory = tempfile::tempdir().unwrap();
-        let (sock, lines) = socket_paths(&directory);
-        let mut keepalives = KeepaliveListener::listen(&sock, &lines).unwrap();
+        let (_directory, mut keepalives, _, lines) = listener();
         let stop = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
             let stop = &stop;
