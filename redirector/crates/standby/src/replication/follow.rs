@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::{Contents, Hello, KEEPALIVE, Replica, Reply, transport};
 use crate::network::{self, HANDSHAKE_TIMEOUT};
 use crate::stream::Epoch;
-use crate::stream::frame::Frame;
+use crate::stream::frame::{self, Frame};
 use crate::stream::operation::{Differences, Operation, Summary};
 
 /// Bounds of the exponential backoff between connection attempts.
@@ -65,11 +65,11 @@ async fn connect_and_apply(replica: &Arc<Replica>, upstream: Upstream, epoch: Ep
     let endpoint = network::endpoint(credentials, 0)?;
     let connection = network::dial(&endpoint, credentials, (node, address), transport()).await?;
     let (mut send, mut receive) = connection.open_bi().await?;
-    Frame::encode(&Hello::Follow { token, copy: replica.copy }).write(0, &mut send).await?;
-    let contents = timeout(HANDSHAKE_TIMEOUT, Frame::read(&mut receive)).await??.1.decode()?;
+    frame::send(&mut send, &Hello::Follow { token, copy: replica.copy }).await?;
+    let contents = timeout(HANDSHAKE_TIMEOUT, frame::receive(&mut receive)).await??;
     let shared = replica.clone();
     let summary = spawn_blocking(move || accept(&shared, contents)).await??;
-    Frame::encode(&summary).write(0, &mut send).await?;
+    frame::send(&mut send, &summary).await?;
 
     let (frames, waiting) = mpsc::channel(QUEUE_LENGTH);
     let (results, applied) = mpsc::unbounded_channel();

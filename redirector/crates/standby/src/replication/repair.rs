@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::{Hello, Replica, transport};
 use crate::files::Files;
 use crate::network;
-use crate::stream::frame::Frame;
+use crate::stream::frame;
 
 /// Time between two attempts while the application may wait for the repair.
 const URGENT_INTERVAL: Duration = Duration::from_millis(200);
@@ -55,12 +55,12 @@ async fn fetch(replica: &Replica, files: &Arc<Files>, host: (NodeId, SocketAddr)
     let endpoint = network::endpoint(&replica.credentials, 0)?;
     let connection = network::dial(&endpoint, &replica.credentials, host, transport()).await?;
     let (mut send, mut receive) = connection.open_bi().await?;
-    Frame::encode(&Hello::Repair).write(0, &mut send).await?;
+    frame::send(&mut send, &Hello::Repair).await?;
 
     let mut next = files.with_store(|store| store.next_repair(None)).await?;
     while let Some(request) = next {
-        Frame::encode(&request).write(0, &mut send).await?;
-        let response = Frame::read(&mut receive).await?.1.decode()?;
+        frame::send(&mut send, &request).await?;
+        let response = frame::receive(&mut receive).await?;
         let repaired = files.with_store(move |store| {
             if let Some(response) = response {
                 store.repair(&request, response);
@@ -79,8 +79,8 @@ pub(super) async fn respond(
 ) -> io::Result<Infallible> {
     let files = replica.files.as_ref().ok_or_else(|| io::Error::other("this instance has no directory"))?;
     loop {
-        let request = Frame::read(&mut receive).await?.1.decode()?;
+        let request = frame::receive(&mut receive).await?;
         let response = files.with_store(move |store| store.offer(&request)).await?;
-        Frame::encode(&response).write(0, &mut send).await?;
+        frame::send(&mut send, &response).await?;
     }
 }

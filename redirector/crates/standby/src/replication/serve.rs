@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::{Hello, KEEPALIVE, Replica, Reply, repair, transport};
 use crate::files::resync::Listed;
 use crate::network::HANDSHAKE_TIMEOUT;
-use crate::stream::frame::Frame;
+use crate::stream::frame::{self, Frame};
 use crate::stream::operation::{Differences, Operation, Summary};
 use crate::stream::source::{Link, Queue, Source};
 
@@ -91,7 +91,7 @@ async fn handshake(
     let view = view.borrow().clone().filter(|view| view.hosts.contains_key(&node));
     let view = view.ok_or_else(|| io::Error::other("it is not in this group"))?;
     let (send, mut receive) = connection.accept_bi().await?;
-    let hello = Frame::read(&mut receive).await?.1.decode()?;
+    let hello = frame::receive(&mut receive).await?;
     Ok((Peer { node, connection, streams: (send, receive), idle_timeout: view.lease.max(5 * KEEPALIVE) }, hello))
 }
 
@@ -99,8 +99,8 @@ async fn serve_standby(mut peer: Peer, token: Token, copy: CopyId, replica: &Arc
     let source = replica.writer.source().ok().filter(|source| source.token == token);
     let source = source.ok_or_else(|| io::Error::other("it wants another holder"))?;
     let (send, receive) = &mut peer.streams;
-    Frame::encode(&replica.contents()).write(0, send).await?;
-    let summary = timeout(2 * HANDSHAKE_TIMEOUT, Frame::read(receive)).await??.1.decode()?;
+    frame::send(send, &replica.contents()).await?;
+    let summary = timeout(2 * HANDSHAKE_TIMEOUT, frame::receive(receive)).await??;
 
     let node = name(peer.node);
     tracing::info!(node, "a standby has connected");

@@ -60,6 +60,17 @@ impl Frame {
     }
 }
 
+/// Sends a value that is no change, such as a part of the handshake. Its sequence number is 0.
+pub(crate) async fn send(stream: &mut (impl AsyncWrite + Unpin), value: &impl Serialize) -> io::Result<()> {
+    Frame::encode(value).write(0, stream).await
+}
+
+/// Receives a value of [`send`].
+pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+    let (_, frame) = Frame::read(stream).await?;
+    frame.decode()
+}
+
 fn check_length(length: usize) -> io::Result<()> {
     if length > PAYLOAD_MAX {
         return Err(io::Error::other(format!("a change has {length} bytes, and the limit is {PAYLOAD_MAX}")));
