@@ -184,14 +184,17 @@ impl Checkpoints {
         work(state.sections.iter().map(|(name, section)| (name.clone(), section.clone())).collect())
     }
 
+    pub(crate) fn sections(&self) -> Vec<(String, Arc<Section>)> {
+        self.with_all(|sections| sections)
+    }
+
     pub(crate) fn bytes(&self) -> u64 {
         self.state.lock().bytes as u64
     }
 
     /// Returns the name of a section that does not match its checksum.
     pub(crate) fn find_damage(&self) -> Option<String> {
-        let sections = self.with_all(|sections| sections);
-        sections.into_iter().find(|(_, section)| !section.is_intact()).map(|(name, _)| name)
+        self.sections().into_iter().find(|(_, section)| !section.is_intact()).map(|(name, _)| name)
     }
 
     /// Applies commits of the active instance.

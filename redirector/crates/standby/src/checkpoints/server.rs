@@ -95,8 +95,7 @@ pub(crate) async fn serve(listener: UnixListener, checkpoints: Arc<Checkpoints>)
 }
 
 async fn get_sections(State(checkpoints): Shared) -> Json<Vec<Change>> {
-    let sections = checkpoints.with_all(|sections| sections);
-    Json(sections.into_iter().map(|(name, section)| to_change(name, Some(&section))).collect())
+    Json(checkpoints.sections().into_iter().map(|(name, section)| to_change(name, Some(&section))).collect())
 }
 
 async fn get_section(State(checkpoints): Shared, Path(name): Path<String>) -> Outcome<Response> {

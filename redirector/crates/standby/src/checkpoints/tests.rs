@@ -14,7 +14,7 @@ fn active() -> (Checkpoints, Arc<Source>) {
 }
 
 fn names(checkpoints: &Checkpoints) -> Vec<String> {
-    checkpoints.with_all(|sections| sections.into_iter().map(|(name, _)| name).collect())
+    checkpoints.sections().into_iter().map(|(name, _)| name).collect()
 }
 
 #[tokio::test]
@@ -63,12 +63,12 @@ async fn flipped_bit_reaches_neither_standby_nor_application() {
     let (checkpoints, _source) = active();
     checkpoints.commit(vec![Change::put("call", &[0])], Mode::Sync).await.unwrap();
     let standby = Checkpoints::new(true, Arc::default());
-    standby.replace(Epoch::default(), checkpoints.with_all(|sections| sections)).unwrap();
+    standby.replace(Epoch::default(), checkpoints.sections()).unwrap();
     let checksum = crc32c::crc32c(&[0]);
     checkpoints.state.lock().sections.insert("call".to_owned(), Arc::new(Section { data: vec![4], checksum }));
     assert_eq!(checkpoints.find_damage().as_deref(), Some("call"));
     assert_eq!(checkpoints.get("call").unwrap_err(), CheckpointError::Damaged("call".to_owned()));
-    assert!(standby.replace(Epoch::default(), checkpoints.with_all(|sections| sections)).is_err());
+    assert!(standby.replace(Epoch::default(), checkpoints.sections()).is_err());
     assert_eq!(standby.get("call").unwrap().unwrap().data, [0]);
 }
 

@@ -49,8 +49,8 @@ pub(crate) struct Replica {
     pub(crate) wake_supervisor: Notify,
 }
 
-/// What an instance replicates. All instances of a group must agree. The holder of the fencing token welcomes a standby
-/// with it, and any other instance closes the connection.
+/// What an instance replicates. All instances of a group must agree. The active instance sends it as its welcome. An
+/// instance without the expected fencing token closes the connection instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Contents {
     has_checkpoints: bool,

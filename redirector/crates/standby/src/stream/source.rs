@@ -249,8 +249,8 @@ impl Link {
 
     /// Waits until this standby has acknowledged a change, or the link is closed.
     pub(crate) async fn acknowledged(&self, sequence: u64) -> io::Result<()> {
-        let is_open = |link: &LinkState| link.id == self.id && link.acknowledged < sequence;
-        self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_open)).await.map_err(io::Error::other)
+        let is_pending = |link: &LinkState| link.id == self.id && link.acknowledged < sequence;
+        self.source.wait(|state| !state.links.get(&self.node).is_some_and(is_pending)).await.map_err(io::Error::other)
     }
 
     /// Waits until a resync may send more, or the link is closed.
