@@ -41,21 +41,19 @@ impl<D: Disk> Running<D> {
 
     /// Applies an entry. Returns `None` if it has no command.
     fn apply_one(&mut self, own: &mut NodeCommon, entry: &eraftpb::Entry) -> Option<Result<(), CommandError>> {
-        let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
-        let bytes = if changes_membership { &entry.context } else { &entry.data };
-        if bytes.is_empty() {
-            Arc::make_mut(&mut own.state).skip(LogIndex(entry.index));
-            return None;
-        }
-        let command = match Command::open(bytes) {
-            Ok(command) => command,
+        let command = match command_of(entry) {
+            Ok(Some(command)) => command,
+            Ok(None) => {
+                Arc::make_mut(&mut own.state).skip(LogIndex(entry.index));
+                return None;
+            }
             Err(error) => {
                 self.stopped = Some(format!("cannot apply log entry {}: {}", entry.index, explain(error)));
                 return None;
             }
         };
         let change = conf_change(&own.state, &command);
-        let outcome = replay(Arc::make_mut(&mut own.state), LogIndex(entry.index), &command, changes_membership);
+        let outcome = replay(Arc::make_mut(&mut own.state), entry, &command);
         if let (Ok(()), Some(change)) = (&outcome, change) {
             match self.raw.apply_conf_change(&change) {
                 Ok(conf_state) => {
@@ -142,26 +140,29 @@ impl<D: Disk> Running<D> {
     }
 }
 
+fn changes_membership(entry: &eraftpb::Entry) -> bool {
+    entry.get_entry_type() != EntryType::EntryNormal
+}
+
+/// Decodes the command of an entry. The first entry of a new leader has none.
+fn command_of(entry: &eraftpb::Entry) -> Result<Option<Command>, FrameError> {
+    let bytes = if changes_membership(entry) { &entry.context } else { &entry.data };
+    if bytes.is_empty() { Ok(None) } else { Command::open(bytes).map(Some) }
+}
+
 pub(super) fn replay_entry(state: &mut ClusterState, entry: &eraftpb::Entry) -> Result<(), FrameError> {
-    let changes_membership = entry.get_entry_type() != EntryType::EntryNormal;
-    let bytes = if changes_membership { &entry.context } else { &entry.data };
-    if bytes.is_empty() {
-        state.skip(LogIndex(entry.index));
-    } else {
+    match command_of(entry)? {
         // An invalid command changes nothing, on every node.
-        drop(replay(state, LogIndex(entry.index), &Command::open(bytes)?, changes_membership));
+        Some(command) => drop(replay(state, entry, &command)),
+        None => state.skip(LogIndex(entry.index)),
     }
     Ok(())
 }
 
 /// Applies an entry's command to a state.
-fn replay(
-    state: &mut ClusterState,
-    index: LogIndex,
-    command: &Command,
-    changes_membership: bool,
-) -> Result<(), CommandError> {
-    match (conf_change(state, command), changes_membership) {
+fn replay(state: &mut ClusterState, entry: &eraftpb::Entry, command: &Command) -> Result<(), CommandError> {
+    let index = LogIndex(entry.index);
+    match (conf_change(state, command), changes_membership(entry)) {
         // The node became a voter or learner after the proposal, so Raft does not know of its removal.
         (Some(change), false) => {
             state.skip(index);
