@@ -1,7 +1,5 @@
 //! Status and counters of a Raft node.
 
-use std::collections::BTreeSet;
-
 use redirector_policy::codec::FrameError;
 use redirector_policy::raft_status::{RaftStatus, Role};
 use redirector_policy::state::LogIndex;
@@ -48,18 +46,7 @@ impl<D: Disk> RaftNode<D> {
     /// Returns the status.
     pub(crate) fn status(&self) -> RaftStatus {
         let applied = self.own.state.index;
-        let without_raft = |role| RaftStatus {
-            role,
-            term: 0,
-            leader: None,
-            commit: applied,
-            applied,
-            last: applied,
-            peers: Vec::new(),
-            rivals: BTreeSet::new(),
-            candidates: BTreeSet::new(),
-            has_quorum: false,
-        };
+        let without_raft = |role| RaftStatus { role, commit: applied, applied, last: applied, ..RaftStatus::default() };
         let running = match &self.phase {
             Phase::Unread(_) => return without_raft(Role::Unread),
             Phase::Blank { .. } => return without_raft(Role::Blank),
@@ -68,7 +55,6 @@ impl<D: Disk> RaftNode<D> {
             Phase::Running(running) => running,
         };
         let raft = running.raft();
-        let has_quorum = running.has_quorum(&self.own);
         RaftStatus {
             role: running.role(),
             term: raft.term,
@@ -76,7 +62,7 @@ impl<D: Disk> RaftNode<D> {
             commit: LogIndex(raft.raft_log.committed),
             applied,
             last: LogIndex(raft.raft_log.last_index()),
-            has_quorum,
+            has_quorum: running.has_quorum(&self.own),
             peers: running.peers(&self.own),
             rivals: self.own.rivals(),
             candidates: self.join_candidates().map(|(id, _)| id).collect(),

@@ -20,6 +20,7 @@ use crate::raft::node::{Action, CommitResult, Event, ProposalId, ProposeError, R
 
 pub(super) const SLOTS: u32 = 64;
 
+#[derive(Default)]
 pub(super) struct Net {
     pub(super) machines: BTreeMap<NodeId, RaftNode<Memory>>,
     pub(super) disks: BTreeMap<NodeId, Memory>,
@@ -89,27 +90,8 @@ impl Net {
 
     /// Creates nodes with empty disks.
     pub(super) fn empty(nodes: u8, seed: u64) -> Self {
-        let mut net = Self {
-            machines: BTreeMap::new(),
-            disks: NodeId::up_to(nodes).map(|id| (id, Memory::default())).collect(),
-            results: BTreeMap::new(),
-            events: Vec::new(),
-            applied: BTreeMap::new(),
-            cut: BTreeSet::new(),
-            is_divided: false,
-            loss: 0,
-            in_flight: BTreeMap::new(),
-            active: BTreeSet::new(),
-            active_at: BTreeMap::new(),
-            sent: 0,
-            now: 0,
-            chance: seed,
-            starts: u128::from(seed) << 64,
-            nodes,
-            witnesses: BTreeSet::new(),
-            versions: BTreeMap::new(),
-            planners: BTreeMap::new(),
-        };
+        let disks = NodeId::up_to(nodes).map(|id| (id, Memory::default())).collect();
+        let mut net = Self { disks, chance: seed, starts: u128::from(seed) << 64, nodes, ..Self::default() };
         NodeId::up_to(nodes).for_each(|id| net.start(id));
         net
     }
