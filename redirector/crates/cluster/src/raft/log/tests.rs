@@ -5,6 +5,7 @@ use redirector_types::node::NodeId;
 use super::disk::Memory;
 use super::redb::File;
 use super::*;
+use crate::raft::tests::set_format;
 
 const IDENTITY: Identity = Identity { cluster: 7, node: NodeId(3), disk: 99 };
 
@@ -129,11 +130,7 @@ fn foreign_log_and_newer_format_are_errors() {
     assert!(matches!(OpenedLog::of(log.disk.clone(), 7, NodeId(4)), Err(OpenError::Foreign(IDENTITY))));
     assert!(matches!(OpenedLog::of(log.disk.clone(), 8, NodeId(3)), Err(OpenError::Foreign(IDENTITY))));
     let mut disk = log.disk;
-    let record = disk.records.get_mut(&key(Kind::Position, 0)).unwrap();
-    record[1] = 200;
-    let body = record.len() - 4;
-    let checksum = crc32c::crc32c(&record[..body]).to_le_bytes();
-    record[body..].copy_from_slice(&checksum);
+    set_format(disk.records.get_mut(&key(Kind::Position, 0)).unwrap(), 200);
     let Err(error) = open(disk) else { panic!() };
     assert!(error.to_string().contains("format 200") && error.to_string().contains("upgrade this node"), "{error}");
 }
@@ -250,10 +247,7 @@ fn damaged_file_never_gives_wrong_records() {
 #[test]
 #[ignore = "needs root"]
 fn write_fails_while_file_system_is_full() -> anyhow::Result<()> {
-    let scratch = tempfile::tempdir().unwrap();
-    let directory = scratch.path().to_owned();
-    let thread = std::thread::spawn(move || {
-        anyhow::ensure!(mount_small(&directory), "inconclusive: cannot mount a tmpfs: {}", io::Error::last_os_error());
+    with_small_disk(|directory| {
         let filler = directory.join("filler");
         let mut log = written(File::new(directory.join("consensus.redb")));
         let mut ballast = vec![0u8; 64 << 20];
@@ -273,18 +267,13 @@ fn write_fails_while_file_system_is_full() -> anyhow::Result<()> {
         drop(log);
         let Ok(OpenedLog::Loaded(again, _)) = open(File::new(directory.join("consensus.redb"))) else { panic!() };
         assert_eq!(content(&again), before);
-        Ok(())
-    });
-    thread.join().unwrap()
+    })
 }
 
 #[test]
 #[ignore = "needs root"]
-fn small_writes_go_on_while_other_files_fill_the_file_system() {
-    let scratch = tempfile::tempdir().unwrap();
-    let directory = scratch.path().to_owned();
-    let thread = std::thread::spawn(move || {
-        assert!(mount_small(&directory), "inconclusive: cannot mount a tmpfs: {}", io::Error::last_os_error());
+fn small_writes_go_on_while_other_files_fill_the_file_system() -> anyhow::Result<()> {
+    with_small_disk(|directory| {
         let mut log = written(File::new(directory.join("consensus.redb")));
         let mut filler = std::fs::File::create(directory.join("filler")).unwrap();
         for index in 13..1013 {
@@ -292,16 +281,21 @@ fn small_writes_go_on_while_other_files_fill_the_file_system() {
             let entry = eraftpb::Entry { index, term: 2, data: vec![7; 200].into(), ..Default::default() };
             log.persist(None, &[entry], None).unwrap_or_else(|error| panic!("entry {index}: {error}"));
         }
-    });
-    thread.join().unwrap();
+    })
 }
 
-/// Mounts a tmpfs of 16 MiB at a directory, visible only to this thread.
-fn mount_small(directory: &std::path::Path) -> bool {
+/// Runs a test with a tmpfs of 16 MiB, which only its thread sees.
+fn with_small_disk(test: impl FnOnce(&std::path::Path) + Send) -> anyhow::Result<()> {
     use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
-    redirector_base::namespace::create_mounts().is_ok()
-        && mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).is_ok()
-        && mount("tmpfs", directory, "tmpfs", MountFlags::empty(), c"size=16m").is_ok()
+    let scratch = tempfile::tempdir().unwrap();
+    redirector_base::worker::in_new_thread(|| {
+        let is_mounted = redirector_base::namespace::create_mounts().is_ok()
+            && mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).is_ok()
+            && mount("tmpfs", scratch.path(), "tmpfs", MountFlags::empty(), c"size=16m").is_ok();
+        anyhow::ensure!(is_mounted, "inconclusive: cannot mount a tmpfs: {}", io::Error::last_os_error());
+        test(scratch.path());
+        Ok(())
+    })
 }
 
 #[test]

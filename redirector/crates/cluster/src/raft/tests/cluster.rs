@@ -9,6 +9,7 @@ use redirector_policy::state::{Command, CommandError, LogIndex};
 use redirector_types::node::NodeId;
 
 use super::net::{Net, apply_if, genesis, text};
+use super::set_format;
 use crate::raft::message::{Body, Entry, Envelope, RaftMessage, raft_id};
 use crate::raft::node::{BootstrapError, CommitResult, Event, ProposalError, ProposeError};
 
@@ -25,7 +26,7 @@ fn single_node_cluster_commits_at_once() {
     net.kill(NodeId(1));
     net.start(NodeId(1));
     assert_eq!(net.role(NodeId(1)), Role::Leader);
-    assert_eq!(&*net.state(NodeId(1)).config.content.text, "a");
+    assert_eq!(net.text(NodeId(1)), "a");
 }
 
 #[test]
@@ -65,7 +66,7 @@ fn proposal_during_partition_is_never_reported_committed() {
     net.commit(&text("kept"));
     net.heal();
     net.until_agreed();
-    assert_eq!(&*net.state(leader).config.content.text, "kept");
+    assert_eq!(net.text(leader), "kept");
 }
 
 #[test]
@@ -89,9 +90,7 @@ fn node_with_damaged_vote_rejoins_as_learner() {
 #[test]
 fn damaged_record_is_fetched_from_a_peer() {
     let mut net = Net::of(3, 8);
-    for round in 0..70 {
-        net.commit(&text(&round.to_string()));
-    }
+    net.commit_texts(70);
     net.until_agreed();
     let digest = net.state(NodeId(1)).digest();
     for kind in [Kind::Entry, Kind::Mark, Kind::Snapshot] {
@@ -114,9 +113,7 @@ fn damaged_record_is_fetched_from_a_peer() {
 #[test]
 fn damaged_nodes_repair_each_other() {
     let mut net = Net::of(3, 14);
-    for round in 0..20 {
-        net.commit(&text(&round.to_string()));
-    }
+    net.commit_texts(20);
     net.until_agreed();
     let digest = net.state(NodeId(1)).digest();
     for id in NodeId::up_to(3u8) {
@@ -128,7 +125,7 @@ fn damaged_nodes_repair_each_other() {
     NodeId::up_to(3).for_each(|id| net.start(id));
     net.until_agreed();
     assert!(net.machines.values().all(|machine| machine.counters().repaired == 1 && machine.counters().rejoins == 0));
-    assert_eq!(&*net.state(NodeId(1)).config.content.text, "19");
+    assert_eq!(net.text(NodeId(1)), "19");
     assert_eq!(net.state(NodeId(1)).slots, net.state(NodeId(3)).slots);
     assert_ne!(net.state(NodeId(1)).digest(), digest, "a new leader has committed an empty entry");
 }
@@ -147,17 +144,14 @@ fn command_of_newer_format_stops_the_node() {
         })
         .unwrap();
     let mut entry: Entry = codec::open(Kind::Entry, index, record).unwrap();
-    entry.data[1] = 9;
-    let body = entry.data.len() - 4;
-    let checksum = crc32c::crc32c(&entry.data[..body]).to_le_bytes();
-    entry.data[body..].copy_from_slice(&checksum);
+    set_format(&mut entry.data, 9);
     disk.records.insert((kind, index), codec::seal(Kind::Entry, index, &entry));
     net.start(NodeId(1));
     assert_eq!(net.role(NodeId(1)), Role::Stopped);
     net.run(1);
     let (_, Event::Stopped(why)) = net.events.last().unwrap() else { panic!("{:?}", net.events) };
     assert!(why.contains("format 9") && why.contains("upgrade this node"), "{why}");
-    assert_eq!(&*net.state(NodeId(1)).config.content.text, "genesis", "no later entry is applied");
+    assert_eq!(net.text(NodeId(1)), "genesis", "no later entry is applied");
 }
 
 #[test]
@@ -174,7 +168,7 @@ fn node_with_full_disk_does_not_vote_until_disk_has_space() {
     net.commit(&text("without it"));
     net.node(leader).disk_mut().unwrap().is_full = false;
     net.until_agreed();
-    assert_eq!(&*net.state(leader).config.content.text, "without it");
+    assert_eq!(net.text(leader), "without it");
     let events: Vec<&Event> = net.events.iter().filter(|(id, _)| *id == leader).map(|(_, event)| event).collect();
     assert!(events.iter().any(|event| matches!(event, Event::DiskFails(_))));
     assert!(events.contains(&&Event::DiskWorks));
@@ -184,13 +178,11 @@ fn node_with_full_disk_does_not_vote_until_disk_has_space() {
 fn node_far_behind_catches_up_by_snapshot() {
     let mut net = Net::of(3, 10);
     net.isolate(&[NodeId(3)]);
-    for round in 0..400 {
-        net.commit(&text(&round.to_string()));
-    }
+    net.commit_texts(400);
     net.heal();
     net.loss = 20;
     net.until_agreed();
-    assert_eq!(&*net.state(NodeId(3)).config.content.text, "399");
+    assert_eq!(net.text(NodeId(3)), "399");
 }
 
 #[test]
@@ -255,10 +247,7 @@ fn invalid_messages_are_rejected_and_counted() {
     machine.handle_message(leader, &Envelope { disk, body: Body::Raft(step) }.seal(8));
     assert_eq!(machine.counters().foreign, 1);
     let mut newer = Envelope { disk, body: Body::Begun }.seal(7);
-    newer[1] = 9;
-    let body = newer.len() - 4;
-    let checksum = crc32c::crc32c(&newer[..body]);
-    newer[body..].copy_from_slice(&checksum.to_le_bytes());
+    set_format(&mut newer, 9);
     (0..3).for_each(|_| machine.handle_message(leader, &newer));
     assert_eq!(machine.counters().newer_formats, 3);
     net.commit(&text("nothing lost"));

@@ -123,6 +123,14 @@ impl Net {
         self.disks.entry(id).or_insert(disk)
     }
 
+    /// Stops these nodes, and runs until the others have noticed.
+    pub(super) fn lose(&mut self, ids: &[u8]) {
+        for &id in ids {
+            self.kill(NodeId(id));
+        }
+        self.run(200);
+    }
+
     pub(super) fn node(&mut self, id: NodeId) -> &mut RaftNode<Memory> {
         self.machines.get_mut(&id).unwrap()
     }
@@ -137,6 +145,11 @@ impl Net {
 
     pub(super) fn state(&self, id: NodeId) -> &ClusterState {
         self.machines[&id].state()
+    }
+
+    /// Returns the text of a node's committed configuration.
+    pub(super) fn text(&self, id: NodeId) -> &str {
+        &self.state(id).config.content.text
     }
 
     /// Separates these nodes from all others, in both directions.
@@ -306,26 +319,33 @@ impl Net {
         panic!("never committed: {command:?}");
     }
 
+    /// Commits the texts "0", "1" and so on.
+    pub(super) fn commit_texts(&mut self, count: u32) {
+        for round in 0..count {
+            self.commit(&text(&round.to_string()));
+        }
+    }
+
     /// Adds a join candidate as a learner and then as a voter.
     pub(super) fn add_voter(&mut self, id: NodeId) {
         self.until("a join request", |net| {
-            let greeted = |machine: &RaftNode<Memory>| machine.join_candidates().any(|(stranger, _)| stranger == id);
-            net.leaders().iter().any(|(leader, _)| greeted(&net.machines[leader]))
+            let knows_it = |machine: &RaftNode<Memory>| machine.join_candidates().any(|(candidate, _)| candidate == id);
+            net.leaders().iter().any(|(leader, _)| knows_it(&net.machines[leader]))
         });
         let leader = self.leader();
-        let stranger = self.machines[&leader].join_candidates().find(|(at, _)| *at == id).unwrap().1.clone();
+        let candidate = self.machines[&leader].join_candidates().find(|(at, _)| *at == id).unwrap().1.clone();
         if let Some(RaftMembership { disk, .. }) =
             self.state(leader).members.get(&id).and_then(|member| member.membership)
         {
             self.commit(&Command::RemoveDisk { id, disk });
         }
-        let disk = stranger.disk;
-        let incarnation = stranger.incarnation;
-        let address = stranger.address;
-        self.commit(&if stranger.witness {
+        let disk = candidate.disk;
+        let incarnation = candidate.incarnation;
+        let address = candidate.address;
+        self.commit(&if candidate.witness {
             Command::JoinWitness { id, disk, address }
         } else {
-            Command::Join { id, disk, address, weight: stranger.weight, incarnation }
+            Command::Join { id, disk, address, weight: candidate.weight, incarnation }
         });
         self.until("the learner's log", |net| net.state(id).index == net.state(leader).index);
         self.commit(&Command::Promote { id, disk });

@@ -10,10 +10,10 @@ use super::net::{Net, text};
 use crate::raft::node::{CommitResult, Event, ProposalError, ProposeError, RecoverError};
 
 /// Runs an unsafe recovery as the driver does: survey, wait for responses, recover.
-fn recover(net: &mut Net, on: NodeId, lost: &[NodeId]) -> Result<(), RecoverError> {
+fn recover(net: &mut Net, on: NodeId, lost: &[u8]) -> Result<(), RecoverError> {
     net.node(on).query_members();
     net.run(50);
-    let lost: BTreeSet<NodeId> = lost.iter().copied().collect();
+    let lost: BTreeSet<NodeId> = lost.iter().copied().map(NodeId).collect();
     let done = net.node(on).recover(&lost);
     net.run(1);
     done
@@ -24,12 +24,9 @@ fn only_the_first_of_two_nodes_with_the_same_log_recovers() {
     let mut net = Net::of(4, 73);
     net.commit(&text("kept"));
     net.until_agreed();
-    for id in [2, 3].map(NodeId) {
-        net.kill(id);
-    }
-    net.run(200);
-    assert!(matches!(recover(&mut net, NodeId(4), &[2, 3].map(NodeId)), Err(RecoverError::Same(NodeId(1)))));
-    recover(&mut net, NodeId(1), &[2, 3].map(NodeId)).unwrap();
+    net.lose(&[2, 3]);
+    assert!(matches!(recover(&mut net, NodeId(4), &[2, 3]), Err(RecoverError::Same(NodeId(1)))));
+    recover(&mut net, NodeId(1), &[2, 3]).unwrap();
 }
 
 #[test]
@@ -38,13 +35,10 @@ fn recovered_cluster_accepts_changes_and_old_quorum_rejoins() {
     net.commit(&text("kept"));
     net.until_agreed();
     let slots = net.state(NodeId(1)).slots.clone();
-    for id in [2, 3].map(NodeId) {
-        net.kill(id);
-    }
-    net.run(200);
+    net.lose(&[2, 3]);
     assert_eq!(net.propose(NodeId(1), &text("no")), Err(ProposeError::NotAccepted(ProposalError::NoQuorum)));
     let before = net.state(NodeId(1)).clone();
-    recover(&mut net, NodeId(1), &[2, 3].map(NodeId)).unwrap();
+    recover(&mut net, NodeId(1), &[2, 3]).unwrap();
     let state = net.state(NodeId(1)).clone();
     assert!(state.index > before.index);
     assert_eq!(state.config.content.text, before.config.content.text);
@@ -61,7 +55,7 @@ fn recovered_cluster_accepts_changes_and_old_quorum_rejoins() {
     net.start(NodeId(1));
     net.run(100);
     assert_eq!(net.leader(), NodeId(1));
-    assert_eq!(&*net.state(NodeId(1)).config.content.text, "again");
+    assert_eq!(net.text(NodeId(1)), "again");
 
     // The old majority returns, sets its logs aside and joins again.
     net.is_divided = true;
@@ -79,7 +73,7 @@ fn recovered_cluster_accepts_changes_and_old_quorum_rejoins() {
     net.add_voter(NodeId(2));
     net.add_voter(NodeId(3));
     net.until_agreed();
-    assert_eq!(&*net.state(NodeId(2)).config.content.text, "again");
+    assert_eq!(net.text(NodeId(2)), "again");
     assert_eq!(net.state(NodeId(3)).members[&NodeId(3)].state(), MemberState::Syncing);
 }
 
@@ -102,20 +96,17 @@ fn recovery_keeps_changes_acknowledged_by_lost_quorum() {
     }
     net.kill(leader);
     net.kill(other);
-    recover(&mut net, left, &[leader, other]).unwrap();
-    assert_eq!(&*net.state(left).config.content.text, "acknowledged");
+    recover(&mut net, left, &[leader.0, other.0]).unwrap();
+    assert_eq!(net.text(left), "acknowledged");
 }
 
 #[test]
 fn other_survivors_keep_their_slots_and_rejoin_raft() {
     let mut net = Net::of(5, 73);
     net.until_agreed();
-    for id in [3, 4, 5].map(NodeId) {
-        net.kill(id);
-    }
-    net.run(200);
+    net.lose(&[3, 4, 5]);
     let old = net.state(NodeId(2)).members[&NodeId(2)].membership;
-    recover(&mut net, NodeId(1), &[3, 4, 5].map(NodeId)).unwrap();
+    recover(&mut net, NodeId(1), &[3, 4, 5]).unwrap();
     assert_eq!(net.state(NodeId(1)).members[&NodeId(2)].state(), MemberState::Up, "its data plane still serves");
     assert!(net.state(NodeId(1)).slots.iter().all(|slot| slot.ranks.iter().all(|rank| [0, 1, 2].contains(&rank.0))));
     assert!(net.state(NodeId(1)).slots.iter().any(|slot| slot.ranks[0] == NodeId(2)));
@@ -128,16 +119,13 @@ fn other_survivors_keep_their_slots_and_rejoin_raft() {
 #[test]
 fn recovery_needs_exactly_the_unreachable_members() {
     let mut net = Net::of(3, 74);
-    let majority = recover(&mut net, NodeId(1), &[NodeId(2)]);
+    let majority = recover(&mut net, NodeId(1), &[2]);
     assert!(matches!(&majority, Err(RecoverError::HasQuorum(reachable)) if reachable.len() == 3), "{majority:?}");
     net.until_agreed();
 
     let mut net = Net::of(5, 75);
     net.until_agreed();
-    for id in [4, 5, 3].map(NodeId) {
-        net.kill(id);
-    }
-    net.run(200);
+    net.lose(&[4, 5, 3]);
     let before = net.state(NodeId(1)).clone();
     for (lost, expected) in [
         (&[2u8, 3, 4, 5][..], "n2 is to be removed but still responds"),
@@ -145,30 +133,27 @@ fn recovery_needs_exactly_the_unreachable_members() {
         (&[1, 3, 4, 5], "n1 is this node"),
         (&[3, 4, 5, 9], "n9 is not a member"),
     ] {
-        let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
-        let rejected = recover(&mut net, NodeId(1), &lost).unwrap_err().to_string();
+        let rejected = recover(&mut net, NodeId(1), lost).unwrap_err().to_string();
         assert!(rejected.contains(expected) && rejected.contains("nothing was changed"), "{lost:?}: {rejected}");
     }
     assert_eq!(*net.state(NodeId(1)), before);
     let mut empty = Net::empty(2, 76);
-    assert!(matches!(recover(&mut empty, NodeId(1), &[NodeId(2)]), Err(RecoverError::NotBegun)));
+    assert!(matches!(recover(&mut empty, NodeId(1), &[2]), Err(RecoverError::NotBegun)));
 }
 
 #[test]
 fn recovery_with_full_disk_changes_nothing() {
     let mut net = Net::of(3, 77);
     net.until_agreed();
-    net.kill(NodeId(2));
-    net.kill(NodeId(3));
-    net.run(200);
+    net.lose(&[2, 3]);
     net.node(NodeId(1)).disk_mut().unwrap().is_full = true;
     let before = net.state(NodeId(1)).clone();
-    let rejected = recover(&mut net, NodeId(1), &[2, 3].map(NodeId)).unwrap_err();
+    let rejected = recover(&mut net, NodeId(1), &[2, 3]).unwrap_err();
     assert!(matches!(rejected, RecoverError::Io(_) | RecoverError::NotReady), "{rejected}");
     assert_eq!(net.state(NodeId(1)).members, before.members);
     net.node(NodeId(1)).disk_mut().unwrap().is_full = false;
     net.run(100);
-    recover(&mut net, NodeId(1), &[2, 3].map(NodeId)).unwrap();
+    recover(&mut net, NodeId(1), &[2, 3]).unwrap();
     net.commit(&text("after"));
 }
 
@@ -248,7 +233,7 @@ fn witness_votes_and_owns_nothing() {
     net.kill(NodeId(1));
     net.kill(NodeId(2));
     net.run(100);
-    let rejected = recover(&mut net, NodeId(3), &[1, 2].map(NodeId));
+    let rejected = recover(&mut net, NodeId(3), &[1, 2]);
     assert!(matches!(rejected, Err(RecoverError::Witness)), "{rejected:?}");
 }
 

@@ -71,7 +71,7 @@ fn voter_with_failed_disk_is_replaced_and_gets_the_log_later() {
     net.node(victim).disk_mut().unwrap().is_full = false;
     net.until_agreed();
     assert_eq!(net.role(victim), Role::Learner);
-    assert_eq!(&*net.state(victim).config.content.text, "without it");
+    assert_eq!(net.text(victim), "without it");
 }
 
 #[test]
