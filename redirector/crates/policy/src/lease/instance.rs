@@ -26,8 +26,13 @@ use super::token::Token;
 use super::view::View;
 
 /// Time between requests while a decision is due, and the longest one otherwise.
-const HURRY: Duration = Duration::from_millis(10);
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
+
+/// The shares of the lease after which its [`Deadlines`] are due.
+const STOP_PERCENT: u32 = 65;
+const KILL_PERCENT: u32 = 80;
+const END_PERCENT: u32 = 90;
 
 /// A claim that gets no quorum for this many of the longest leases is given up.
 const ACQUIRE_LEASES: u32 = 3;
@@ -153,19 +158,23 @@ pub struct Instance {
     phase: Phase,
     /// The newest view, its log index, and when a voter last had it.
     view: Option<View>,
-    seen: (u64, Time),
+    view_index: u64,
+    view_confirmed_at: Time,
     responses: BTreeMap<NodeId, LastResponse>,
     /// The copies of the other instances, and the revision at which they were reported.
-    copies: (u64, Copies),
+    copies: Copies,
+    copies_revision: u64,
     /// The last grant of each voter, for the present claim.
     grants: BTreeMap<NodeId, Renewal>,
     deadlines: Deadlines,
     /// The claim that it has last given up, and its successor.
     retired: Option<(Holder, Option<NodeId>)>,
     /// The copies that it has proposed as in sync, and at which revision. They may still be committed.
-    proposed: (u64, BTreeSet<NodeId>),
+    proposed: BTreeSet<NodeId>,
+    proposed_revision: u64,
     /// When it last sent a request, and the change in it.
-    sent: (Time, Option<Change>),
+    sent_at: Time,
+    sent_change: Option<Change>,
     /// Since when it has been active on a node that is only a last resort.
     last_resort_since: Option<Time>,
 }
@@ -177,14 +186,18 @@ impl Instance {
             me: Holder { node, claim: random },
             phase: Phase::Standby(None),
             view: None,
-            seen: Default::default(),
+            view_index: 0,
+            view_confirmed_at: Time::ZERO,
             responses: BTreeMap::new(),
-            copies: Default::default(),
+            copies: Copies::new(),
+            copies_revision: 0,
             grants: BTreeMap::new(),
             deadlines: Deadlines::default(),
             retired: None,
-            proposed: Default::default(),
-            sent: Default::default(),
+            proposed: BTreeSet::new(),
+            proposed_revision: 0,
+            sent_at: Time::ZERO,
+            sent_change: None,
             last_resort_since: None,
         }
     }
@@ -226,7 +239,7 @@ impl Instance {
     /// Returns whether the committed record names a node as in sync, or still might. The holder must wait for it then.
     pub fn may_be_in_sync(&self, node: NodeId) -> bool {
         let Some(View { record, .. }) = &self.view else { return true };
-        record.in_sync.contains_key(&node) || self.proposed.0 == record.revision && self.proposed.1.contains(&node)
+        record.in_sync.contains_key(&node) || self.proposed_revision == record.revision && self.proposed.contains(&node)
     }
 
     /// Returns whether a quorum of the voters responds.
@@ -236,9 +249,9 @@ impl Instance {
 
     /// Returns when the next request is due.
     pub fn next_request_at(&self) -> Time {
-        let is_waiting = self.sent.1.is_some() || matches!(self.phase, Phase::Acquiring(_));
+        let is_waiting = self.sent_change.is_some() || matches!(self.phase, Phase::Acquiring(_));
         let interval = self.view.as_ref().map_or(INTERVAL_MAX, |view| INTERVAL_MAX.min(view.lease / 10));
-        self.sent.0 + if is_waiting { HURRY } else { interval }
+        self.sent_at + if is_waiting { INTERVAL_MIN } else { interval }
     }
 
     /// Handles a voter's response.
@@ -250,9 +263,12 @@ impl Instance {
         self.responses.insert(from, LastResponse { at: now, revision, unreachable });
         let voters = view.as_ref().map(|view| view.voters.clone());
         // A voter that lags must not roll the view back. Only a standby accepts that, as after a restore from a backup.
-        if index >= self.seen.0 || matches!(self.phase, Phase::Standby(_)) && now - self.seen.1 >= FORGET_AFTER {
+        if index >= self.view_index
+            || matches!(self.phase, Phase::Standby(_)) && now - self.view_confirmed_at >= FORGET_AFTER
+        {
             self.view = view;
-            self.seen = (index, now);
+            self.view_index = index;
+            self.view_confirmed_at = now;
         }
         self.note_copies(reported_at, copies);
         let Some((grant, view)) = grant.zip(self.held_view()) else { return };
@@ -267,11 +283,12 @@ impl Instance {
 
     fn note_copies(&mut self, reported_at: Option<u64>, copies: Copies) {
         let revision = self.view.as_ref().map_or(0, |view| view.record.revision);
-        if self.copies.0 != revision {
-            self.copies = (revision, Copies::new());
+        if self.copies_revision != revision {
+            self.copies.clear();
+            self.copies_revision = revision;
         }
         if reported_at == Some(revision) {
-            self.copies.1.extend(copies);
+            self.copies.extend(copies);
         }
     }
 
@@ -297,7 +314,7 @@ impl Instance {
                 };
                 if !is_holder || !local.is_eligible || local.is_ending || now - since >= timeout {
                     self.retire(None);
-                } else if self.granted_until(65) > now {
+                } else if self.granted_until(STOP_PERCENT) > now {
                     self.phase = Phase::Active;
                 }
             }
@@ -323,16 +340,18 @@ impl Instance {
         let view = self.view.as_ref().filter(|_| self.has_quorum(now));
         let change =
             view.and_then(|view| Some(Change { revision: view.record.revision, step: self.step(view, local, now)? }));
-        if now < self.next_request_at() && change == self.sent.1 {
+        if now < self.next_request_at() && change == self.sent_change {
             return None;
         }
         if let Some(Change { revision, step: Step::Update { in_sync, .. } }) = &change {
-            if self.proposed.0 != *revision {
-                self.proposed = (*revision, BTreeSet::new());
+            if self.proposed_revision != *revision {
+                self.proposed.clear();
+                self.proposed_revision = *revision;
             }
-            self.proposed.1.extend(in_sync.keys());
+            self.proposed.extend(in_sync.keys());
         }
-        self.sent = (now, change.clone());
+        self.sent_at = now;
+        self.sent_change.clone_from(&change);
         let is_established = self.duty() != Duty::StandBy;
         // Without a fence, a host that is not demoted keeps renewing: promoting another one would cause split brain.
         let renewed = if self.blocks_promotions(local) { self.view.as_ref() } else { self.held_view() };
@@ -368,17 +387,18 @@ impl Instance {
     }
 
     fn extend_deadlines(&mut self) {
-        let Deadlines { stop, kill, end } = self.deadlines;
-        let [stop, kill, end] =
-            [(stop, 65), (kill, 80), (end, 90)].map(|(at, share)| at.max(self.granted_until(share)));
-        self.deadlines = Deadlines { stop, kill, end };
+        self.deadlines = Deadlines {
+            stop: self.deadlines.stop.max(self.granted_until(STOP_PERCENT)),
+            kill: self.deadlines.kill.max(self.granted_until(KILL_PERCENT)),
+            end: self.deadlines.end.max(self.granted_until(END_PERCENT)),
+        };
     }
 
-    /// Returns whether a quorum of the voters has just sent a response for which `says` holds.
-    fn is_quorum(&self, now: Time, says: impl Fn(&LastResponse) -> bool) -> bool {
+    /// Returns whether a quorum of the voters has just sent a response for which `condition` holds.
+    fn is_quorum(&self, now: Time, condition: impl Fn(&LastResponse) -> bool) -> bool {
         let Some(View { voters, lease, .. }) = &self.view else { return false };
         let responses = voters.keys().filter_map(|voter| self.responses.get(voter));
-        responses.filter(|response| now - response.at < *lease / 2 && says(response)).count() * 2 > voters.len()
+        responses.filter(|response| now - response.at < *lease / 2 && condition(response)).count() * 2 > voters.len()
     }
 
     /// Returns whether a quorum could grant it a lease: these voters have the newest record. An agent that is
@@ -464,7 +484,7 @@ impl Instance {
             return Some(Step::Claim { claim, copy });
         }
 
-        let mut copies = self.copies.1.clone();
+        let mut copies = self.copies.clone();
         copies.insert(me, (copy, files));
         let is_recoverable = recoverable(view, &copies).is_ok_and(|nodes| nodes.contains(&me));
         is_recoverable.then_some(Step::Recover { claim, copy, floor: files.position })
@@ -491,7 +511,7 @@ impl Instance {
         let followers = local.followers.iter().map(|(node, follower)| (*node, follower.copy));
         let in_sync: BTreeMap<NodeId, CopyId> = followers.chain([(self.me.node, local.copy)]).collect();
         // Only a new revision shows that an earlier proposal will not be committed any more.
-        let is_settled = self.proposed.0 != view.record.revision || self.proposed.1.iter().eq(in_sync.keys());
+        let is_settled = self.proposed_revision != view.record.revision || self.proposed.iter().eq(in_sync.keys());
         let is_committed = is_serving == view.record.is_serving && in_sync == view.record.in_sync;
         // A follower has this generation, but perhaps not yet its last sync.
         let position = local.files.and_then(|files| files.position);

@@ -22,9 +22,11 @@ pub struct Voter {
 #[derive(Debug, Default)]
 struct Promise {
     /// The last token that it has granted, and until when.
-    granted: (Token, Time),
+    granted_token: Token,
+    granted_until: Time,
     /// The newest token that it knows, and when it last heard that holder or learned of it.
-    last_renewal: (Token, Time),
+    newest_token: Token,
+    renewed_at: Time,
 }
 
 impl Voter {
@@ -49,15 +51,17 @@ impl Voter {
             return false;
         }
         let promise = self.promises.entry(group.to_owned()).or_default();
-        promise.last_renewal = (token, now);
-        let (last, until) = promise.granted;
-        let is_free = last == token || last == view.record.released || now >= until;
+        promise.newest_token = token;
+        promise.renewed_at = now;
+        let last = promise.granted_token;
+        let is_free = last == token || last == view.record.released || now >= promise.granted_until;
         // Grants from before a restart or a change of the voters are unknown here. So a new holder waits for the
         // longest lease, or two leases could overlap.
         let grants = is_established || is_free && now >= self.changed_at + longest;
         if grants {
+            promise.granted_token = token;
             // A renewal with a shorter lease must not cut short an earlier grant, on which the holder still relies.
-            promise.granted = (token, until.max(now + lease));
+            promise.granted_until = promise.granted_until.max(now + lease);
         }
         grants
     }
@@ -66,16 +70,17 @@ impl Voter {
     pub fn has_granted(&self, group: &str, view: &View, now: Time) -> bool {
         self.promises
             .get(group)
-            .is_some_and(|promise| promise.granted.0 == view.record.token && now < promise.granted.1)
+            .is_some_and(|promise| promise.granted_token == view.record.token && now < promise.granted_until)
     }
 
     /// Returns whether it has not heard the holder for a whole lease.
     pub fn is_holder_unreachable(&mut self, group: &str, view: &View, now: Time) -> bool {
-        let last_renewal = &mut self.promises.entry(group.to_owned()).or_default().last_renewal;
+        let promise = self.promises.entry(group.to_owned()).or_default();
         // A new holder gets a whole lease for its first renewal, or it would inherit its predecessor's timeout.
-        if last_renewal.0 != view.record.token {
-            *last_renewal = (view.record.token, now);
+        if promise.newest_token != view.record.token {
+            promise.newest_token = view.record.token;
+            promise.renewed_at = now;
         }
-        now - last_renewal.1 >= view.lease
+        now - promise.renewed_at >= view.lease
     }
 }
