@@ -12,7 +12,7 @@ use redirector_config::{
 };
 
 use super::UnsafeChange;
-use super::served::{Health, Served, missing_port, question};
+use super::served::{Health, Served, missing_port, probe_request};
 use crate::state::ClusterState;
 
 /// What the operator has allowed a change to stop.
@@ -268,7 +268,8 @@ impl<'a> Comparison<'a> {
         // The removal of a member has a consent of its own.
         let drops_a_node = dropped.any(|node| members.iter().any(|member| member.name == *node));
         let has_new_order = new.preempt && (!old.preempt || new.nodes != old.nodes);
-        let has_new_probe = new.probe.is_some() && new.probe.as_ref().map(question) != old.probe.as_ref().map(question);
+        let has_new_probe =
+            new.probe.is_some() && new.probe.as_ref().map(probe_request) != old.probe.as_ref().map(probe_request);
         let is_stricter = has_new_probe || old.last_resort && !new.last_resort && new.probe.is_some();
         drops_a_node || has_new_order || is_stricter || new.follows != old.follows
     }

@@ -147,8 +147,8 @@ impl<'a> Health<'a> {
         self.down.get(&*pool.name).is_some_and(|down| down.contains(&(backend.address, backend.port)))
     }
 
-    /// Returns whether a backend serves in a running pool that reaches and judges it as `pool` will. A passed check says
-    /// nothing about another service, mode, path or probe.
+    /// Returns whether a backend serves in a running pool that reaches and evaluates it as `pool` will. A passed check
+    /// says nothing about another service, mode, path or probe.
     pub(super) fn is_proven(&self, pool: &PoolConfig, backend: &BackendConfig) -> bool {
         // Panic mode makes up for a wrong probe only if the whole pool has it.
         let decisive_probe = probe_of(pool, backend).filter(|_| backend.probe.is_some() || !fails_open(pool));
@@ -161,7 +161,7 @@ impl<'a> Health<'a> {
         })
     }
 
-    /// Returns whether a backend serves now, and `pool` will reach or judge it in an untried way.
+    /// Returns whether a backend serves now, and `pool` will reach or evaluate it in an untried way.
     pub(super) fn is_at_risk(&self, pool: &PoolConfig, backend: &BackendConfig) -> bool {
         self.serving.contains_key(&(backend.address, backend.port)) && !self.is_proven(pool, backend)
     }
@@ -178,7 +178,7 @@ fn fails_open(pool: &PoolConfig) -> bool {
 }
 
 /// Returns what a probe asks, as which user, and at which address. Its timing does not decide whether a backend passes.
-pub(super) fn question(probe: &ProbeConfig) -> (&ProbeKind, &ProbeLogin, ProbeTarget) {
+pub(super) fn probe_request(probe: &ProbeConfig) -> (&ProbeKind, &ProbeLogin, ProbeTarget) {
     (&probe.request, &probe.login, probe.target)
 }
 
@@ -186,7 +186,7 @@ fn probe_of<'a>(
     pool: &'a PoolConfig,
     backend: &'a BackendConfig,
 ) -> Option<(&'a ProbeKind, &'a ProbeLogin, ProbeTarget)> {
-    backend.probe.as_deref().or(pool.probe.as_ref()).map(question)
+    backend.probe.as_deref().or(pool.probe.as_ref()).map(probe_request)
 }
 
 fn share_a_path(old: &BackendConfig, new: &BackendConfig) -> bool {
