@@ -15,11 +15,13 @@ mod command;
 mod content;
 mod cut;
 mod drill;
+mod entry_set;
 mod error;
 mod groups;
 mod heartbeat_keys;
 mod history;
 mod log_index;
+mod member;
 mod pool;
 mod rename;
 mod rollout;
@@ -39,13 +41,15 @@ pub use ca_rotation::{CaRotation, CaStep, NewCa};
 pub use command::{ActiveStep, Command, ConfigChange, PoolStep, PreviousPoolUpdate};
 pub use content::{Content, ContentChange};
 pub use drill::{Drill, DrillResult};
+pub use entry_set::{EntrySelection, EntrySet};
 pub use error::CommandError;
 pub use heartbeat_keys::{HeartbeatKeys, KeySeed};
 pub use history::{History, Origin};
 pub use log_index::LogIndex;
+pub use member::{Member, MemberState, RaftMembership, ServingState};
 pub use pool::{
-    DRAIN_PARTS, EntrySelection, EntrySet, FailedBackends, MigrationPhase, MigrationStep, OneActive, Pool, PoolChange,
-    PoolWeights, SLOW_START_STEPS,
+    DRAIN_PARTS, FailedBackends, MigrationPhase, MigrationStep, OneActive, Pool, PoolChange, PoolWeights,
+    SLOW_START_STEPS,
 };
 use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
 use redirector_types::node::NodeId;
@@ -165,114 +169,6 @@ pub struct PreviousPool {
     pub was_scheduled: bool,
     /// Log index of the last change.
     pub since: LogIndex,
-}
-
-/// A member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Member {
-    /// Address of its agent.
-    pub address: String,
-    /// Its relative share of the slots.
-    pub weight: u32,
-    /// Its role in Raft. `None` until its disk has joined.
-    pub membership: Option<RaftMembership>,
-    /// Whether its data plane serves packets.
-    pub serving_state: ServingState,
-    /// Whether an operator is draining it.
-    pub draining: bool,
-    /// Whether the drain is complete: it owns nothing, and no packets are forwarded to it as owner.
-    pub drained: bool,
-    /// Grows when its maps are lost.
-    pub incarnation: u64,
-}
-
-/// A node's role in Raft. It is bound to a disk: without its log and vote, the node must join again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RaftMembership {
-    /// The disk's UUID.
-    pub disk: u128,
-    /// Whether it is a voter. A learner gets the log but does not count towards the quorum.
-    pub votes: bool,
-}
-
-/// Committed state of a node's data plane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ServingState {
-    /// It serves packets.
-    Up,
-    /// It is back or new, and is still syncing flows.
-    Syncing,
-    /// A quorum has found it dead. It owns no slots.
-    Down,
-    /// It has no data plane: a witness only votes.
-    Witness,
-}
-
-/// A node's state as shown to users.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the names say it")]
-pub enum MemberState {
-    Up,
-    /// It serves packets, and its slots move to other nodes.
-    Draining,
-    /// It owns nothing. It is safe to stop it.
-    Drained,
-    Syncing,
-    Down,
-    Witness,
-}
-
-impl MemberState {
-    /// Returns its name in tables, metrics and JSON.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Draining => "draining",
-            Self::Drained => "drained",
-            Self::Syncing => "syncing",
-            Self::Down => "down",
-            Self::Witness => "witness",
-        }
-    }
-}
-
-impl Member {
-    /// Returns a node that serves, and votes with this disk.
-    pub fn voter(address: String, weight: u32, disk: u128, incarnation: u64) -> Self {
-        let membership = Some(RaftMembership { disk, votes: true });
-        let serving_state = ServingState::Up;
-        Self { address, weight, membership, serving_state, draining: false, drained: false, incarnation }
-    }
-
-    /// Returns the state as shown to users.
-    pub fn state(&self) -> MemberState {
-        match self.serving_state {
-            ServingState::Up if self.drained => MemberState::Drained,
-            ServingState::Up if self.draining => MemberState::Draining,
-            ServingState::Up => MemberState::Up,
-            ServingState::Syncing => MemberState::Syncing,
-            ServingState::Down => MemberState::Down,
-            ServingState::Witness => MemberState::Witness,
-        }
-    }
-
-    /// Returns whether other nodes may forward packets to it.
-    pub fn is_present(&self) -> bool {
-        matches!(self.serving_state, ServingState::Up | ServingState::Syncing)
-    }
-
-    /// Returns whether it is a witness, which only votes.
-    pub fn is_witness(&self) -> bool {
-        self.serving_state == ServingState::Witness
-    }
-
-    /// Returns the relative share of slots that it should own.
-    pub(crate) fn target_weight(&self) -> u32 {
-        if self.is_present() && !self.draining { self.weight } else { 0 }
-    }
 }
 
 impl ClusterState {

@@ -14,7 +14,7 @@ use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::path::WEIGHT_STEPS;
 use serde::{Deserialize, Serialize};
 
-use super::{CommandError, LogIndex};
+use super::{CommandError, EntrySelection, LogIndex};
 use crate::maglev::{Member, TableCache, migration, stable_hash};
 use crate::{codec, maglev};
 
@@ -99,19 +99,6 @@ pub enum PoolChange {
     Settle(EntrySelection),
 }
 
-/// A selection of a table's entries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EntrySelection {
-    /// All entries.
-    All,
-    /// These entries.
-    Some(EntrySet),
-}
-
-/// A set of entries, one bit each.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EntrySet(#[serde(with = "codec::packed")] Vec<u8>);
-
 /// The next step of a pool's migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MigrationStep {
@@ -189,51 +176,6 @@ impl PoolChange {
             Self::Announce(definition) => Some(definition),
             _ => None,
         }
-    }
-}
-
-impl EntrySelection {
-    fn contains(&self, entry: usize) -> bool {
-        match self {
-            Self::All => true,
-            Self::Some(entries) => entries.contains(entry),
-        }
-    }
-}
-
-impl EntrySet {
-    /// Returns whether it contains an entry.
-    pub(crate) fn contains(&self, entry: usize) -> bool {
-        self.0.get(entry / 8).is_some_and(|byte| byte >> (entry % 8) & 1 == 1)
-    }
-
-    /// Adds an entry.
-    pub(crate) fn insert(&mut self, entry: usize) {
-        if self.0.len() <= entry / 8 {
-            self.0.resize(entry / 8 + 1, 0);
-        }
-        self.0[entry / 8] |= 1 << (entry % 8);
-    }
-
-    /// Adds all entries of another set.
-    pub(crate) fn extend(&mut self, other: &Self) {
-        if self.0.len() < other.0.len() {
-            self.0.resize(other.0.len(), 0);
-        }
-        self.0.iter_mut().zip(&other.0).for_each(|(own, other)| *own |= other);
-    }
-
-    /// Returns whether it is empty.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.iter().all(|&byte| byte == 0)
-    }
-}
-
-impl FromIterator<usize> for EntrySet {
-    fn from_iter<T: IntoIterator<Item = usize>>(entries: T) -> Self {
-        let mut set = Self::default();
-        entries.into_iter().for_each(|entry| set.insert(entry));
-        set
     }
 }
 
