@@ -81,8 +81,8 @@ impl Header {
             return Err(FrameError::Version { theirs: version });
         }
         let invalid = |field, value| FrameError::Field { field, value };
-        let channel = Channel::from_byte(channel).ok_or_else(|| invalid("channel", channel))?;
-        let kind = Kind::from_byte(kind).ok_or_else(|| invalid("kind", kind))?;
+        let channel = *Channel::ALL.get(usize::from(channel)).ok_or_else(|| invalid("channel", channel))?;
+        let kind = *Kind::ALL.get(usize::from(kind)).ok_or_else(|| invalid("kind", kind))?;
         if zero != 0 {
             return Err(invalid("7", zero));
         }
@@ -128,16 +128,9 @@ impl Channel {
     pub(super) fn byte(self) -> u8 {
         self as u8
     }
-
-    fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|channel| channel.byte() == byte)
-    }
 }
 
 impl Kind {
-    fn from_byte(byte: u8) -> Option<Self> {
-        [Self::OneWay, Self::Request, Self::Response, Self::Accepted, Self::GoAway]
-            .into_iter()
-            .find(|kind| *kind as u8 == byte)
-    }
+    /// All kinds, ordered by their number.
+    pub(super) const ALL: [Self; 5] = [Self::OneWay, Self::Request, Self::Response, Self::Accepted, Self::GoAway];
 }

@@ -21,7 +21,7 @@ fn read(bytes: &[u8]) -> Result<(Channel, Kind), FrameError> {
 fn frames_match_their_golden_file() {
     let mut golden = Golden::default();
     for channel in Channel::ALL {
-        for kind in [Kind::OneWay, Kind::Request, Kind::Response, Kind::Accepted, Kind::GoAway] {
+        for kind in Kind::ALL {
             let bytes = frame(channel, kind, b"ab");
             assert_eq!(read(&bytes), Ok((channel, kind)));
             golden.line(format_args!("{channel:?} {kind:?} {}", hex(&bytes)));
