@@ -7,10 +7,9 @@ use netlink_packet_core::ParseableParametrized as _;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourHeader, NeighbourMessage,
-    NeighbourState as KernelState,
+    NeighbourState,
 };
 use netlink_sys::protocols::NETLINK_ROUTE;
-use serde::Serialize;
 
 use super::Error;
 use super::connection::{Connection, execute};
@@ -20,7 +19,7 @@ use super::wire::{self, Message, Request};
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
 /// An entry of the neighbour table.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Neighbour {
     /// Index of the interface.
     pub index: u32,
@@ -28,58 +27,12 @@ pub struct Neighbour {
     pub address: IpAddr,
     /// Its MAC address, if resolved.
     pub mac: Option<[u8; 6]>,
-    /// The state of the entry.
+    /// The kernel's state of the entry (NUD).
     pub state: NeighbourState,
     /// Whether the kernel refreshes it without traffic.
     pub managed: bool,
     /// Time since the last proof that the neighbour has this MAC address.
-    #[serde(skip)]
     pub unconfirmed_for: Duration,
-}
-
-/// The kernel's state of a neighbour entry (NUD).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum NeighbourState {
-    /// The entry is new, or has a state that this program does not know.
-    None,
-    /// The first request was sent.
-    Incomplete,
-    /// Confirmed recently.
-    Reachable,
-    /// Not confirmed recently.
-    Stale,
-    /// Stale and in use; a request follows soon.
-    Delay,
-    /// Requests are being sent again.
-    Probe,
-    /// The neighbour has answered none of the requests.
-    Failed,
-    /// The interface needs no MAC addresses.
-    NoArp,
-    /// Set by the operator.
-    Permanent,
-}
-
-impl NeighbourState {
-    fn of(state: KernelState) -> Self {
-        match state {
-            KernelState::Incomplete => Self::Incomplete,
-            KernelState::Reachable => Self::Reachable,
-            KernelState::Stale => Self::Stale,
-            KernelState::Delay => Self::Delay,
-            KernelState::Probe => Self::Probe,
-            KernelState::Failed => Self::Failed,
-            KernelState::Noarp => Self::NoArp,
-            KernelState::Permanent => Self::Permanent,
-            _ => Self::None,
-        }
-    }
-
-    /// Returns whether the kernel sends packets to the entry's MAC address.
-    pub fn is_usable(self) -> bool {
-        !matches!(self, Self::None | Self::Incomplete | Self::Failed)
-    }
 }
 
 /// Who keeps a neighbour entry up to date after [`maintain_neighbour`].
@@ -94,9 +47,15 @@ pub enum Kept {
 }
 
 impl Neighbour {
+    /// Returns whether the kernel sends packets to the entry's MAC address.
+    pub fn is_usable(&self) -> bool {
+        use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
+        matches!(self.state, Reachable | Stale | Delay | Probe | Noarp | Permanent)
+    }
+
     fn kept(&self) -> Kept {
         match self.state {
-            NeighbourState::Permanent | NeighbourState::NoArp => Kept::ByOperator,
+            NeighbourState::Permanent | NeighbourState::Noarp => Kept::ByOperator,
             _ if self.managed => Kept::ByKernel,
             _ => Kept::NotKept,
         }
@@ -114,7 +73,7 @@ pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Err
     // So an entry that needs nothing is not written, and a missing one is created only if it is still missing.
     let before = find(&mut connection, index, address).await?;
     let request = match &before {
-        Some(entry) if entry.kept() != Kept::NotKept && entry.state.is_usable() => return Ok(entry.kept()),
+        Some(entry) if entry.kept() != Kept::NotKept && entry.is_usable() => return Ok(entry.kept()),
         Some(_) => Request::put,
         None => Request::add,
     };
@@ -194,8 +153,8 @@ pub(super) fn neighbour(message: Message<'_>) -> Option<Neighbour> {
             _ => {}
         }
     }
-    let state = NeighbourState::of(header.state);
+    let entry =
+        Neighbour { index: header.ifindex, address: address?, mac, state: header.state, managed, unconfirmed_for };
     // A failed entry may still hold its old MAC address.
-    let mac = mac.filter(|_| state.is_usable());
-    Some(Neighbour { index: header.ifindex, address: address?, mac, state, managed, unconfirmed_for })
+    Some(Neighbour { mac: mac.filter(|_| entry.is_usable()), ..entry })
 }

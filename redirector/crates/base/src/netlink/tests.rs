@@ -130,7 +130,7 @@ fn managed_neighbours_are_refreshed_without_traffic() {
         for far in [address(FAR4), address(FAR6)] {
             assert_eq!(maintain_neighbour(index, far).await.expect("the request succeeds"), Kept::ByKernel);
             let entry = wait_for("resolved", |entry| entry.address == far && entry.mac.is_some()).await;
-            assert!(entry.managed && entry.state.is_usable() && entry.index == index, "{entry:?}");
+            assert!(entry.managed && entry.is_usable() && entry.index == index, "{entry:?}");
             assert_eq!(maintain_neighbour(index, far).await.expect("the request succeeds again"), Kept::ByKernel);
         }
         let moved = [2, 0, 0, 0, 0, 0x77];

@@ -50,7 +50,7 @@ fn addresses<'a>(hops: impl Iterator<Item = &'a NextHop>) -> BTreeSet<(u32, IpAd
 async fn wait_for_responses(mut hosts: BTreeSet<(u32, IpAddr)>) -> BTreeSet<(u32, IpAddr)> {
     let deadline = Time::now() + RESOLVE_TIMEOUT;
     loop {
-        for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.state.is_usable()) {
+        for neighbour in kernel_table().await.iter().filter(|neighbour| neighbour.is_usable()) {
             hosts.remove(&(neighbour.index, neighbour.address));
         }
         if hosts.is_empty() || Time::now() > deadline {
@@ -181,7 +181,7 @@ pub fn write_mac(maps: &mut Maps, desired: &DesiredTables, neighbour: &Neighbour
 /// keeps its last address, since path monitors decide whether a path is alive.
 fn write_macs(maps: &mut Maps, hops: &BTreeMap<u32, &NextHop>, neighbours: &[Neighbour]) {
     let mut words = HashMap::new();
-    for entry in neighbours.iter().filter(|entry| entry.state.is_usable()) {
+    for entry in neighbours.iter().filter(|entry| entry.is_usable()) {
         let flag = if entry.state == NeighbourState::Permanent { PERMANENT } else { 0 };
         words.extend(entry.mac.map(|mac| ((entry.index, entry.address), mac_word(mac) | flag)));
     }

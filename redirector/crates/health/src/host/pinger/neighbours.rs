@@ -44,7 +44,7 @@ impl NeighbourPings {
 
     pub(super) fn handle_entry(&mut self, entry: &Neighbour) {
         if let Some(host) = self.hosts.get_mut(&entry.address).filter(|host| host.interface == entry.index) {
-            host.mac = entry.mac.filter(|_| entry.state.is_usable());
+            host.mac = entry.mac;
         }
     }
 
