@@ -28,6 +28,11 @@ impl Connection {
         Ok(Self { socket, sequence: 0 })
     }
 
+    /// Opens a socket for requests about links, addresses, neighbours and routes.
+    pub(super) fn rtnetlink() -> Result<Self, Error> {
+        Self::open(NETLINK_ROUTE, &[])
+    }
+
     /// Sends a request, and collects the results of `parse` for each message of the reply.
     pub(super) async fn query<T>(
         &mut self,
@@ -218,15 +223,20 @@ pub(super) fn execute_blocking(request: &Request) -> Result<(), Error> {
 
 /// Sends a request that deletes something. It is no error if another program has deleted it first. Blocks.
 pub(super) fn delete_if_present(request: &Request) -> Result<(), Error> {
-    match execute_blocking(request) {
-        Err(error) if error.is_rejected_with(&[libc::EADDRNOTAVAIL, libc::ESRCH, libc::ENODEV]) => Ok(()),
-        result => result,
-    }
+    ignore(&[libc::EADDRNOTAVAIL, libc::ESRCH, libc::ENODEV], execute_blocking(request))
 }
 
 /// Sends a request about links, addresses or routes that has no reply but its result.
 pub(super) async fn execute(request: Request) -> Result<(), Error> {
-    Connection::open(NETLINK_ROUTE, &[])?.query(request, |_| None::<()>).await.map(drop)
+    Connection::rtnetlink()?.query(request, |_| None::<()>).await.map(drop)
+}
+
+/// Treats a rejection with one of these error codes as an empty reply.
+pub(super) fn ignore<T: Default>(codes: &[i32], reply: Result<T, Error>) -> Result<T, Error> {
+    match reply {
+        Err(error) if error.is_rejected_with(codes) => Ok(T::default()),
+        reply => reply,
+    }
 }
 
 /// Returns the error in the last message of a reply; code 0 means success.

@@ -5,7 +5,7 @@ use netlink_sys::protocols::NETLINK_GENERIC;
 use serde::Serialize;
 
 use super::Error;
-use super::connection::Connection;
+use super::connection::{Connection, ignore};
 use super::wire::{Request, attribute};
 
 const NETDEV_CMD_DEV_GET: u8 = 1;
@@ -60,11 +60,7 @@ pub async fn xdp_features(index: u32) -> Result<Option<XdpFeatures>, Error> {
     let family = connection.query(request, |message| {
         parse_u16(attribute(message.body.get(HEADER..)?, libc::CTRL_ATTR_FAMILY_ID as u16)?.value()).ok()
     });
-    let family = match family.await {
-        Err(error) if error.is_rejected_with(&[libc::ENOENT]) => return Ok(None),
-        other => other?.first().copied(),
-    };
-    let Some(family) = family else { return Ok(None) };
+    let Some(&family) = ignore(&[libc::ENOENT], family.await)?.first() else { return Ok(None) };
 
     let index = DefaultNla::new(NETDEV_A_DEV_IFINDEX, index.to_ne_bytes().to_vec());
     let request = Request::generic("read XDP features", family, NETDEV_CMD_DEV_GET, &index);

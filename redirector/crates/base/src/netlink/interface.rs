@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use netlink_packet_core::{Parseable as _, ParseableParametrized as _, parse_u16, parse_u16_be};
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkMessage, LinkXdp};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use redirector_types::net::interface::{Attached, AttachedMode, Interface};
 
 use super::Error;
@@ -18,7 +17,7 @@ use super::wire::{self, Message, Request};
 /// # Errors
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn interfaces() -> Result<Vec<Interface>, Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     let mut links = LinkMessage::default();
     // Counters are the largest part of a link message, and not needed here.
     links.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));

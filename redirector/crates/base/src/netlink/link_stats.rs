@@ -3,10 +3,9 @@
 use netlink_packet_core::Parseable as _;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::stats::{StatsAttribute, StatsFilterMask, StatsHeader, StatsMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::Error;
-use super::connection::Connection;
+use super::connection::{Connection, ignore};
 use super::wire::{Message, Request};
 
 /// Receive counters from `struct rtnl_link_stats64`, since the interface exists.
@@ -28,17 +27,14 @@ pub struct Received {
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the request for an interface that exists.
 pub async fn received(indices: &[u32]) -> Result<Vec<(u32, Received)>, Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     let mut all = Vec::with_capacity(indices.len());
     for index in indices {
         let mut stats = StatsMessage::default();
         stats.header.ifindex = *index;
         stats.header.filter_mask = StatsFilterMask::Link64;
-        match connection.query(Request::new("count packets", RouteNetlinkMessage::GetStats(stats)), counts).await {
-            Ok(counts) => all.extend(counts.into_iter().map(|counts| (*index, counts))),
-            Err(error) if error.is_rejected_with(&[libc::ENODEV]) => {}
-            Err(error) => return Err(error),
-        }
+        let reply = connection.query(Request::new("count packets", RouteNetlinkMessage::GetStats(stats)), counts).await;
+        all.extend(ignore(&[libc::ENODEV], reply)?.into_iter().map(|counts| (*index, counts)));
     }
     Ok(all)
 }

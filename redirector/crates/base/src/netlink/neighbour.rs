@@ -9,10 +9,9 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourHeader, NeighbourMessage,
     NeighbourState,
 };
-use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::Error;
-use super::connection::{Connection, execute};
+use super::connection::{Connection, execute, ignore};
 use super::wire::{self, Message, Request};
 
 /// The unit of the ages that the kernel reports (`USER_HZ`).
@@ -68,7 +67,7 @@ impl Neighbour {
 /// # Errors
 /// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone.
 pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     // The request below would turn a permanent entry into a dynamic one, also one that the operator sets after this lookup.
     // So an entry that needs nothing is not written, and a missing one is created only if it is still missing.
     let before = find(&mut connection, index, address).await?;
@@ -89,11 +88,10 @@ pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Err
     if result.as_ref().is_err_and(|error| error.is_rejected_with(&[libc::EINVAL, libc::EOPNOTSUPP])) {
         result = connection.query(resolve_once, |_| None::<()>).await;
     }
-    match result {
-        Err(error) if !error.is_rejected_with(&[libc::EEXIST]) => Err(error),
-        // Kernels before 5.16 may ignore `Managed` without an error, so read the entry back.
-        _ => Ok(find(&mut connection, index, address).await?.map_or(Kept::NotKept, |entry| entry.kept())),
-    }
+    ignore(&[libc::EEXIST], result)?;
+
+    // Kernels before 5.16 may ignore `Managed` without an error, so read the entry back.
+    Ok(find(&mut connection, index, address).await?.map_or(Kept::NotKept, |entry| entry.kept()))
 }
 
 /// Deletes a neighbour entry. A missing entry is no error.
@@ -102,10 +100,7 @@ pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Err
 /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
 pub async fn delete_neighbour(index: u32, address: IpAddr) -> Result<(), Error> {
     let request = Request::new("delete a neighbour entry", RouteNetlinkMessage::DelNeighbour(entry(index, address)));
-    match execute(request).await {
-        Err(error) if error.is_rejected_with(&[libc::ENOENT]) => Ok(()),
-        other => other,
-    }
+    ignore(&[libc::ENOENT], execute(request).await)
 }
 
 /// Returns all neighbour entries of this network namespace, IPv4 and IPv6.
@@ -113,18 +108,14 @@ pub async fn delete_neighbour(index: u32, address: IpAddr) -> Result<(), Error> 
 /// # Errors
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn neighbours() -> Result<Vec<Neighbour>, Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     let request = Request::dump("list neighbours", RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()));
     connection.query(request, neighbour).await
 }
 
 async fn find(connection: &mut Connection, index: u32, address: IpAddr) -> Result<Option<Neighbour>, Error> {
     let request = Request::new("look up a neighbour", RouteNetlinkMessage::GetNeighbour(entry(index, address)));
-    match connection.query(request, neighbour).await {
-        Ok(found) => Ok(found.into_iter().next()),
-        Err(error) if error.is_rejected_with(&[libc::ENOENT]) => Ok(None),
-        Err(error) => Err(error),
-    }
+    Ok(ignore(&[libc::ENOENT], connection.query(request, neighbour).await)?.into_iter().next())
 }
 
 /// Returns a message that names an entry.

@@ -4,10 +4,9 @@ use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
-use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::Error;
-use super::connection::{Connection, execute};
+use super::connection::{Connection, execute, ignore};
 use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
 
@@ -27,10 +26,8 @@ pub async fn add_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Res
 pub async fn delete_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<(), Error> {
     // In a delete request, this scope matches any.
     let route = blackhole(prefix, table, protocol, RouteScope::NoWhere);
-    match execute(Request::new("delete a route", RouteNetlinkMessage::DelRoute(route))).await {
-        Err(error) if error.is_rejected_with(&[libc::ENOENT, libc::ESRCH]) => Ok(()),
-        other => other,
-    }
+    let request = Request::new("delete a route", RouteNetlinkMessage::DelRoute(route));
+    ignore(&[libc::ENOENT, libc::ESRCH], execute(request).await)
 }
 
 /// Returns the prefixes of a protocol's routes in a table.
@@ -38,7 +35,7 @@ pub async fn delete_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> 
 /// # Errors
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn owned_routes(table: u8, protocol: u8) -> Result<Vec<(IpAddr, u8)>, Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     let mut routes = Vec::new();
     for request in list_table(table) {
         routes.extend(or_empty(connection.query(request, |message| owned(message, table, protocol)).await)?);

@@ -10,7 +10,7 @@ use redirector_types::net::nftables::Family;
 use redirector_types::net::route::{RouteTable, RouteTarget, RoutingRule};
 
 use super::Error;
-use super::connection::{delete_if_present, execute_blocking, query_blocking};
+use super::connection::{delete_if_present, execute_blocking, ignore, query_blocking};
 use super::route::or_empty;
 use super::wire::{self, Message, Request};
 
@@ -71,11 +71,8 @@ fn first_rules(family: Family) -> Result<Vec<ListedRule>, Error> {
     let mut all = RuleMessage::default();
     all.header.family = address_family(family);
     let request = Request::dump("list routing rules", RouteNetlinkMessage::GetRule(all));
-    match query_blocking(&request, parse_first_rule) {
-        // The kernel lacks IPv6.
-        Err(error) if error.is_rejected_with(&[libc::EAFNOSUPPORT]) => Ok(Vec::new()),
-        listed => or_empty(listed),
-    }
+    // The kernel may lack IPv6.
+    ignore(&[libc::EAFNOSUPPORT], or_empty(query_blocking(&request, parse_first_rule)))
 }
 
 fn parse_first_rule(message: Message<'_>) -> Option<ListedRule> {

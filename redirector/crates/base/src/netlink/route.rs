@@ -5,11 +5,10 @@ use std::net::IpAddr;
 use netlink_packet_core::{Parseable as _, parse_ip, parse_u32};
 use netlink_packet_route::route::{RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
 use super::Error;
-use super::connection::Connection;
+use super::connection::{Connection, ignore};
 use super::wire::{self, Attribute, Message, Request};
 
 /// Local and default routes.
@@ -42,7 +41,7 @@ enum Route {
 /// # Errors
 /// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn routes() -> Result<Routes, Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     let mut routes = Routes::default();
     for route in connection.query(list_routes(), route).await? {
         match route {
@@ -70,10 +69,7 @@ pub(super) fn list_table(table: u8) -> [Request; 2] {
 
 /// Treats a missing table as empty. A table does not exist before its first route, and a kernel may lack IPv6.
 pub(super) fn or_empty<T>(reply: Result<Vec<T>, Error>) -> Result<Vec<T>, Error> {
-    match reply {
-        Err(error) if error.is_rejected_with(&[libc::ENOENT, libc::EOPNOTSUPP]) => Ok(Vec::new()),
-        other => other,
-    }
+    ignore(&[libc::ENOENT, libc::EOPNOTSUPP], reply)
 }
 
 /// Returns the first address of a route's prefix. Default routes have none.

@@ -4,7 +4,6 @@
 use netlink_packet_core::{parse_ip, parse_u32};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use redirector_types::net::route::{Destination, KernelRoute};
 
 use super::Error;
@@ -24,7 +23,7 @@ pub async fn look_up_routes(destinations: &[Destination]) -> Result<Vec<Option<K
     if destinations.is_empty() {
         return Ok(routes);
     }
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     for destination in destinations {
         routes.push(match connection.query(request(destination), route).await {
             Ok(mut found) => found.pop(),

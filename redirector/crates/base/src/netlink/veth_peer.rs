@@ -7,7 +7,6 @@ use netlink_packet_core::{Parseable as _, parse_i32};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkHeader, LinkMessage};
 use netlink_packet_route::nsid::{NsidAttribute, NsidHeader, NsidMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use serde::Serialize;
 
 use super::Error;
@@ -62,7 +61,7 @@ impl VethPeer {
 /// # Errors
 /// The interface does not exist, or netlink fails.
 pub async fn far_end(index: u32) -> Result<Option<VethPeer>, Error> {
-    let mut connection = Connection::open(NETLINK_ROUTE, &[])?;
+    let mut connection = Connection::rtnetlink()?;
     let request = Request::new("show an interface", get_link(index, None));
     let peers = connection.query(request, |message| Some((link(message)?.lower?, peer_namespace(message))));
     let Some(&(peer, namespace)) = peers.await?.first() else { return Ok(None) };
