@@ -37,8 +37,7 @@ fn with_veth<F: Future<Output = ()>>(test: impl FnOnce(Far) -> F + Send) {
             for line in ["link set far up", "address add 10.0.0.2/24 dev far", "address add fd00::2/64 dev far nodad"] {
                 far.ip(line);
             }
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            runtime.block_on(test(far));
+            crate::worker::runtime().expect("a runtime").block_on(test(far));
         });
         near.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });
@@ -82,6 +81,19 @@ async fn wait_for(what: &str, wanted: impl Fn(&Neighbour) -> bool) -> Neighbour 
             None => panic!("no entry {what} in {TIMEOUT:?}: {all:?}"),
         }
     }
+}
+
+/// Skips events until the wanted one comes.
+async fn wait_for_event(watch: &mut Watch, wanted: impl Fn(&Event) -> bool) -> Event {
+    let search = async {
+        loop {
+            let event = watch.next().await.expect("the watch continues");
+            if wanted(&event) {
+                return event;
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, search).await.expect("the event came")
 }
 
 #[test]
@@ -183,29 +195,22 @@ fn changes_are_reported() {
         let mut watch = watch().expect("a watch");
         let index = interface("near").await.expect("it was just made").index;
         maintain_neighbour(index, address(FAR4)).await.expect("the request succeeds");
-        let wait = async |watch: &mut Watch, wanted: &dyn Fn(&Event) -> bool| {
-            let event = async {
-                loop {
-                    let event = watch.next().await.expect("the watch continues");
-                    if wanted(&event) {
-                        return;
-                    }
-                }
-            };
-            tokio::time::timeout(TIMEOUT, event).await.expect("the event came");
-        };
-        wait(&mut watch, &|event| {
+        wait_for_event(&mut watch, |event| {
             matches!(event, Event::Neighbour(Neighbour { address, mac: Some(_), .. }) if address.to_string() == FAR4)
         })
         .await;
         far.ip("link set far down");
-        wait(&mut watch, &|event| matches!(event, Event::Link { index: at, carrier: false, .. } if *at == index)).await;
+        wait_for_event(
+            &mut watch,
+            |event| matches!(event, Event::Link { index: at, carrier: false, .. } if *at == index),
+        )
+        .await;
         ip("addr add 192.0.2.77/32 dev near");
-        wait(&mut watch, &|event| *event == Event::AddressesChanged).await;
+        wait_for_event(&mut watch, |event| *event == Event::AddressesChanged).await;
         ip("link set near mtu 1400");
-        wait(&mut watch, &|event| matches!(event, Event::Link { mtu: 1400, .. })).await;
+        wait_for_event(&mut watch, |event| matches!(event, Event::Link { mtu: 1400, .. })).await;
         ip("link del near");
-        wait(&mut watch, &|event| *event == Event::LinkGone { index }).await;
+        wait_for_event(&mut watch, |event| *event == Event::LinkGone { index }).await;
     });
 }
 
@@ -230,8 +235,7 @@ fn watch_reports_overflow_and_continues() {
         let all = neighbours().await.expect("a list");
         assert_eq!(all.iter().filter(|entry| entry.state == NeighbourState::Permanent).count(), 8000);
         ip("link set near mtu 1400");
-        let event = async { while !matches!(watch.next().await, Some(Event::Link { mtu: 1400, .. })) {} };
-        tokio::time::timeout(TIMEOUT, event).await.expect("the event came");
+        wait_for_event(&mut watch, |event| matches!(event, Event::Link { mtu: 1400, .. })).await;
     });
 }
 
@@ -340,16 +344,10 @@ fn next_hop_without_reply_is_reported() {
         let mut watch = watch().expect("a watch");
         maintain_neighbour(index, address(UNREACHABLE)).await.expect("the request succeeds");
         // The kernel retries for three seconds before it reports a failure.
-        let first_failure = async {
-            loop {
-                match watch.next().await {
-                    Some(Event::Neighbour(entry)) if entry.state == NeighbourState::Failed => return entry,
-                    _ => {}
-                }
-            }
-        };
-        let entry = tokio::time::timeout(TIMEOUT, first_failure).await.expect("the kernel reports a failure");
-        assert_eq!(entry.address, address(UNREACHABLE));
+        let is_failure =
+            |event: &Event| matches!(event, Event::Neighbour(entry) if entry.state == NeighbourState::Failed);
+        let event = wait_for_event(&mut watch, is_failure).await;
+        assert!(matches!(&event, Event::Neighbour(entry) if entry.address == address(UNREACHABLE)), "{event:?}");
     });
 }
 
