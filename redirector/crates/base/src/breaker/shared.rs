@@ -40,26 +40,13 @@ pub struct Permit<'a> {
 }
 
 impl Permit<'_> {
-    /// Reports that the call succeeded.
-    pub fn succeeded(mut self) {
-        if let Some(token) = self.token.take() {
-            self.breaker.change(|machine, now| machine.succeeded(token, now));
-        }
-    }
-
-    /// Reports that the call failed.
-    pub fn failed(mut self, reason: impl Display) {
-        if let Some(token) = self.token.take() {
-            self.breaker.change(|machine, now| machine.failed(token, now, &reason.to_string()));
-        }
-    }
-
     /// Reports the call's result.
-    pub fn report_result<T, E: Display>(self, result: &Result<T, E>) {
-        match result {
-            Ok(_) => self.succeeded(),
-            Err(error) => self.failed(error),
-        }
+    pub fn report_result<T, E: Display>(mut self, result: &Result<T, E>) {
+        let Some(token) = self.token.take() else { return };
+        self.breaker.change(|machine, now| match result {
+            Ok(_) => machine.succeeded(token, now),
+            Err(error) => machine.failed(token, now, &error.to_string()),
+        });
     }
 }
 
@@ -86,7 +73,7 @@ impl Breaker {
         let (response, now) = self.change(|machine, now| (machine.try_acquire(now), now));
         match response {
             Ok(token) => Ok(Permit { breaker: self, token: Some(token) }),
-            Err(skipped) => Err(Open { name: self.name.clone(), again: skipped.retry_at - now }),
+            Err(retry_at) => Err(Open { name: self.name.clone(), again: retry_at - now }),
         }
     }
 
@@ -117,7 +104,7 @@ impl Breaker {
         self.check_timeouts();
         let machine = self.machine.lock();
         let now = Time::now();
-        let past = machine.history().map(|transition| PastTransition {
+        let past = machine.history.iter().map(|transition| PastTransition {
             ago_ms: (now - transition.at).as_millis() as u64,
             from: transition.from,
             to: transition.to,
@@ -126,7 +113,7 @@ impl Breaker {
         BreakerStatus {
             name: self.name.clone(),
             state: machine.state(),
-            state_age_ms: (now - machine.since()).as_millis() as u64,
+            state_age_ms: (now - machine.since).as_millis() as u64,
             retry_in_ms: machine.retry_at().map(|at| (at - now).as_millis() as u64),
             failures: machine.failures(),
             threshold: self.policy.failures,
@@ -144,7 +131,7 @@ impl Breaker {
         let before = machine.transitions;
         let result = change(&mut machine, now);
         let new = (machine.transitions - before) as usize;
-        let new_transitions: Vec<Transition> = machine.history().rev().take(new).cloned().collect();
+        let new_transitions: Vec<Transition> = machine.history.iter().rev().take(new).cloned().collect();
         drop(machine);
         new_transitions.iter().rev().for_each(|transition| self.log(transition));
         result

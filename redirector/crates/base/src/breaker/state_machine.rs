@@ -50,13 +50,6 @@ pub(super) struct CallToken {
     due: Time,
 }
 
-/// The call is not allowed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct CircuitOpen {
-    /// When to ask again.
-    pub retry_at: Time,
-}
-
 /// A change of state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Transition {
@@ -117,8 +110,10 @@ pub(super) struct BreakerStateMachine {
     /// Incremented by each transition and each trial. Results of older generations do not count.
     generation: u64,
     next_call: u64,
-    since: Time,
-    history: VecDeque<Transition>,
+    /// When the current state began.
+    pub since: Time,
+    /// The last transitions, oldest first.
+    pub history: VecDeque<Transition>,
     /// Number of transitions, also of those no longer in the history.
     pub transitions: u64,
     /// Totals since the breaker was created.
@@ -149,11 +144,6 @@ impl BreakerStateMachine {
         }
     }
 
-    /// When the current state began.
-    pub(super) fn since(&self) -> Time {
-        self.since
-    }
-
     /// Number of failures that count now.
     pub(super) fn failures(&self) -> usize {
         match &self.data {
@@ -169,11 +159,6 @@ impl BreakerStateMachine {
             StateData::HalfOpen { trial } => trial,
             StateData::Closed { .. } => None,
         }
-    }
-
-    /// The last transitions, oldest first.
-    pub(super) fn history(&self) -> impl DoubleEndedIterator<Item = &Transition> {
-        self.history.iter()
     }
 
     /// Records a failure for each call that takes too long.
@@ -195,8 +180,8 @@ impl BreakerStateMachine {
     /// Asks for permission to make a call.
     ///
     /// # Errors
-    /// The breaker is open, or half open with a trial call under way. The error says when to try again.
-    pub(super) fn try_acquire(&mut self, now: Time) -> Result<CallToken, CircuitOpen> {
+    /// The breaker is open, or half open with a trial call under way. The error is the time at which to try again.
+    pub(super) fn try_acquire(&mut self, now: Time) -> Result<CallToken, Time> {
         self.check_timeouts(now);
         if matches!(self.data, StateData::Open { until } if now >= until) {
             self.enter(StateData::HalfOpen { trial: None }, now, "the timeout is over: one trial is allowed");
@@ -216,7 +201,7 @@ impl BreakerStateMachine {
             }
             StateData::Open { until: retry_at } | StateData::HalfOpen { trial: Some(retry_at) } => {
                 self.counters.skipped += 1;
-                return Err(CircuitOpen { retry_at: *retry_at });
+                return Err(*retry_at);
             }
         }
         self.next_call += 1;

@@ -9,6 +9,8 @@ use super::state_machine::{BreakerStateMachine, CallToken};
 use super::{Breaker, BreakerState, Breakers, Policy};
 
 const POLICY: Policy = Policy { failures: 3, window: s(10), timeout: s(5), call_timeout: s(2) };
+const SUCCESS: Result<(), &str> = Ok(());
+const FAILURE: Result<(), &str> = Err("no route to host");
 /// When each event of the table happens.
 const NOW: Time = Time::from_secs(100);
 
@@ -140,18 +142,18 @@ fn every_event_in_every_situation() {
 fn failed_trial_reopens_for_the_whole_timeout() {
     let (mut machine, trial, _) = machine(HalfOpenTrying);
     machine.failed(trial.unwrap(), NOW, "still no");
-    assert_eq!(machine.try_acquire(NOW + s(5) - Duration::from_nanos(1)).unwrap_err().retry_at, NOW + s(5));
+    assert_eq!(machine.try_acquire(NOW + s(5) - Duration::from_nanos(1)).unwrap_err(), NOW + s(5));
     let trial = machine.try_acquire(NOW + s(5)).unwrap();
     assert!(machine.try_acquire(NOW + s(5)).is_err(), "two trials at a time");
     machine.succeeded(trial, NOW + s(6));
     assert_eq!(machine.state(), BreakerState::Closed);
-    let transitions: Vec<_> = machine.history().rev().take(5).collect();
+    let transitions: Vec<_> = machine.history.iter().rev().take(5).collect();
     let transitions: Vec<_> = transitions.iter().rev().map(|transition| (transition.from, transition.to)).collect();
     let closed = BreakerState::Closed;
     let open = BreakerState::Open;
     let half = BreakerState::HalfOpen;
     assert_eq!(transitions, [(closed, open), (open, half), (half, open), (open, half), (half, closed)]);
-    assert!(machine.history().rev().nth(2).unwrap().reason.contains("still no"));
+    assert!(machine.history.iter().rev().nth(2).unwrap().reason.contains("still no"));
 }
 
 fn call_with_all_others(breaker: &Breaker, barrier: &Barrier) {
@@ -160,7 +162,7 @@ fn call_with_all_others(breaker: &Breaker, barrier: &Barrier) {
     // The trial lasts until every caller has asked.
     barrier.wait();
     if let Ok(permit) = permit {
-        permit.succeeded();
+        permit.report_result(&SUCCESS);
     }
 }
 
@@ -170,7 +172,7 @@ fn thousand_concurrent_callers_make_one_trial() {
         Breaker::new("disk", Policy { failures: 1, timeout: Duration::ZERO, call_timeout: s(3600), ..POLICY });
     let barrier = Barrier::new(1000);
     for round in 1..=5 {
-        breaker.acquire().unwrap().failed("no");
+        breaker.acquire().unwrap().report_result(&FAILURE);
         thread::scope(|scope| {
             for _ in 0..1000 {
                 scope.spawn(|| call_with_all_others(&breaker, &barrier));
@@ -193,7 +195,7 @@ fn single_stalled_call_opens_the_breaker() {
     }
     machine.check_timeouts(Time::from_secs(6));
     assert_eq!((machine.counters.failed, machine.state()), (3, BreakerState::Open));
-    assert!(machine.history().last().unwrap().reason.contains("a call has not returned within 2s"));
+    assert!(machine.history.back().unwrap().reason.contains("a call has not returned within 2s"));
     // The call returns late. The next call closes the breaker.
     machine.succeeded(stalled, Time::from_secs(20));
     assert_eq!((machine.counters.succeeded, machine.counters.late, machine.state()), (0, 1, BreakerState::Open));
@@ -234,10 +236,10 @@ fn stalled_calls_fail_repeatedly_and_finished_calls_do_not() {
 #[test]
 fn abandoned_trial_allows_another() {
     let breaker = Breaker::new("x", Policy { failures: 1, timeout: Duration::ZERO, ..POLICY });
-    breaker.acquire().unwrap().failed("no");
+    breaker.acquire().unwrap().report_result(&FAILURE);
     drop(breaker.acquire().unwrap());
     assert_eq!(breaker.state(), BreakerState::HalfOpen);
-    breaker.acquire().unwrap().succeeded();
+    breaker.acquire().unwrap().report_result(&SUCCESS);
     assert_eq!(breaker.state(), BreakerState::Closed);
 }
 
@@ -247,7 +249,7 @@ fn listing_breakers_detects_a_stall() {
     let disk = breakers.breaker("disk", Policy { failures: 1, call_timeout: Duration::ZERO, ..POLICY });
     let permit = disk.acquire().unwrap();
     assert_eq!(breakers.statuses()[0].state, BreakerState::Open);
-    permit.succeeded();
+    permit.report_result(&SUCCESS);
     assert_eq!((breakers.statuses()[0].counters.late, disk.state()), (1, BreakerState::Open));
 }
 
@@ -256,7 +258,7 @@ fn dropped_breaker_leaves_the_list() {
     let breakers = Breakers::default();
     let disk = breakers.breaker("disk", POLICY);
     let peer = breakers.breaker("peer 2", POLICY);
-    peer.acquire().unwrap().failed("no route to host");
+    peer.acquire().unwrap().report_result(&FAILURE);
     let statuses = breakers.statuses();
     assert_eq!(statuses.iter().map(|one| one.name.as_str()).collect::<Vec<_>>(), ["disk", "peer 2"]);
     assert_eq!((statuses[1].failures, statuses[1].counters.last_failure.as_deref()), (1, Some("no route to host")));
