@@ -5,10 +5,10 @@ use std::mem::MaybeUninit;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::{io, ptr};
 
-use rustix::process::{Signal, geteuid, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, geteuid, kill_process_group, set_parent_process_death_signal};
 use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use crate::checked;
@@ -128,6 +128,27 @@ impl User {
 /// The user does not exist, or the lookup fails.
 pub fn user_ids(user: &str) -> io::Result<(u32, u32)> {
     User::without_groups(user).map(|user| (user.id, user.group))
+}
+
+/// Returns a command for an operator's program: in a process group of its own, with only `PATH` in its environment, and
+/// without standard output. Keep a [`ProcessGroup`] while it runs.
+pub fn isolated_command(program: &str, arguments: &[String]) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(program);
+    command.args(arguments).env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin");
+    command.stdout(Stdio::null()).process_group(0).kill_on_drop(true);
+    command
+}
+
+/// Kills the process group with this id when it is dropped.
+pub struct ProcessGroup(pub Option<u32>);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(group) = self.0.and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            // The group may be gone already.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
 }
 
 /// Makes the kernel kill the command's process when the thread that starts it ends.

@@ -11,9 +11,9 @@ use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
-use redirector_base::process::{has_capabilities, is_root, run_as};
+use redirector_base::process::{ProcessGroup, has_capabilities, is_root, isolated_command, run_as};
 use redirector_config::{HookAction, HookConfig};
-use redirector_health::backend::probe::{ProcessGroup, files};
+use redirector_health::backend::probe::files;
 use rustix::thread::CapabilitySet;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -40,23 +40,17 @@ pub(super) async fn once(hook: &HookConfig, notice: &Notice) -> Result<()> {
 /// Runs a program with the notice in its environment and on its standard input. Its processes are killed at the end.
 async fn run(command: &[String], notice: &Notice, json: &str) -> Result<()> {
     let (program, arguments) = command.split_first().context("no command is configured")?;
-    let mut process = tokio::process::Command::new(program);
+    let mut process = isolated_command(program, arguments);
     // Hooks run as root, also if the agent has only capabilities: `systemctl` and `runuser` ask for the user.
     if !is_root() && has_capabilities(CapabilitySet::SETUID | CapabilitySet::SETGID) {
         run_as(process.as_std_mut(), 0, 0);
     }
     let mut child = process
-        .args(arguments)
-        .env_clear()
-        .env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin")
         .env("REDIRECTOR_EVENT", serde_json::to_value(notice.event)?.as_str().unwrap_or_default())
         .env("REDIRECTOR_SUBJECT", &notice.subject)
         .env("REDIRECTOR_NODE", &notice.node)
         .env("REDIRECTOR_IS_REPEAT", notice.is_repeat.to_string())
         .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .process_group(0)
-        .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("cannot start {program}"))?;
     let _group = ProcessGroup(child.id());

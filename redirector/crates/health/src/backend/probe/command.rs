@@ -2,24 +2,11 @@
 
 use std::process::Stdio;
 
-use redirector_base::process::{run_as, user_ids};
+use redirector_base::process::{ProcessGroup, isolated_command, run_as, user_ids};
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_tables::desired::checks::Target;
-use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::connect::Deadline;
-
-/// Kills a command's process group when it is dropped.
-pub struct ProcessGroup(pub Option<u32>);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(group) = self.0.and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
-            // The group may be gone already.
-            let _ = kill_process_group(group, Signal::KILL);
-        }
-    }
-}
 
 /// Returns the ids of a user and of its group. Another thread asks for them, since a directory server may be slow.
 async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFailure> {
@@ -34,19 +21,13 @@ async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFa
 pub(super) async fn send_probe(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
     let [program, arguments @ ..] = command else { return Err(CheckFailure::unhealthy("no command is configured")) };
     let (user, group) = find_user(&target.check_user, deadline).await?;
-    let mut process = tokio::process::Command::new(program);
+    let mut process = isolated_command(program, arguments);
     run_as(process.as_std_mut(), user, group);
     let mut child = process
-        .args(arguments)
-        .env_clear()
-        .env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin")
         .env("REDIRECTOR_ADDRESS", target.address.to_string())
         .env("REDIRECTOR_INTERFACE", &target.interface)
         .stdin(Stdio::null())
-        .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .process_group(0)
-        .kill_on_drop(true)
         .spawn()
         .map_err(|error| CheckFailure::unhealthy(format!("{program} cannot be started: {error}")))?;
     let _group = ProcessGroup(child.id());

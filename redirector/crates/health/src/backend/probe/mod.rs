@@ -34,7 +34,6 @@ mod tls;
 pub mod trust;
 mod via_vip;
 
-pub use command::ProcessGroup;
 pub use mysql::account_advice;
 pub use prober::Prober;
 pub(crate) use redirector_node::path_health::rise_fall::{ProbeStateMachine, Rules};
