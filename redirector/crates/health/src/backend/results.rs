@@ -1,15 +1,14 @@
 //! The results of a check, which a thread of its own runs and the agent reads.
 
-use std::ops::{Deref, DerefMut};
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam::atomic::AtomicCell;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use redirector_base::clock::TimeExt as _;
 use redirector_node::path_health::shared_probe::SharedProbe;
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_policy::backend::check_result::CheckResult;
-use redirector_policy::backend::verdict::BackendVerdict;
 use serde::{Deserialize, Serialize};
 
 use super::probe::ProbeStateMachine;
@@ -33,40 +32,6 @@ pub struct ProbeResults {
     published: AtomicCell<CheckResult>,
     /// Why this host could not read a file of the probe, at its last attempt.
     pub(super) file_error: Mutex<Option<ProbeFileError>>,
-}
-
-/// The locked state machine. Its result is published when this guard is dropped.
-pub(super) struct LockedMachine<'a> {
-    machine: MutexGuard<'a, ProbeStateMachine>,
-    published: &'a AtomicCell<CheckResult>,
-    verdict_before: Option<BackendVerdict>,
-    was_flapping: bool,
-}
-
-impl Deref for LockedMachine<'_> {
-    type Target = ProbeStateMachine;
-
-    fn deref(&self) -> &ProbeStateMachine {
-        &self.machine
-    }
-}
-
-impl DerefMut for LockedMachine<'_> {
-    fn deref_mut(&mut self) -> &mut ProbeStateMachine {
-        &mut self.machine
-    }
-}
-
-impl Drop for LockedMachine<'_> {
-    fn drop(&mut self) {
-        let result_before = self.published.swap(self.machine.check_result);
-        if result_before != self.machine.check_result
-            || self.verdict_before != self.machine.verdict()
-            || self.was_flapping != self.machine.is_flapping
-        {
-            CHANGES.fetch_add(1, Ordering::Release);
-        }
-    }
 }
 
 /// The status of a probe, for display.
@@ -117,16 +82,6 @@ impl ProbeResults {
             failed: machine.failed,
         }
     }
-
-    pub(super) fn machine(&self) -> LockedMachine<'_> {
-        let machine = self.machine.lock();
-        LockedMachine {
-            verdict_before: machine.verdict(),
-            was_flapping: machine.is_flapping,
-            machine,
-            published: &self.published,
-        }
-    }
 }
 
 impl SharedProbe for ProbeResults {
@@ -135,7 +90,18 @@ impl SharedProbe for ProbeResults {
     }
 
     fn update(&self, change: impl FnOnce(&mut ProbeStateMachine)) {
-        change(&mut Self::machine(self));
+        let mut machine = self.machine.lock();
+        let verdict_before = machine.verdict();
+        let was_flapping = machine.is_flapping;
+        change(&mut machine);
+
+        let result_before = self.published.swap(machine.check_result);
+        if result_before != machine.check_result
+            || verdict_before != machine.verdict()
+            || was_flapping != machine.is_flapping
+        {
+            CHANGES.fetch_add(1, Ordering::Release);
+        }
     }
 
     fn check_result(&self) -> CheckResult {
@@ -147,7 +113,7 @@ impl SharedProbe for ProbeResults {
 mod tests {
     use std::time::Duration;
 
-    use redirector_policy::backend::verdict::ServerState;
+    use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
     use redirector_types::time::Time;
 
     use super::*;
@@ -158,12 +124,11 @@ mod tests {
     fn other_verdict_of_an_unhealthy_check_is_a_change() {
         let rules = Rules { interval: Duration::from_secs(1), jitter: 0, rise: 1, fall: 1 };
         let results = ProbeResults::new("tcp", ProbeStateMachine::new(rules, Time::ZERO, 0));
-        results.machine().fail(Time::ZERO, CheckFailure::timed_out("no response"));
+        results.update(|machine| machine.fail(Time::ZERO, CheckFailure::timed_out("no response")));
 
         let before = changes();
-        results
-            .machine()
-            .fail(Time::ZERO, CheckFailure::new(BackendVerdict::NotReady(ServerState::Refusing), "connection refused"));
+        let refusal = CheckFailure::new(BackendVerdict::NotReady(ServerState::Refusing), "connection refused");
+        results.update(|machine| machine.fail(Time::ZERO, refusal));
         assert_ne!(changes(), before);
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
+use redirector_node::path_health::shared_probe::SharedProbe as _;
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_types::time::Time;
 use tokio::sync::Semaphore;
@@ -38,14 +39,14 @@ impl ProbeRunner {
             let due = self.results.machine().due;
             tokio::time::sleep(due - Time::now()).await;
             let Ok(_permit) = self.permits.acquire().await else { return };
-            self.results.machine().record_start(Time::now(), random());
+            self.results.update(|machine| machine.record_start(Time::now(), random()));
 
             // A missing file is a fault of this node, and must not take backends out.
             files = self.read_files().or(files);
             match &files {
                 Some(files) => self.probe(files, &mut mysql).await,
                 None if self.target.may_select_role => {}
-                None => self.results.machine().give_up(),
+                None => self.results.update(|machine| machine.give_up()),
             }
         }
     }
@@ -123,15 +124,16 @@ impl ProbeRunner {
     }
 
     fn record(&self, result: Result<Duration, CheckFailure>) {
-        let mut machine = self.results.machine();
-        // A server that has never responded to the default probe may drop the nodes' queries, or speak another protocol. A
-        // closed port is left to the L4 checks, which keep the backend's other services.
-        let is_inconclusive = self.target.probe.is_default_dns()
-            && result.as_ref().is_err_and(|failure| machine.succeeded == 0 || failure.verdict.is_refusal());
-        if is_inconclusive {
-            return machine.give_up();
-        }
-        machine.record_result(Time::now(), result.map(Some));
+        self.results.update(|machine| {
+            // A server that has never responded to the default probe may drop the nodes' queries, or speak another protocol. A
+            // closed port is left to the L4 checks, which keep the backend's other services.
+            let is_inconclusive = self.target.probe.is_default_dns()
+                && result.as_ref().is_err_and(|failure| machine.succeeded == 0 || failure.verdict.is_refusal());
+            if is_inconclusive {
+                return machine.give_up();
+            }
+            machine.record_result(Time::now(), result.map(Some));
+        });
     }
 }
 
