@@ -8,5 +8,5 @@ mod stats;
 #[cfg(test)]
 mod tests;
 
-pub use sender::{HeartbeatSender, StartError, Watcher};
+pub use sender::{HeartbeatSender, Watcher};
 pub use stats::{LatencyBuckets, LatencySummary, PathMonitorStats};

@@ -5,11 +5,11 @@
 //! its own stall must not look like unreachable peers.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path as FilePath;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, anyhow};
 use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
 use redirector_base::clock::now;
@@ -25,7 +25,6 @@ use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_node::heartbeats::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use redirector_node::path_health::monitor_plan::PathMonitorPlan;
 use redirector_tables::address::{ip, mac_bytes};
-use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use tokio::sync::watch;
@@ -41,20 +40,6 @@ use crate::shedding::work;
 const NEXT_HOP_REFRESH_NS: u64 = 1_000_000_000;
 /// The same for path monitors.
 const MONITOR_NEXT_HOP_REFRESH_NS: u64 = 100_000_000;
-
-/// The heartbeat sender cannot start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// Its maps cannot be opened.
-    #[error(transparent)]
-    Maps(#[from] MapsError),
-    /// The thread cannot be created.
-    #[error("cannot start the heartbeat thread")]
-    Thread(#[source] io::Error),
-    /// The kernel gives no random numbers.
-    #[error("cannot get a random nonce for heartbeats: {0}")]
-    Random(getrandom::Error),
-}
 
 /// The running heartbeat sender. Dropping it ends the thread.
 pub struct HeartbeatSender {
@@ -79,10 +64,10 @@ impl HeartbeatSender {
     ///
     /// # Errors
     /// Fails if the pinned maps cannot be opened, the kernel provides no random numbers, or the thread cannot start.
-    pub fn start(directory: &FilePath) -> Result<Self, StartError> {
+    pub fn start(directory: &FilePath) -> Result<Self> {
         let maps = LivenessMaps::open(directory)?;
         let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
-        let seed = getrandom::u64().map_err(StartError::Random)?;
+        let seed = getrandom::u64().map_err(|error| anyhow!("cannot get a random nonce for heartbeats: {error}"))?;
         let shared = Arc::new(Shared::default());
         let (changed, changes) = watch::channel(0);
         let mut sender = SenderThread {
@@ -101,8 +86,8 @@ impl HeartbeatSender {
             next_hops_due: 0,
             monitor_next_hops_due: 0,
         };
-        let worker = Worker::spawn("heartbeats", move |stop| sender.run(stop)).map_err(StartError::Thread)?;
-        Ok(Self { _worker: worker, shared, changes })
+        let worker = Worker::spawn("heartbeats", move |stop| sender.run(stop));
+        Ok(Self { _worker: worker.context("cannot start the heartbeat thread")?, shared, changes })
     }
 
     /// Replaces the plan for peers.

@@ -25,7 +25,6 @@
 //! The responses come to this node's own address. XDP passes them to the kernel, where a packet socket sees them before
 //! firewalls and reverse path filters do. So the data plane has no part in this, and needs no maps for it.
 
-mod error;
 mod host;
 mod own_host;
 mod packet;
@@ -37,3 +36,6 @@ mod thread;
 
 pub(crate) use symptoms::Symptom;
 pub(crate) use thread::L4Checker;
+
+/// The error if a socket or the thread cannot be created.
+const CANNOT_START: &str = "cannot check services through their paths";

@@ -9,11 +9,12 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use anyhow::{Context as _, Result};
 use redirector_dataplane::maps::Maps;
 use redirector_tables::address::address;
 use socket2::Socket;
 
-use super::error::StartError;
+use super::CANNOT_START;
 use super::packet::{RESPONSE_MAX, Secret};
 use crate::backend::responses;
 
@@ -25,8 +26,8 @@ pub(super) struct SnatChecks {
 
 impl SnatChecks {
     /// Opens the sockets, and the maps that are pinned in `directory`.
-    pub(super) fn open(directory: &Path, secret: Secret) -> Result<Self, StartError> {
-        let responses = responses::sockets(secret.for_snat().ports(), RESPONSE_MAX as u32)?;
+    pub(super) fn open(directory: &Path, secret: Secret) -> Result<Self> {
+        let responses = responses::sockets(secret.for_snat().ports(), RESPONSE_MAX as u32).context(CANNOT_START)?;
         Ok(Self { responses, maps: Maps::open(directory)? })
     }
 

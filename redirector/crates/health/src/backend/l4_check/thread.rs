@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::park_timeout;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
 use redirector_base::clock::{TimeExt as _, sleep_until};
@@ -26,7 +27,7 @@ use redirector_tables::desired::checks::{CheckedHost, CheckedService, L4Checks};
 use redirector_types::time::Time;
 use socket2::Socket;
 
-use super::error::StartError;
+use super::CANNOT_START;
 use super::host::{Frames, Host, Sockets};
 use super::own_host::{LOOPBACK, OwnHost};
 use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
@@ -82,7 +83,7 @@ impl L4Checker {
     pub(crate) fn configure<'a>(
         &mut self,
         checks: impl Iterator<Item = (u16, &'a L4Checks)>,
-    ) -> Result<BTreeMap<u16, ServiceResults<ProbeResults>>, StartError> {
+    ) -> Result<BTreeMap<u16, ServiceResults<ProbeResults>>> {
         let paths =
             replace_checks(&mut self.checks, checks, |machine| ProbeResults::new("service", machine), Time::now());
         if self.thread.is_none() && !self.checks.is_empty() {
@@ -112,18 +113,17 @@ impl L4Checker {
 }
 
 impl Running {
-    fn start(directory: &FilePath) -> Result<Self, StartError> {
+    fn start(directory: &FilePath) -> Result<Self> {
         let shared = Arc::new(Shared::default());
-        let mut number = [0; 4];
-        getrandom::fill(&mut number).map_err(io::Error::from)?;
-        let ports = ReservedPorts::reserve()?;
-        let secret = Secret { first_port: ports.first, number: u32::from_ne_bytes(number) };
+        let number = getrandom::u32().map_err(io::Error::from).context(CANNOT_START)?;
+        let ports = ReservedPorts::reserve().context(CANNOT_START)?;
+        let secret = Secret { first_port: ports.first, number };
         let mut thread = CheckThread {
             shared: shared.clone(),
             secret,
             _ports: ports,
             neighbours: maps::open_array(directory, "NEIGHBOURS")?,
-            responses: responses::sockets(secret.ports(), RESPONSE_MAX as u32)?.into(),
+            responses: responses::sockets(secret.ports(), RESPONSE_MAX as u32).context(CANNOT_START)?.into(),
             sockets: Sockets::default(),
             own_host: OwnHost::default(),
             vips: HashSet::new(),
@@ -131,7 +131,7 @@ impl Running {
             first_host: 0,
             dropped_at: None,
         };
-        let worker = Worker::spawn("l4-checks", move |stop| thread.run(stop))?;
+        let worker = Worker::spawn("l4-checks", move |stop| thread.run(stop)).context(CANNOT_START)?;
         Ok(Self { worker, shared, secret })
     }
 }
