@@ -136,9 +136,9 @@ impl Liveness {
         LivenessStatus {
             peers: peers.collect(),
             links: links.collect(),
-            lateness_us: LatencySummary::of(&stats.sender.lateness),
-            skipped: stats.sender.skipped,
-            real_time: stats.sender.real_time,
+            lateness_us: LatencySummary::of(&stats.lateness),
+            skipped: stats.skipped,
+            real_time: stats.real_time,
             hours: (time - self.started).as_secs_f64() / 3600.0,
         }
     }

@@ -306,9 +306,9 @@ impl SenderThread {
             stats.links.retain(|key, _| is_planned(key));
             self.monitors.prune_stats(&mut stats.monitors);
         }
-        stats.sender.lateness.saturating_record(lateness);
-        stats.sender.skipped = self.skipped;
-        stats.sender.real_time = self.is_real_time;
+        stats.lateness.saturating_record(lateness);
+        stats.skipped = self.skipped;
+        stats.real_time = self.is_real_time;
         self.monitors.record(&mut stats.monitors);
         for link in &mut self.links {
             if work::is_allowed(work::Work::Statistics) {

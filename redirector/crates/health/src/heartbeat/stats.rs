@@ -60,32 +60,25 @@ impl LinkStats {
     }
 }
 
-/// Statistics of the sender thread.
+/// Statistics of all links, the path monitors and the sender thread.
 #[derive(Clone, Debug)]
-pub struct SenderStats {
-    /// How late it woke, in microseconds.
-    pub lateness: Histogram<u64>,
-    /// Rounds skipped because the thread woke more than an interval late.
-    pub skipped: u64,
-    /// Whether it runs with real-time priority.
-    pub real_time: bool,
-}
-
-impl Default for SenderStats {
-    fn default() -> Self {
-        Self { lateness: histogram(), skipped: 0, real_time: false }
-    }
-}
-
-/// Statistics of all links, the sender and the path monitors.
-#[derive(Clone, Debug, Default)]
 pub struct HeartbeatStats {
     /// By node and interface.
     pub links: BTreeMap<(NodeId, u8), LinkStats>,
-    /// Timing of the sender thread.
-    pub sender: SenderStats,
     /// By path monitor id.
     pub monitors: BTreeMap<u16, PathMonitorStats>,
+    /// How late the thread woke, in microseconds.
+    pub lateness: Histogram<u64>,
+    /// Rounds skipped because the thread woke more than an interval late.
+    pub skipped: u64,
+    /// Whether the thread runs with real-time priority.
+    pub real_time: bool,
+}
+
+impl Default for HeartbeatStats {
+    fn default() -> Self {
+        Self { links: BTreeMap::new(), monitors: BTreeMap::new(), lateness: histogram(), skipped: 0, real_time: false }
+    }
 }
 
 /// Statistics of a path monitor.
