@@ -122,7 +122,8 @@ impl HostHealth {
 
     fn sample_load(&mut self, data_plane: &DataPlane, messaging: Option<&PeerMessaging>, now: Time) -> Option<Sample> {
         let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
-        let sample = self.load_shedder.sample(&data_plane.maps, queue, now);
+        let has_receive_drops = self.collector.has_receive_drops().unwrap_or(false);
+        let sample = self.load_shedder.sample(&data_plane.maps, queue, has_receive_drops, now);
         sample.inspect_err(|error| tracing::error!("cannot measure the load: {}", with_causes(error))).ok()
     }
 
@@ -131,7 +132,6 @@ impl HostHealth {
         self.host.denied = self.load_shedder.denied();
         let values = self.collector.read(&self.host, now);
         self.host.delay = Duration::ZERO;
-        self.load_shedder.set_receive_drops(self.collector.has_receive_drops().unwrap_or(false));
         values
     }
 

@@ -41,7 +41,6 @@ pub struct KernelShedder {
     measured: Option<Capacity>,
     /// The part of the flow tables that the last sample has counted.
     part: usize,
-    has_receive_drops: bool,
     /// Packets that XDP has dropped until the last measurement.
     denied: u64,
 }
@@ -80,11 +79,6 @@ impl KernelShedder {
         }
     }
 
-    /// Sets whether the interfaces lose received packets.
-    pub fn set_receive_drops(&mut self, has_receive_drops: bool) {
-        self.has_receive_drops = has_receive_drops;
-    }
-
     /// Applies a level to XDP and to the agent's own work.
     ///
     /// # Errors
@@ -110,7 +104,13 @@ impl KernelShedder {
     ///
     /// # Errors
     /// Fails if a map cannot be read.
-    pub fn sample(&mut self, maps: &Maps, queue: (u64, u64), now: Time) -> Result<Sample, MapsError> {
+    pub fn sample(
+        &mut self,
+        maps: &Maps,
+        queue: (u64, u64),
+        has_receive_drops: bool,
+        now: Time,
+    ) -> Result<Sample, MapsError> {
         let mut packets = 0;
         let mut denied = 0;
         let mut cpus = Vec::new();
@@ -136,7 +136,7 @@ impl KernelShedder {
         let parts = (v4.max(v6) / SAMPLE_ENTRIES).max(1);
         self.part = (self.part + 1) % parts;
         let flows = maps.flows.sample_occupancy(self.part, parts, &node.idle, now.as_nanos());
-        Ok(Sample { at: now, packets, cpus, has_receive_drops: self.has_receive_drops, flows, queue })
+        Ok(Sample { at: now, packets, cpus, has_receive_drops, flows, queue })
     }
 }
 
