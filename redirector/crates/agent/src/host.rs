@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result};
 use redirector_base::breaker::{Breaker, BreakerState, Breakers};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
-use redirector_base::netlink::Received;
 use redirector_config::Config;
 use redirector_health::host::interface_stats::InterfaceStats;
 use redirector_health::host::interfaces::InterfaceStates;
@@ -21,7 +20,6 @@ use redirector_node::shedding::metric::MetricValue;
 use redirector_node::{DueMeasurements, Measurement, Node, TICK_INTERVAL};
 use redirector_status::rates::RateHistory;
 use redirector_types::time::Time;
-use tokio::sync::watch;
 
 use super::member::connections::PeerMessaging;
 use super::reconcile::installer::DataPlane;
@@ -44,7 +42,8 @@ pub(super) struct HostHealth {
     /// Measurements that other parts of the agent provide.
     host: Host,
     interface_stats: InterfaceStats,
-    received: watch::Receiver<BTreeMap<u32, Received>>,
+    /// A second reader, since [`Self::frames`] and the metrics must each see every update.
+    frame_stats: InterfaceStats,
     ticked_at: Time,
 }
 
@@ -66,7 +65,7 @@ impl HostHealth {
             links: None,
             link_watch: LinkWatch::default(),
             host: Host::default(),
-            received: interface_stats.subscribe(),
+            frame_stats: interface_stats.clone(),
             interface_stats,
             ticked_at: Time::ZERO,
         })
@@ -83,8 +82,8 @@ impl HostHealth {
 
     /// Returns the number of received frames by interface index, if the counters were read since the last call.
     pub(super) fn frames(&mut self) -> Option<BTreeMap<u32, u64>> {
-        let received = self.received.has_changed().unwrap_or(false).then(|| self.received.borrow_and_update().clone());
-        Some(received?.into_iter().map(|(index, received)| (index, received.packets)).collect())
+        let received = self.frame_stats.take_update()?;
+        Some(received.into_iter().map(|(index, received)| (index, received.packets)).collect())
     }
 
     /// Measures what is due.

@@ -11,8 +11,8 @@ use tokio::time::{MissedTickBehavior, interval};
 /// Interval of the reads.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The task that reads the counters. It ends soon after this is dropped.
-#[derive(Debug)]
+/// A reader of the task's counters. Each clone gets each update. The task ends soon after the last one is dropped.
+#[derive(Clone, Debug)]
 pub struct InterfaceStats {
     wanted: watch::Sender<Vec<u32>>,
     counters: watch::Receiver<BTreeMap<u32, Received>>,
@@ -29,16 +29,7 @@ impl InterfaceStats {
 
     /// Sets the interfaces to read, by ifindex.
     pub fn set_interfaces(&self, indices: Vec<u32>) {
-        self.wanted.send_if_modified(|wanted| {
-            let has_changed = *wanted != indices;
-            *wanted = indices;
-            has_changed
-        });
-    }
-
-    /// Returns another receiver of the same counters.
-    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<u32, Received>> {
-        self.counters.clone()
+        self.wanted.send_replace(indices);
     }
 
     /// Returns the counters if they were read since the last call. The map is empty if the read failed.
