@@ -6,9 +6,7 @@
 mod collector;
 pub mod interface_stats;
 pub mod interfaces;
-mod pinger;
 mod receive_drops;
 mod storage;
 
 pub use collector::{Host, HostCollector};
-pub use pinger::Pinger;

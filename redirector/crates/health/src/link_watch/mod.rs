@@ -3,6 +3,7 @@
 
 mod client_side;
 mod host_faults;
+mod pinger;
 mod routes;
 
 pub use self::client_side::KnownHosts;
@@ -20,8 +21,8 @@ use redirector_tables::desired::DesiredTables;
 
 use self::client_side::ClientSide;
 use self::host_faults::HostFaults;
+use self::pinger::Pinger;
 use self::routes::Upstreams;
-use crate::host::Pinger;
 use crate::host::interfaces::InterfaceStates;
 
 /// The measurements of this node's links.

@@ -51,7 +51,7 @@ fn decode(word: u64) -> Option<Ping> {
 }
 
 /// The sockets for all kinds of pings.
-pub struct Pinger {
+pub(super) struct Pinger {
     me: NodeId,
     icmp: IcmpSockets,
     /// Bound to this member's address. `None` until that is set.
@@ -69,7 +69,7 @@ impl Pinger {
     ///
     /// # Errors
     /// This process lacks `CAP_NET_RAW`, or the kernel gives no random number.
-    pub fn open(me: NodeId) -> io::Result<Self> {
+    pub(super) fn open(me: NodeId) -> io::Result<Self> {
         let secret = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let icmp = IcmpSockets::open(secret as u16)?;
         Ok(Self {
@@ -87,7 +87,7 @@ impl Pinger {
     ///
     /// # Errors
     /// No socket can be bound to it.
-    pub fn set_own_address(&mut self, address: IpAddr) -> io::Result<()> {
+    pub(super) fn set_own_address(&mut self, address: IpAddr) -> io::Result<()> {
         if self.echo.as_ref().and_then(|socket| socket.local_addr().ok()).is_none_or(|bound| bound.ip() != address) {
             self.echo = Some(open_echo_socket(address)?);
         }
@@ -96,18 +96,18 @@ impl Pinger {
 
     /// Sets the targets in this node's segments, each with the index of its interface and this node's address there.
     /// Returns whether one is new, so that [`Self::handle_neighbour`] must get its entry.
-    pub fn set_neighbours(&mut self, hosts: &BTreeMap<IpAddr, (u32, IpAddr)>) -> bool {
+    pub(super) fn set_neighbours(&mut self, hosts: &BTreeMap<IpAddr, (u32, IpAddr)>) -> bool {
         self.neighbours.set_hosts(hosts)
     }
 
     /// Follows an entry of the kernel's neighbour table.
-    pub fn handle_neighbour(&mut self, entry: &Neighbour) {
+    pub(super) fn handle_neighbour(&mut self, entry: &Neighbour) {
         self.neighbours.handle_entry(entry);
     }
 
     /// Sends a ping. Returns false if a missing reply would say nothing about the network, as with a full buffer or a rule
     /// of the own firewall.
-    pub fn send(&mut self, target: &Target, interface: Option<&HostInterface>, ping: Ping) -> bool {
+    pub(super) fn send(&mut self, target: &Target, interface: Option<&HostInterface>, ping: Ping) -> bool {
         // ARP and ND have no payload, so they can neither test a frame size nor show damage.
         let can_use_neighbour_ping = ping.size.is_none() && self.damaged_at.is_none_or(|at| at.elapsed() > DAMAGE_TIME);
         if can_use_neighbour_ping
@@ -132,7 +132,7 @@ impl Pinger {
     }
 
     /// Returns the replies since the last call, each with its sender.
-    pub fn replies(&mut self) -> Vec<(IpAddr, Ping)> {
+    pub(super) fn replies(&mut self) -> Vec<(IpAddr, Ping)> {
         let by_neighbours = self.neighbours.replies().into_iter();
         let mut replies: Vec<_> = by_neighbours.map(|(from, number)| (from, Ping { number, size: None })).collect();
         let mut packet = [0; LARGE_BYTES];
