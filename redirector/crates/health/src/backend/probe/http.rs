@@ -16,6 +16,7 @@ use redirector_policy::backend::check_failure::CheckFailure;
 use super::attempt::Attempt;
 use super::connect::{Deadline, Stream};
 use super::early_reply::EarlyReply;
+use super::tls;
 
 /// Maximum size of the headers in bytes.
 const MAX_HEADER_BYTES: usize = 16 << 10;
@@ -75,7 +76,7 @@ async fn connect_http2(
     attempt: &Attempt<'_>,
     port: u16,
 ) -> Result<(http2::SendRequest<Full<Bytes>>, impl Future<Output = hyper::Result<()>> + use<>), CheckFailure> {
-    let stream = TokioIo::new(attempt.connect(port).await?);
+    let stream = TokioIo::new(tls::connect(attempt, port).await?);
     let handshake =
         http2::Builder::new(TokioExecutor::new()).max_header_list_size(MAX_HEADER_BYTES as u32).handshake(stream);
     attempt.deadline.within("HTTP/2", handshake).await?.map_err(http_error)

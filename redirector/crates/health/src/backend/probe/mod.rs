@@ -1,7 +1,7 @@
 //! Probes: active checks of a path's end, where no agent runs.
 //!
 //! [`ProbeStateMachine`] makes the decisions, without sockets and clock. [`Prober`] runs the probes on its own thread.
-//! [`runner`] repeats the probe of one target, and [`attempt`] sends it once, by the module of its kind. Replies are
+//! [`runner`] repeats the probe of one target, and [`dispatch`] sends it once, by the module of its kind. Replies are
 //! limited in size and time, and each failure has a short reason.
 //!
 //! A probe goes to the address where the path ends: the far end of the tunnel, or the next hop if there is no tunnel.
@@ -15,6 +15,7 @@ mod command;
 mod connect;
 mod datagram;
 mod dialogue;
+mod dispatch;
 mod early_reply;
 pub mod files;
 mod http;

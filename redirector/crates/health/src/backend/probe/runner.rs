@@ -16,7 +16,7 @@ use super::files::ProbeFiles;
 use super::mysql::MysqlProber;
 use super::neighbour::NeighbourProber;
 use super::via_vip::VipConnector;
-use super::{ProbeResults, Target};
+use super::{ProbeResults, Target, dispatch};
 
 /// How long packets of a closed connection still take their path to a VIP.
 const CLOSE_LINGER: Duration = Duration::from_millis(200);
@@ -71,7 +71,7 @@ impl ProbeRunner {
         let since_success = self.results.machine().succeeded_at.elapsed();
         let attempt = Attempt { target, route: Route::new(target, vip.as_ref()), files, deadline, since_success };
         let mut open = None;
-        let probe = attempt.send(&self.neighbours, mysql, &mut open);
+        let probe = dispatch::send(&attempt, &self.neighbours, mysql, &mut open);
         self.await_result(deadline, self.with_host_check(deadline, probe)).await;
 
         if let Some(stream) = open {

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use redirector_config::ProbeKind;
+use redirector_policy::backend::check_failure::CheckFailure;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -12,8 +13,15 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::attempt::Attempt;
-use super::connect::Stream;
+use super::connect::{Stream, tcp};
 use super::trust::Authorities;
+
+/// Opens a connection, with TLS if the probe uses it.
+pub(super) async fn connect(attempt: &Attempt<'_>, port: u16) -> Result<Box<dyn Stream>, CheckFailure> {
+    let stream = tcp(&attempt.route, port, attempt.deadline).await?;
+    let secured = attempt.deadline.within("the TLS handshake", start_if_configured(attempt, stream)).await?;
+    secured.map_err(CheckFailure::unhealthy)
+}
 
 /// Starts TLS if the probe uses it. With `ca`, the certificate must be signed by one of these authorities, for `host` or
 /// else for the address.

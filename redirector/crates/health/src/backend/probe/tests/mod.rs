@@ -56,7 +56,7 @@ async fn ask_once(target: &Target) -> Result<(), CheckFailure> {
         since_success: Duration::ZERO,
         deadline: Deadline::after(target.probe.timeout),
     };
-    attempt.send(&NeighbourProber::default(), &mut MysqlProber::default(), &mut None).await
+    dispatch::send(&attempt, &NeighbourProber::default(), &mut MysqlProber::default(), &mut None).await
 }
 
 /// Sends a probe with a timeout that only a hanging probe reaches.
