@@ -8,7 +8,7 @@ use redirector_policy::backend::check_failure::CheckFailure;
 use socket2::{Protocol, Type};
 use tokio::net::UdpSocket;
 
-use super::connect::{Deadline, Route};
+use super::attempt::Attempt;
 
 /// Maximum number of bytes read of a reply.
 const MAX_REPLY_BYTES: usize = 2048;
@@ -16,12 +16,12 @@ const MAX_REPLY_BYTES: usize = 2048;
 /// Sends a datagram and waits for a valid reply until the deadline. Ignores invalid replies, but reports the reason of
 /// the last one if no valid one arrives.
 async fn exchange(
-    route: &Route<'_>,
+    attempt: &Attempt<'_>,
     port: u16,
-    deadline: Deadline,
     request: impl FnOnce(SocketAddr) -> Vec<u8>,
     check: impl Fn(&[u8]) -> Result<(), CheckFailure>,
 ) -> Result<(), CheckFailure> {
+    let Attempt { route, deadline, .. } = attempt;
     let to = SocketAddr::new(route.address, port);
     let socket =
         UdpSocket::from_std(route.socket(Type::DGRAM, Some(Protocol::UDP))?.into()).map_err(CheckFailure::unhealthy)?;
@@ -49,14 +49,8 @@ async fn exchange(
 }
 
 /// Sends the configured bytes and expects a reply that starts with `receive`.
-pub(super) async fn bytes(
-    route: &Route<'_>,
-    port: u16,
-    send: &[u8],
-    receive: &[u8],
-    deadline: Deadline,
-) -> Result<(), CheckFailure> {
-    exchange(route, port, deadline, |_| send.to_vec(), |reply| check_prefix(reply, receive)).await
+pub(super) async fn bytes(attempt: &Attempt<'_>, port: u16, send: &[u8], receive: &[u8]) -> Result<(), CheckFailure> {
+    exchange(attempt, port, |_| send.to_vec(), |reply| check_prefix(reply, receive)).await
 }
 
 fn check_prefix(reply: &[u8], expected: &[u8]) -> Result<(), CheckFailure> {
@@ -68,23 +62,16 @@ fn check_prefix(reply: &[u8], expected: &[u8]) -> Result<(), CheckFailure> {
 
 /// Sends a query to a DNS server, and expects one of the accepted response codes.
 pub(super) async fn dns(
-    route: &Route<'_>,
+    attempt: &Attempt<'_>,
     port: u16,
     name: &str,
     query_type: QueryType,
     accepted: &[ResponseCode],
-    deadline: Deadline,
 ) -> Result<(), CheckFailure> {
     let id = getrandom::u64().map_err(CheckFailure::unhealthy)? as u16;
 
-    exchange(
-        route,
-        port,
-        deadline,
-        |_| query(id, name, query_type),
-        |reply| check_dns_reply(id, query_type, accepted, reply),
-    )
-    .await
+    exchange(attempt, port, |_| query(id, name, query_type), |reply| check_dns_reply(id, query_type, accepted, reply))
+        .await
 }
 
 /// Builds a DNS query, with recursion desired.
@@ -137,16 +124,10 @@ fn check_dns_reply(
 }
 
 /// Sends `OPTIONS` to a SIP server.
-pub(super) async fn sip(
-    route: &Route<'_>,
-    port: u16,
-    statuses: &Statuses,
-    deadline: Deadline,
-) -> Result<(), CheckFailure> {
+pub(super) async fn sip(attempt: &Attempt<'_>, port: u16, statuses: &Statuses) -> Result<(), CheckFailure> {
     let call = format!("{:016x}", getrandom::u64().map_err(CheckFailure::unhealthy)?);
-    let to = SocketAddr::new(route.address, port);
-    exchange(route, port, deadline, |own| options(own, to, &call), |reply| check_sip_response(reply, &call, statuses))
-        .await
+    let to = SocketAddr::new(attempt.route.address, port);
+    exchange(attempt, port, |own| options(own, to, &call), |reply| check_sip_response(reply, &call, statuses)).await
 }
 
 fn options(own: SocketAddr, to: SocketAddr, call: &str) -> Vec<u8> {

@@ -39,11 +39,11 @@ pub(super) async fn send(
             dialogue::run(deadline, ldap::check(attempt, stream, open)).await
         }
         ProbeKind::Icmp => icmp::send_probe(route, deadline).await,
-        ProbeKind::Udp { port, send, receive } => datagram::bytes(route, *port, &send.0, &receive.0, deadline).await,
+        ProbeKind::Udp { port, send, receive } => datagram::bytes(attempt, *port, &send.0, &receive.0).await,
         ProbeKind::Dns { port, name, query_type, response_codes } => {
-            datagram::dns(route, *port, name, *query_type, response_codes, deadline).await
+            datagram::dns(attempt, *port, name, *query_type, response_codes).await
         }
-        ProbeKind::Sip { port, status } => datagram::sip(route, *port, status, deadline).await,
+        ProbeKind::Sip { port, status } => datagram::sip(attempt, *port, status).await,
         ProbeKind::Neighbour => neighbours.send_probe(target, deadline).await,
         ProbeKind::Command { command } => command::send_probe(target, command, deadline).await,
     }
