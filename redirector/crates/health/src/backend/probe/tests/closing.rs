@@ -3,7 +3,6 @@
 use std::io;
 
 use redirector_config::TcpStep;
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use super::*;
@@ -20,14 +19,12 @@ async fn greet(mut stream: TcpStream) -> io::Result<()> {
 
 #[tokio::test]
 async fn tcp_probe_ends_without_a_reset() {
-    let (listener, port) = listen().await;
     let (sender, mut ends) = mpsc::unbounded_channel();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let sender = sender.clone();
-            tokio::spawn(async move { sender.send(greet(stream).await) });
-        }
-    });
+    let port = serve(move |stream| {
+        let sender = sender.clone();
+        async move { sender.send(greet(stream).await) }
+    })
+    .await;
     let mut prober = Prober::new(Path::new("/"));
     let target = target(tcp(port), Duration::from_secs(10));
     prober.configure(BTreeMap::from([(1, target)])).unwrap();
@@ -45,15 +42,13 @@ fn with_steps(port: u16, steps: &[(&str, &str)]) -> ProbeKind {
 
 #[tokio::test]
 async fn tcp_probe_takes_its_steps_in_order() {
-    let (listener, port) = listen().await;
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let mut request = [0; 4];
-            while stream.read_exact(&mut request).await.is_ok() && &request != b"QUIT" {
-                let _ = stream.write_all(if &request == b"PING" { b"+PONG" } else { b"role:slave, up" }).await;
-            }
+    let port = serve(|mut stream| async move {
+        let mut request = [0; 4];
+        while stream.read_exact(&mut request).await.is_ok() && &request != b"QUIT" {
+            let _ = stream.write_all(if &request == b"PING" { b"+PONG" } else { b"role:slave, up" }).await;
         }
-    });
+    })
+    .await;
     assert_eq!(probe(with_steps(port, &[("PING", "+PONG"), ("INFO", "role:slave"), ("QUIT", "")])).await, Ok(()));
     assert_eq!(probe(with_steps(port, &[("INFO", "role"), ("", "up")])).await, Ok(()), "one reply for two steps");
     let why = probe(with_steps(port, &[("PING", "+PONG"), ("INFOQUIT", "role:master")])).await.unwrap_err();
@@ -65,14 +60,12 @@ async fn tcp_probe_takes_its_steps_in_order() {
 #[tokio::test]
 async fn tcp_probe_compares_the_banner() {
     let banner = |port, wanted: &str| with_steps(port, &[("", wanted)]);
-    let (listener, port) = listen().await;
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let _ = stream.write_all(b"220 mail.exam").await;
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            let _ = stream.write_all(b"ple ESMTP\r\n").await;
-        }
-    });
+    let port = serve(|mut stream| async move {
+        let _ = stream.write_all(b"220 mail.exam").await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        let _ = stream.write_all(b"ple ESMTP\r\n").await;
+    })
+    .await;
     assert_eq!(probe(banner(port, "220 mail.example")).await, Ok(()), "the banner arrives in two parts");
     let why = probe(banner(port, "SSH-2.0")).await.unwrap_err();
     assert_eq!(why, "step 1 got 24 bytes without the expected text");
@@ -97,14 +90,8 @@ async fn closed_connections_leave_no_sockets() {
     let kinds = [tcp(port), http(port, None), ProbeKind::Grpc { port, service: String::new(), headers: Vec::new() }];
     let targets = kinds.map(|request| target(request, Duration::from_millis(40)));
     let probed = prober.configure((0..).zip(targets).collect()).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while probed.values().any(|probed| probed.status().succeeded + probed.status().failed < 3) {
-        assert!(Instant::now() < deadline, "{probed:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let has_run_thrice = |probed: &Arc<ProbeResults>| probed.status().succeeded + probed.status().failed >= 3;
+    wait_until("each probe has run three times", || probed.values().all(has_run_thrice)).await;
     prober.configure(BTreeMap::new()).unwrap();
-    while open_sockets(port) > 0 {
-        assert!(Instant::now() < deadline, "{} sockets are still open", open_sockets(port));
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait_until("all sockets are closed", || open_sockets(port) == 0).await;
 }

@@ -23,5 +23,5 @@ async fn probes_survive_a_failed_change_and_end_with_the_next() {
     assert!(Arc::ptr_eq(&before[&1], &after[&1]), "the old probe has kept its results");
 
     prober.configure(BTreeMap::new()).unwrap();
-    wait_until_idle(&prober).await;
+    wait_until("all probes have ended", || prober.tasks() == 0).await;
 }

@@ -26,7 +26,7 @@ use redirector_node::path_health::shared_probe::SharedProbe as _;
 use redirector_policy::backend::check_failure::CheckFailure;
 use redirector_policy::backend::check_result::CheckResult;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 use super::attempt::Attempt;
 use super::connect::{Deadline, Route};
@@ -100,27 +100,35 @@ async fn listen() -> (TcpListener, u16) {
     (listener, port)
 }
 
-/// Starts a server that sends `text` after each request, then `more` repeatedly with a pause, if it is not empty. At
-/// the end it keeps the connection open if `stays` is set.
-async fn server(text: &'static [u8], more: &'static [u8], pause: Duration, stays: bool) -> u16 {
+/// Starts a server that handles each connection in a task of its own. Returns its port.
+async fn serve<F: Future<Output: Send + 'static> + Send + 'static>(
+    handle: impl Fn(TcpStream) -> F + Send + 'static,
+) -> u16 {
     let (listener, port) = listen().await;
     tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            tokio::spawn(async move {
-                let mut request = [0; 1024];
-                let _ = stream.read(&mut request).await;
-                let mut sent = stream.write_all(text).await;
-                while sent.is_ok() && !more.is_empty() {
-                    tokio::time::sleep(pause).await;
-                    sent = stream.write_all(more).await;
-                }
-                if stays {
-                    std::future::pending::<()>().await;
-                }
-            });
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(handle(stream));
         }
     });
     port
+}
+
+/// Starts a server that sends `text` after each request, then `more` repeatedly with a pause, if it is not empty. At
+/// the end it keeps the connection open if `stays` is set.
+async fn server(text: &'static [u8], more: &'static [u8], pause: Duration, stays: bool) -> u16 {
+    serve(move |mut stream| async move {
+        let mut request = [0; 1024];
+        let _ = stream.read(&mut request).await;
+        let mut sent = stream.write_all(text).await;
+        while sent.is_ok() && !more.is_empty() {
+            tokio::time::sleep(pause).await;
+            sent = stream.write_all(more).await;
+        }
+        if stays {
+            std::future::pending::<()>().await;
+        }
+    })
+    .await
 }
 
 /// Hanging probes must not delay those of other targets.
@@ -192,20 +200,16 @@ async fn http_probe_survives_truncated_huge_slow_and_invalid_responses() {
 
 /// Starts a gRPC server that always returns this message and status.
 async fn grpc(answer: &'static [u8], status: &'static str) -> ProbeKind {
-    let (listener, port) = listen().await;
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let serve = service_fn(move |request: hyper::Request<_>| async move {
-                let known = request.uri().path() == "/grpc.health.v1.Health/Check";
-                let _: hyper::body::Incoming = request.into_body();
-                let response = hyper::Response::builder().header("grpc-status", if known { status } else { "12" });
-                Ok::<_, Infallible>(response.body(Full::new(Body::from_static(answer))).unwrap())
-            });
-            let serve = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), serve);
-            tokio::spawn(serve);
-        }
-    });
+    let port = serve(move |stream| {
+        let service = service_fn(move |request: hyper::Request<_>| async move {
+            let known = request.uri().path() == "/grpc.health.v1.Health/Check";
+            let _: hyper::body::Incoming = request.into_body();
+            let response = hyper::Response::builder().header("grpc-status", if known { status } else { "12" });
+            Ok::<_, Infallible>(response.body(Full::new(Body::from_static(answer))).unwrap())
+        });
+        hyper::server::conn::http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service)
+    })
+    .await;
     ProbeKind::Grpc { port, service: "echo.v1.Echo".into(), headers: Vec::new() }
 }
 
@@ -364,14 +368,11 @@ async fn command_probe_uses_the_exit_status_and_kills_all_processes() {
         }
     };
     // Its child processes must be gone too.
-    let runs = || {
+    wait_until("the child process ends", || {
         let stat = std::fs::read_to_string(format!("/proc/{child}/stat")).unwrap_or_default();
-        !stat.is_empty() && !stat.contains(") Z ")
-    };
-    while runs() {
-        assert!(Instant::now() < deadline, "process {child} still runs");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        stat.is_empty() || stat.contains(") Z ")
+    })
+    .await;
 }
 
 /// Waits until the probe has this result.
@@ -383,11 +384,10 @@ async fn wait_for(probed: &ProbeResults, check_result: CheckResult) {
     }
 }
 
-/// Waits until all tasks of a prober have ended.
-async fn wait_until_idle(prober: &Prober) {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while prober.tasks() > 0 {
-        assert!(Instant::now() < deadline, "{} probes still run", prober.tasks());
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -409,6 +409,6 @@ async fn prober_follows_the_server() {
     let listener = TcpListener::bind((LOCAL, port)).await.unwrap();
     wait_for(&probed[&1], CheckResult::Healthy).await;
     prober.configure(BTreeMap::new()).unwrap();
-    wait_until_idle(&prober).await;
+    wait_until("all probes have ended", || prober.tasks() == 0).await;
     drop(listener);
 }

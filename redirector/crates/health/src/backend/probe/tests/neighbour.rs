@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use redirector_base::namespace::create_network;
+use redirector_base::worker;
 
 use super::*;
 
@@ -26,14 +27,13 @@ fn create_veth() {
 
 /// Runs a test on a new thread in a new namespace. The prober's threads inherit it.
 fn with_veth(test: impl AsyncFnOnce() + Send + 'static) {
-    let thread = std::thread::spawn(|| {
+    worker::in_new_thread(|| {
         create_network().expect("the test runs as root");
         std::fs::write("/proc/sys/net/ipv4/conf/all/arp_ignore", "0").unwrap();
         std::fs::write("/proc/sys/net/ipv4/conf/default/arp_ignore", "0").unwrap();
         create_veth();
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test());
+        worker::runtime().unwrap().block_on(test());
     });
-    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 }
 
 fn next_hop(address: IpAddr) -> Target {
@@ -65,11 +65,7 @@ fn neighbour_probes_share_the_sockets_of_their_interface() {
         assert_eq!(packet_sockets(), sockets, "no probe opens a socket");
 
         prober.configure(BTreeMap::new()).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while !packet_sockets().is_empty() {
-            assert!(Instant::now() < deadline, "sockets without probes stay open");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait_until("sockets without probes are closed", || packet_sockets().is_empty()).await;
     });
 }
 
