@@ -85,7 +85,7 @@ impl Drills {
         }
         let until = Time::from_nanos(cluster.liveness.maps.local_status().drill_until.load());
         if until != Time::ZERO {
-            cluster.messaging.iter().for_each(|peers| peers.transport().set_drill_until(until.as_nanos()));
+            cluster.transport().iter().for_each(|transport| transport.set_drill_until(until.as_nanos()));
             if Time::now() >= until {
                 Self::log_end_of_drill(cluster, event_log, until);
             }
@@ -199,7 +199,7 @@ impl DrillStarter<'_> {
     }
 
     fn forward_drill(&self, node: NodeId, request: DrillRequest) -> Result<Started, DrillError> {
-        let transport = self.cluster.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport().clone();
+        let transport = self.cluster.transport().ok_or(ApplyError::NoCluster)?.clone();
         Ok(tokio::spawn(async move {
             match call(&transport, node, request, RESPONSE_TIMEOUT).await {
                 Ok(DrillResponse::Done(changed)) => Ok(changed),

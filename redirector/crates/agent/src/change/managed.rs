@@ -26,11 +26,10 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Proposer<'_> {
     pub(crate) fn managed_revision(&self) -> ManagedRevision {
-        let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
         ManagedRevision {
             revision: self.cluster.state().map_or(0, |state| state.managed.revision),
             version: self.config.saved.running_version(),
-            has_quorum: status.is_some_and(|status| status.has_quorum) && self.cluster.check_membership().is_ok(),
+            has_quorum: self.cluster.has_quorum() && self.cluster.check_membership().is_ok(),
         }
     }
 

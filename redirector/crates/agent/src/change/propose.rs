@@ -150,7 +150,7 @@ impl Proposer<'_> {
         let is_known = self.config.saved.is_committed && !self.config.is_provisional || consensus.is_none();
         let proposal = if is_known && changes.is_empty() && is_expected(version) {
             let Some(consensus) = consensus else { return Ok(Change::Unchanged(version)) };
-            if !consensus.overview().status.has_quorum {
+            if !consensus.has_quorum() {
                 return Err(ProposeError::NotAccepted(ProposalError::NoQuorum).into());
             }
             consensus.running_version(self.cluster.node.reconciler().running_version())

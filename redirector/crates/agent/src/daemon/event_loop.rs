@@ -58,7 +58,7 @@ pub async fn run<S>(
     let (mut requests, mut messages) = Handle::new(agent.status_cache.clone());
     requests.last_scan = agent.flow_scans.last.clone();
     let mut gate = Gate::new(agent.config.running.cluster.id, agent.event_log.clone());
-    requests.peers = agent.cluster.messaging.as_ref().map(|messaging| messaging.transport().clone());
+    requests.peers = agent.cluster.transport().cloned();
     agent.start_signing(&requests);
     let _server = serve(&agent.config.running, requests.clone())?;
     let alarm = Alarm::new().context("cannot create a timer")?;

@@ -106,9 +106,8 @@ impl Agent {
     }
 
     fn update_last_resorts(&mut self) {
-        let transport = self.cluster.messaging.as_ref().map(|messaging| messaging.transport());
         if let Some(vips) = &mut self.vips
-            && vips.update_last_resorts(self.config.running.node.id, transport)
+            && vips.update_last_resorts(self.config.running.node.id, self.cluster.transport())
         {
             self.cluster.handle(Input::AddressesStale);
         }

@@ -187,7 +187,8 @@ async fn execute(agent: &mut Agent, operation: Operation, user: &str, reply: Rep
         }
         Operation::Recover { lost, only_check } => {
             let consensus = agent.cluster.check_lost(&lost).and_then(|()| agent.cluster.consensus());
-            let recovery = consensus.map(|consensus| consensus.recover(lost, only_check));
+            let handle = consensus.map(|consensus| consensus.handle().clone());
+            let recovery = handle.map(|handle| async move { handle.recover(lost, only_check).await });
             return respond_when_done(recovery, unchanged(agent), reply);
         }
     };
@@ -219,8 +220,7 @@ async fn diff(agent: &mut Agent, name: &str, text: &str, reply: Reply<Changed>) 
 
 /// Responds to a request that has passed the gate.
 pub(super) async fn respond_to_peer(agent: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
-    let Some(messaging) = &agent.cluster.messaging else { return };
-    let transport = messaging.transport();
+    let Some(transport) = agent.cluster.transport() else { return };
     let cluster = &agent.config.running.cluster;
     match request {
         PeerRequest::Status(status) => handle.serve_status(status, caller),

@@ -36,9 +36,9 @@ impl Agent {
     pub(super) fn snapshot(&self) -> NodeSnapshot {
         let me = &self.config.running.node.name;
         let mut snapshot = self.evaluate_facts();
-        if let Some(messaging) = &self.cluster.messaging {
+        if let Some(transport) = self.cluster.transport() {
             let heartbeats = self.cluster.node.controller().detector().peers();
-            add_transport(&mut snapshot, me, "redirector", messaging.transport(), heartbeats);
+            add_transport(&mut snapshot, me, "redirector", transport, heartbeats);
         }
         snapshot.has_filtered_pings = snapshot.shared_fault.is_some()
             && self.cluster.node.links().may_be_filtered(Time::now())

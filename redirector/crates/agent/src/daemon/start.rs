@@ -96,11 +96,9 @@ impl Agent {
 
     /// Starts to keep this node's credentials current, and to serve hosts that join if its configuration asks for that.
     pub(super) fn start_signing(&self, requests: &Handle) {
-        let Some(messaging) = &self.cluster.messaging else { return };
+        let (Some(transport), Some(consensus)) = (self.cluster.transport(), &self.cluster.consensus) else { return };
         let config = &self.config.running;
-        let transport = messaging.transport();
         let event_log = &self.event_log;
-        let Some(consensus) = &self.cluster.consensus else { return };
         credentials::start(config, transport, consensus.handle(), event_log);
         if config.accepts_joins()
             && let Err(error) = join::start(config, transport, consensus.handle(), requests, event_log)

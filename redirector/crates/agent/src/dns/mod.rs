@@ -17,7 +17,7 @@ use lookup::{DnsAnswer, LookupError};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::{BackendConfig, Config, ConfigVersion, DnsName, DnsRecord, PoolConfig, ResolvedBackends};
-use redirector_policy::raft_status::Role;
+use redirector_policy::state::Command;
 use redirector_policy::summary::summary;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
 use redirector_types::time::Time;
@@ -143,7 +143,7 @@ impl DnsUpdate<'_> {
     /// On the leader: proposes new answers, and starts the lookups that are due.
     pub(super) async fn run(mut self, consensus: Option<&ConsensusClient>) {
         let has_names = self.config.running.pools.iter().any(|pool| pool.uses_dns());
-        let leader = consensus.filter(|consensus| has_names && consensus.overview().status.role == Role::Leader);
+        let leader = consensus.filter(|consensus| has_names && consensus.is_leader());
         let Some(state) = leader.and_then(|leader| leader.state()) else {
             if !self.dns.names.is_empty() {
                 *self.dns = DnsWatch::default();
@@ -158,7 +158,8 @@ impl DnsUpdate<'_> {
         }
         let changed = self.poll_dns_lookups(&state.resolved).await;
         if let Some(consensus) = leader.filter(|_| !changed.is_empty()) {
-            consensus.resolve(state.config.version, changed);
+            let command = Command::SetResolvedBackends { version: state.config.version, pools: changed };
+            consensus.propose_in_background(command, "commit the backends from DNS");
         }
         self.dns.start_lookups(&self.config.running.pools, &state.resolved, Time::now());
     }

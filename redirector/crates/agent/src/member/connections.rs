@@ -178,11 +178,6 @@ impl PeerMessaging {
         }
     }
 
-    /// Reads the certificate files again.
-    pub(crate) fn renew(&self, config: &Config) {
-        self.transport.renew(&config.cluster);
-    }
-
     /// Returns the counters of flow replication, without those of removed members.
     pub(crate) fn counters(&self) -> Option<Counters> {
         let mut counters = self.replication.as_ref()?.counters();

@@ -34,7 +34,7 @@ use redirector_status::local::has_unsynced_flows;
 use redirector_status::redundancy::HeartbeatFacts;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables as _;
-use redirector_transport::quic::{self, StartError};
+use redirector_transport::quic::{self, StartError, Transport};
 use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use tokio::sync::watch;
@@ -127,13 +127,23 @@ impl Cluster {
         self.busy_port.is_some_and(|port| quic::bind(port).is_ok())
     }
 
+    /// Returns the connections to the peers' agents. `None` without messaging.
+    pub(crate) fn transport(&self) -> Option<&Transport> {
+        self.messaging.as_ref().map(PeerMessaging::transport)
+    }
+
+    /// Returns whether consensus runs, and this node is part of a quorum.
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.consensus.as_ref().is_some_and(ConsensusClient::has_quorum)
+    }
+
     /// Checks that all other members are connected.
     ///
     /// # Errors
     /// [`ApplyError::NotConnected`] if a member has no connection to this node. [`ApplyError::NoCluster`] if peer
     /// messaging does not run.
     pub(super) fn check_all_connected(&self, state: &ClusterState) -> Result<(), ApplyError> {
-        let transport = self.messaging.as_ref().ok_or(ApplyError::NoCluster)?.transport();
+        let transport = self.transport().ok_or(ApplyError::NoCluster)?;
         let connected = transport.connected();
         match state.members.keys().find(|id| **id != transport.own_id() && !connected.contains(id)) {
             Some(id) => Err(ApplyError::NotConnected(state.name(*id))),
@@ -164,7 +174,7 @@ impl Cluster {
     /// [`ApplyError::LosesQuorum`] if the change removes a voter, and at least half of the others are unreachable.
     pub(super) fn check_remaining_voters(&self, next: &Config) -> Result<(), ApplyError> {
         let (Some(consensus), Some(state)) = (&self.consensus, self.state()) else { return Ok(()) };
-        if !consensus.overview().status.has_quorum {
+        if !consensus.has_quorum() {
             // Consensus refuses, and says how to go on.
             return Ok(());
         }
@@ -253,7 +263,7 @@ impl Cluster {
 
     /// Returns a receiver that changes with the committed state.
     pub(super) fn decisions(&self) -> watch::Receiver<Arc<ClusterState>> {
-        self.consensus.as_ref().map_or_else(|| watch::channel(Arc::default()).1, ConsensusClient::changes)
+        self.consensus.as_ref().map_or_else(|| watch::channel(Arc::default()).1, |consensus| consensus.handle().state())
     }
 
     /// Returns the committed state that the maps follow.
@@ -283,7 +293,7 @@ impl Cluster {
 
     /// Returns the other members of a configuration that have joined the cluster. `None` without messaging.
     pub(super) fn config_peers(&self, next: &Config) -> Option<ConfigPeers> {
-        let transport = self.messaging.as_ref()?.transport().clone();
+        let transport = self.transport()?.clone();
         let state = self.state().unwrap_or_default();
         let others = next.members.iter().map(|member| member.id).filter(|id| *id != next.node.id);
         // Before there is a cluster, all nodes of the file may be asked.
@@ -395,8 +405,8 @@ impl Cluster {
 
     /// Reads the certificate files again.
     pub(super) fn renew_certificate(&self, config: &Config) {
-        match (&self.messaging, &self.problem) {
-            (Some(messaging), _) => messaging.renew(config),
+        match (self.transport(), &self.problem) {
+            (Some(transport), _) => transport.renew(&config.cluster),
             (None, Some(problem)) => tracing::error!("{problem}; restart the agent after you have corrected this"),
             (None, None) => {}
         }

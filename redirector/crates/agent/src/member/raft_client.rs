@@ -1,6 +1,6 @@
 //! The agent's client for consensus: proposes changes, and waits until this node has applied them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use redirector_cluster::groups::Groups;
 use redirector_cluster::raft::driver::coordinator::PlannerConfig;
 use redirector_cluster::raft::driver::{ConsensusOverview, ConsensusSettings, Handle, ProposeError};
 use redirector_cluster::raft::{commands, driver, node};
-use redirector_config::{BackendConfig, Config, ConfigVersion};
+use redirector_config::{Config, ConfigVersion};
 use redirector_ebpf::tables::Slot;
 use redirector_node::RaftView;
 use redirector_node::configuration::confirm::limit_wait;
@@ -146,7 +146,7 @@ impl ConsensusClient {
     /// after an unsafe recovery the removed nodes have a quorum, and the node that refuses them has the newer version.
     pub(crate) fn is_refused(&self) -> bool {
         let state = self.state.borrow().clone();
-        let has_quorum = self.handle.overview().borrow().status.has_quorum;
+        let has_quorum = self.has_quorum();
         let is_newer =
             |id, peer: &PeerCounters| state.is_node(id) && peer.refused_at_version > Some(state.config.version);
         self.transport().peers.iter().any(|(id, peer)| peer.refuses_this_node && (!has_quorum || is_newer(*id, peer)))
@@ -157,9 +157,12 @@ impl ConsensusClient {
         self.handle.overview().borrow().clone()
     }
 
-    /// Returns a receiver that changes with the committed state.
-    pub(crate) fn changes(&self) -> watch::Receiver<Arc<ClusterState>> {
-        self.handle.state()
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.handle.overview().borrow().status.has_quorum
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.handle.overview().borrow().status.role == Role::Leader
     }
 
     /// Returns the committed state, or `None` if this node knows of none.
@@ -210,13 +213,8 @@ impl ConsensusClient {
         &self.handle
     }
 
-    /// Proposes the backends that the DNS names of these pools have given. Only the leader can.
-    pub(crate) fn resolve(&self, version: ConfigVersion, pools: BTreeMap<String, Vec<BackendConfig>>) {
-        self.propose_in_background(Command::SetResolvedBackends { version, pools }, "commit the backends from DNS");
-    }
-
     /// Proposes a command that its caller repeats until it is committed.
-    fn propose_in_background(&self, command: Command, action: &'static str) {
+    pub(crate) fn propose_in_background(&self, command: Command, action: &'static str) {
         let handle = self.handle.clone();
         tokio::spawn(async move {
             if let Err(error) = handle.propose(command).await {
@@ -270,21 +268,11 @@ impl ConsensusClient {
         async move { handle.bootstrap(genesis, begun).await }
     }
 
-    /// Removes the `lost` voters without a quorum. With `only_check`, checks whether this is possible.
-    pub(crate) fn recover(
-        &self,
-        lost: BTreeSet<NodeId>,
-        only_check: bool,
-    ) -> impl Future<Output = Result<(), node::RecoverError>> + Send + use<> {
-        let handle = self.handle.clone();
-        async move { handle.recover(lost, only_check).await }
-    }
-
     /// Applies the list of possible members and the planner's settings. The leader also corrects the members' weights.
     pub(crate) fn configure(&self, config: &Config, version: ConfigVersion, managed_revision: u64) {
         let planner = crate::speedup::planner(config, version);
         self.handle.configure(PlannerConfig { managed_revision, ..planner });
-        let Some(state) = self.state().filter(|_| self.handle.overview().borrow().status.role == Role::Leader) else {
+        let Some(state) = self.state().filter(|_| self.is_leader()) else {
             return;
         };
         if let Some(shares) = commands::shares(config, &state) {

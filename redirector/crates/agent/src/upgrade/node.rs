@@ -87,7 +87,7 @@ impl NodeReadiness<'_> {
     fn not_ready_reason(&self, state: &ClusterState) -> Option<String> {
         let config = self.facts.config;
         let own = &self.report;
-        if !self.cluster.consensus.as_ref().is_some_and(|consensus| consensus.overview().status.has_quorum) {
+        if !self.cluster.has_quorum() {
             return Some(NO_QUORUM.to_owned());
         }
         let view = &self.facts.view;
