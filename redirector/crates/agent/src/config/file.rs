@@ -153,11 +153,6 @@ impl ActiveConfig {
         }
     }
 
-    /// Returns what the last [`Self::check_files`] has found.
-    pub(crate) fn file_problem(&self) -> Option<ClusterProblem> {
-        self.files.problem.clone()
-    }
-
     fn find_problem(&mut self, files: &ConfigFiles) -> Option<ClusterProblem> {
         // An operator who changes everything by commands needs no file.
         let is_missing = files.lacks_cluster_file();

@@ -103,7 +103,7 @@ pub(super) async fn respond_to_client(agent: &mut Agent, message: Message) {
         Message::Status(Status::History, reply) => {
             // The observed time must reach until now.
             agent.update_history();
-            agent.history.respond_with_events(agent.history.summary(&agent.config.running, &agent.cluster.node), reply);
+            agent.history.respond_with_events(&agent.config.running, &agent.cluster.node, reply);
         }
         Message::Status(part, reply) => {
             if part == Status::Snapshot {

@@ -49,7 +49,7 @@ impl Agent {
 
         self.host_diagnosis().add_to(&mut snapshot);
         let problems = &mut snapshot.problems;
-        problems.extend(self.config.file_problem());
+        problems.extend(self.config.files.problem.clone());
         problems.extend(self.interface_problem());
         problems.extend(self.probe_file_problems());
         problems.extend(self.dns.problems(&self.config));

@@ -188,7 +188,7 @@ async fn load(
     }
     config.check_files();
     // An operator who has edited the file expects this start to use it.
-    if let Some(problem) = config.file_problem() {
+    if let Some(problem) = &config.files.problem {
         tracing::warn!("{}; next, with the agent running: {}", problem.cause, problem.next);
     }
     Ok((config, data_plane, event_log))

@@ -86,9 +86,9 @@ impl HistoryRecorder {
         })
     }
 
-    /// Adds the events on the disk to a history, and responds with it.
-    pub(crate) fn respond_with_events(&self, history: NodeHistory, response: StatusReply) {
-        self.reader.respond(history, response);
+    /// Responds with the [summary](Self::summary) and the events on the disk.
+    pub(crate) fn respond_with_events(&self, config: &Config, node: &Node, reply: StatusReply) {
+        self.reader.respond(self.summary(config, node), reply);
     }
 
     /// Stores the outage log for the next agent.

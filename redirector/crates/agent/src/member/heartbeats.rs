@@ -17,7 +17,6 @@ use redirector_node::heartbeats::controller;
 use redirector_node::heartbeats::controller::{ContactLoss, Host, LivenessController};
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::heartbeats::incarnation::Incarnation;
-use redirector_policy::state::LogIndex;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
@@ -91,16 +90,6 @@ impl Liveness {
             self.sender.set_path_plan(plan);
         }
         Ok(())
-    }
-
-    /// Returns the version of the committed state in the maps.
-    pub(crate) fn applied(&self) -> LogIndex {
-        LogIndex(self.maps.local_status().applied.load())
-    }
-
-    /// Returns the incarnation of this node's maps.
-    pub(crate) fn incarnation(&self) -> Result<u64> {
-        Ok(self.maps.heartbeat_config()?.incarnation.into())
     }
 
     /// Returns a receiver that changes with the alive bits and with the peers' view of them.

@@ -96,7 +96,7 @@ impl Cluster {
             }
         };
         let version = if config.saved.is_committed { config.saved.version } else { ConfigVersion::NONE };
-        let incarnation = liveness.incarnation()?;
+        let incarnation = u64::from(liveness.maps.heartbeat_config()?.incarnation);
         let consensus = ConsensusClient::start(running, messaging.as_mut(), incarnation, version, disk.clone())
             .map_err(|error| format!("this node takes no part in the cluster: {error:#}"))
             .inspect_err(|problem| tracing::error!("{problem}"));
@@ -104,7 +104,8 @@ impl Cluster {
         let consensus = consensus.ok();
 
         let logged = consensus.as_ref().and_then(ConsensusClient::logged_state);
-        let reconciler = Reconciler::new(running.node.id, incarnation, logged.as_deref(), liveness.applied(), version);
+        let applied = LogIndex(liveness.maps.local_status().applied.load());
+        let reconciler = Reconciler::new(running.node.id, incarnation, logged.as_deref(), applied, version);
         let mut node = Node::new(controller, reconciler, &data_plane.desired, Time::now())
             .with_slot_share(crate::speedup::slot_share());
         node.handle(Input::Resumed(config.saved.version, config.age()), Time::now());
