@@ -22,8 +22,8 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::operator_files::OperatorFiles;
 use super::startup::Startup;
-use super::store;
 use super::writer::ConfigWriter;
+use super::{changes, store};
 use crate::error::ApplyError;
 use crate::moment;
 
@@ -168,13 +168,9 @@ impl ActiveConfig {
     /// Returns what a configuration would change.
     pub(crate) fn changes_to(&self, next: &Config) -> Vec<String> {
         match self.last_read.lock().as_mut().filter(|last| last.config == *next) {
-            Some(last) => last.changes.get_or_insert_with(|| self.diff(next)).clone(),
-            None => self.diff(next),
+            Some(last) => last.changes.get_or_insert_with(|| changes(&self.configured, next)).clone(),
+            None => changes(&self.configured, next),
         }
-    }
-
-    fn diff(&self, next: &Config) -> Vec<String> {
-        redirector_config::diff(&self.configured, next).iter().map(ToString::to_string).collect()
     }
 
     /// Records the configuration that the maps have got.

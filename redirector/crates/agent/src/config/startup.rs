@@ -118,9 +118,8 @@ impl Startup {
     /// Starts from the files, as the version after a committed one. `by` is the command that asks for it.
     fn after(mut saved: SavedConfig, node_file: &Path, by: &str) -> Result<Self, Diagnostics> {
         let Self { running, saved: of_files, .. } = Self::from_files(node_file, Some(saved.clone()))?;
-        let changes = redirector_config::diff(&saved.content.objects.with_own(&running), &running);
+        let changes = super::changes(&saved.content.objects.with_own(&running), &running);
         if !changes.is_empty() {
-            let changes: Vec<String> = changes.iter().map(ToString::to_string).collect();
             saved = saved.followed_by(of_files.content, commands::origin(&running, by, summary(&changes)));
         }
         Ok(Self { running, saved, is_provisional: false, first_file: None })

@@ -29,6 +29,7 @@ use tokio::time::timeout;
 
 use super::Agent;
 use crate::config::active::ActiveConfig;
+use crate::config::changes;
 use crate::error::ApplyError;
 
 /// How long the agent waits for the first write to the Raft log.
@@ -318,7 +319,7 @@ fn changes_missing_from_text(text: &str, config: &Config) -> Option<String> {
     // The node at which the change entered has decided by its own subnets.
     shown.decide_advertise(&[], &config.vips);
     shown.confirm_within = config.confirm_within;
-    let changes: Vec<String> = redirector_config::diff(&shown, config).iter().map(ToString::to_string).collect();
+    let changes = changes(&shown, config);
     (!changes.is_empty()).then(|| summary(&changes))
 }
 
@@ -327,8 +328,7 @@ fn change_event(config: &ActiveConfig, next: &Config, saved: &SavedConfig) -> Ev
     if !config.saved.differs_by_additions_only(saved) {
         return Event::VersionApplied { version: saved.version, changes: summary(&config.changes_to(next)) };
     }
-    let changes = redirector_config::diff(&config.with_resolved(), &saved.with_additions(next));
-    let changes = summary(&changes.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let changes = summary(&changes(&config.with_resolved(), &saved.with_additions(next)));
     if saved.managed == config.saved.managed {
         Event::DnsChanged { changes }
     } else {
