@@ -39,12 +39,7 @@ pub(crate) enum ApplyError {
     #[error(
         "the running configuration is version {present}, not {expected}: check `redirector apply FILE --dry-run` again"
     )]
-    Version {
-        /// Running version.
-        present: ConfigVersion,
-        /// Version that the client expected.
-        expected: ConfigVersion,
-    },
+    Version { present: ConfigVersion, expected: ConfigVersion },
     /// An edited file lacks changes that were made elsewhere.
     #[error(
         "nothing was changed: {file} would undo changes that were made elsewhere:\n{}\n\
@@ -52,23 +47,13 @@ pub(crate) enum ApplyError {
          them, run `redirector apply {file}`",
         undone.join("\n")
     )]
-    Undoes {
-        /// Path of the file.
-        file: String,
-        /// The differences that would undo a change.
-        undone: Vec<String>,
-    },
+    Undoes { file: String, undone: Vec<String> },
     /// The node runs its file instead of the committed configuration.
     #[error(
         "this node runs {file}, since the committed version {version} does not fit its node file: correct that file and \
          restart the agent, or run `redirector apply {file}`"
     )]
-    Provisional {
-        /// Path of the file.
-        file: String,
-        /// The committed version.
-        version: ConfigVersion,
-    },
+    Provisional { file: String, version: ConfigVersion },
     /// The change would harm the running cluster.
     #[error(transparent)]
     Unsafe(#[from] UnsafeChange),
@@ -128,12 +113,7 @@ pub(crate) enum ApplyError {
     Disk(#[from] std::io::Error),
     /// Another node cannot run the configuration.
     #[error("nothing was changed: the configuration is incompatible with {node}: {reason}")]
-    Incompatible {
-        /// Name of the node.
-        node: String,
-        /// Why not.
-        reason: String,
-    },
+    Incompatible { node: String, reason: String },
     /// The cluster rejected the change, or did not decide.
     #[error(transparent)]
     Consensus(#[from] ProposeError),
