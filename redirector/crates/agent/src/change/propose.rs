@@ -264,32 +264,12 @@ impl Proposer<'_> {
     pub(crate) fn propose_lost_version(&mut self) {
         let has_cluster = self.cluster.followed().is_some();
         let Some(text) = self.config.lost_text_to_propose().filter(|_| has_cluster) else { return };
-        match self.change(
-            &self.config.configured,
-            &text,
-            None,
-            Consent::default(),
-            &self.config.saved.history.present.by,
-        ) {
-            Ok(Change::Asked(pending_change)) => {
-                let (response, pending_proposal) = oneshot::channel();
+        let by = &self.config.saved.history.present.by;
+        match self.change(&self.config.configured, &text, None, Consent::default(), by) {
+            Ok(Change::Asked(pending)) => {
+                let (is_committed, pending_proposal) = oneshot::channel();
                 self.config.pending_proposal = Some(pending_proposal);
-                tokio::spawn(async move {
-                    let decided = pending_change.decide().await;
-                    // The agent may have stopped.
-                    let _ = response.send(decided.is_ok());
-                    match decided {
-                        Ok(Applied { version, .. }) => {
-                            tracing::info!(%version, "running configuration restored to the Raft log")
-                        }
-                        Err(error) => {
-                            tracing::error!(
-                                "cannot commit the running configuration, will retry: {}",
-                                with_causes(&error)
-                            );
-                        }
-                    }
-                });
+                tokio::spawn(commit_lost_version(*pending, is_committed));
             }
             Ok(Change::Unchanged(_)) => self.config.lost = None,
             Err(error) => {
@@ -306,5 +286,16 @@ impl Proposer<'_> {
             let version = self.cluster.node.reconciler().running_version();
             consensus.configure(&self.config.running, version, self.config.saved.managed.revision);
         }
+    }
+}
+
+/// Waits until the cluster has decided about the running configuration, and reports whether the Raft log has it again.
+async fn commit_lost_version(pending: PendingChange, is_committed: oneshot::Sender<bool>) {
+    let decided = pending.decide().await;
+    // The agent may have stopped.
+    let _ = is_committed.send(decided.is_ok());
+    match decided {
+        Ok(Applied { version, .. }) => tracing::info!(%version, "running configuration restored to the Raft log"),
+        Err(error) => tracing::error!("cannot commit the running configuration, will retry: {}", with_causes(&error)),
     }
 }
