@@ -260,8 +260,8 @@ pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
 
 #[cfg(test)]
 mod tests {
-    use redirector_config::{ConfigVersion, ManagedObjects, ResolvedBackends};
-    use redirector_policy::state::{Content, HeartbeatKeys, History};
+    use redirector_config::ConfigVersion;
+    use redirector_policy::state::{Content, HeartbeatKeys};
 
     use super::*;
 
@@ -269,16 +269,8 @@ mod tests {
         let seed = |salt| redirector_policy::state::KeySeed { salt, ca: None };
         let heartbeat_keys =
             HeartbeatKeys { current: seed(u128::MAX), previous: Some(seed(7)), ..HeartbeatKeys::default() };
-        SavedConfig {
-            resolved: ResolvedBackends::default(),
-            managed: ManagedObjects::default(),
-            version: ConfigVersion(3),
-            content: Content::of_text("# one"),
-            is_committed: true,
-            history: History::default(),
-            heartbeat_keys,
-            returned_to: None,
-        }
+        let content = Content::of_text("# one");
+        SavedConfig { version: ConfigVersion(3), content, is_committed: true, heartbeat_keys, ..SavedConfig::default() }
     }
 
     #[test]
@@ -311,7 +303,6 @@ mod tests {
     fn flipped_bit_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
-        write(data, &record()).unwrap();
         for path in [path(data), content_path(data, content_key(&record()))] {
             write(data, &record()).unwrap();
             let valid = fs::read(&path).unwrap();

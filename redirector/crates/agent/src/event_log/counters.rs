@@ -228,14 +228,8 @@ mod tests {
             let node = format!("\"node\":{node}");
             text.lines().filter(|line| line.contains(&node) && line.contains(what)).count()
         };
-        assert_eq!(
-            (
-                lines_about(NodeId(2), "4 damaged or unreadable frames"),
-                lines_about(NodeId(3), "1 connections failed the certificate check")
-            ),
-            (1, 1),
-            "{text}"
-        );
+        assert_eq!(lines_about(NodeId(2), "4 damaged or unreadable frames"), 1, "{text}");
+        assert_eq!(lines_about(NodeId(3), "1 connections failed the certificate check"), 1, "{text}");
         assert_eq!(text.lines().count(), 2, "{text}");
     }
 }
