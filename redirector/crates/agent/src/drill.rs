@@ -67,8 +67,10 @@ enum DrillError {
 /// What this node knows about drills.
 #[derive(Default)]
 pub(super) struct Drills {
-    /// The last committed drill, and when this agent first saw it.
-    seen: (LogIndex, Time),
+    /// Log index of the last committed drill.
+    last_index: LogIndex,
+    /// When this agent first saw that drill.
+    seen_at: Time,
     /// Gets the length of the drill when this node must become unreachable.
     next: Option<oneshot::Receiver<Duration>>,
 }
@@ -96,8 +98,9 @@ impl Drills {
     fn note_last_drill(&mut self, cluster: &Cluster) -> Option<Drill> {
         let drill = cluster.state()?.drill;
         let index = drill.map_or(LogIndex::NONE, |drill| drill.index);
-        if self.seen.0 != index {
-            self.seen = (index, Time::now());
+        if self.last_index != index {
+            self.last_index = index;
+            self.seen_at = Time::now();
         }
         drill
     }
@@ -186,7 +189,7 @@ impl DrillStarter<'_> {
         }
         // The others notice an unreachable node only after a while.
         if let Some(Drill { node, duration_ms, result: None, .. }) = self.drills.note_last_drill(self.cluster)
-            && self.drills.seen.1.elapsed() < COMMIT_TIMEOUT + LEAD_TIME + Duration::from_millis(duration_ms)
+            && self.drills.seen_at.elapsed() < COMMIT_TIMEOUT + LEAD_TIME + Duration::from_millis(duration_ms)
         {
             return Err(DrillError::Running(name(node)));
         }
@@ -225,7 +228,7 @@ impl DrillStarter<'_> {
         if self.drills.next.is_some() {
             return Err(DrillError::Running(name(node)));
         }
-        let index = self.drills.seen.0;
+        let index = self.drills.last_index;
         let duration_ms = options.duration_ms;
         let drill = Drill { node, index, started_at_ms: wall_clock_ms(), duration_ms, result: None };
         let proposal = self.cluster.consensus()?.proposal(Some(Command::StartDrill(drill)));

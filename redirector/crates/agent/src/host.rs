@@ -12,7 +12,7 @@ use redirector_base::error::with_causes;
 use redirector_config::Config;
 use redirector_health::host::interface_stats::InterfaceStats;
 use redirector_health::host::interfaces::InterfaceStates;
-use redirector_health::host::{Host, HostCollector};
+use redirector_health::host::{HostCollector, HostFacts};
 use redirector_health::link_watch::LinkWatch;
 use redirector_health::shedding::shedder::KernelShedder;
 use redirector_node::shedding::load::Sample;
@@ -40,7 +40,7 @@ pub(super) struct HostHealth {
     pub(super) link_watch: LinkWatch,
     collector: HostCollector,
     /// Measurements that other parts of the agent provide.
-    host: Host,
+    facts: HostFacts,
     interface_stats: InterfaceStats,
     /// A second reader, since [`Self::frames`] and the metrics must each see every update.
     frame_stats: InterfaceStats,
@@ -64,7 +64,7 @@ impl HostHealth {
             is_attached: true,
             links: None,
             link_watch: LinkWatch::default(),
-            host: Host::default(),
+            facts: HostFacts::default(),
             frame_stats: interface_stats.clone(),
             interface_stats,
             ticked_at: Time::ZERO,
@@ -74,9 +74,9 @@ impl HostHealth {
     /// Sets the number of configured interfaces, the ifindexes of those that exist, and their state.
     pub(super) fn set_interfaces(&mut self, configured: usize, indices: Vec<u32>, links: Option<InterfaceStates>) {
         self.is_attached = links.as_ref().is_none_or(|links| links.is_attached);
-        self.host.links = links.as_ref().map(|links| (links.carried, links.attached));
+        self.facts.links = links.as_ref().map(|links| (links.carried, links.attached));
         self.links = links;
-        self.host.interfaces = configured;
+        self.facts.interfaces = configured;
         self.interface_stats.set_interfaces(indices);
     }
 
@@ -99,12 +99,12 @@ impl HostHealth {
         let now = Time::now();
         if self.ticked_at != Time::ZERO {
             let delay = (now - self.ticked_at).saturating_sub(TICK_INTERVAL);
-            self.host.delay = self.host.delay.max(delay);
+            self.facts.delay = self.facts.delay.max(delay);
         }
         self.ticked_at = now;
 
         if due.metrics {
-            self.host.preferred_link_replies = preferred_link_replies();
+            self.facts.preferred_link_replies = preferred_link_replies();
         }
         Measurement {
             load: if due.load { self.sample_load(data_plane, messaging, now) } else { None },
@@ -127,10 +127,10 @@ impl HostHealth {
     }
 
     fn read_metrics(&mut self, now: Time) -> Vec<MetricValue> {
-        self.host.received = self.interface_stats.take_update();
-        self.host.denied = self.load_shedder.denied();
-        let values = self.collector.read(&self.host, now);
-        self.host.delay = Duration::ZERO;
+        self.facts.received = self.interface_stats.take_update();
+        self.facts.denied = self.load_shedder.denied();
+        let values = self.collector.read(&self.facts, now);
+        self.facts.delay = Duration::ZERO;
         values
     }
 

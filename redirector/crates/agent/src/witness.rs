@@ -99,7 +99,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     credentials::start(&witness.config, &witness.transport, &witness.handle, &event_log);
     let mut gate = Gate::new(witness.config.cluster.id, event_log.clone());
     let mut events = witness.handle.events();
-    let mut decisions = witness.handle.state();
+    let mut state_changes = witness.handle.state();
     let mut checks = interval(CHECK_INTERVAL);
     tracing::info!(witness = witness.config.node.name, "witness started");
     event_log.record(Event::WitnessStarted);
@@ -113,7 +113,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
                     handle.serve_status(status, caller);
                 }
             }
-            Ok(()) = decisions.changed() => witness.apply_members(),
+            Ok(()) = state_changes.changed() => witness.apply_members(),
             Ok(event) = events.recv() => event_log.record(Event::Raft(event)),
             _ = checks.tick() => {
                 systemd::watchdog();

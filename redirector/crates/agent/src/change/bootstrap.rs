@@ -29,9 +29,9 @@ impl Proposer<'_> {
         let sizes = sizes.into_iter().filter_map(|(id, maglev_entries)| Some((name(id)?, maglev_entries))).collect();
         let consensus = self.cluster.consensus()?;
         let peers = self.cluster.alive_peers();
-        let begun = self.cluster.peers_with_state();
+        let clustered = self.cluster.peers_with_state();
         let bootstrap =
-            consensus.bootstrap(&self.config.configured, &self.config.saved, sizes, &peers, &desired.slots, begun);
+            consensus.bootstrap(&self.config.configured, &self.config.saved, sizes, &peers, &desired.slots, clustered);
         Ok(async move {
             if let Some(former) = former {
                 former.check_newest(version).await?;
@@ -56,7 +56,7 @@ impl Proposer<'_> {
             history: History::default(),
             ..self.config.saved.clone()
         };
-        let begun = self.cluster.peers_with_state();
-        Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], begun))
+        let clustered = self.cluster.peers_with_state();
+        Ok(self.cluster.consensus()?.bootstrap(&next, &restored, BTreeMap::new(), &[], &[], clustered))
     }
 }

@@ -48,7 +48,7 @@ pub async fn run<S>(
     agent.read_interfaces().await;
     agent.data_plane.read_next_hops().await;
     // Before the first state is read, so that no later one is missed.
-    let mut commits = agent.cluster.decisions();
+    let mut commits = agent.cluster.state_changes();
     settle(&mut agent).await;
     let mut peer_requests = agent.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
     let mut liveness_changes = agent.cluster.liveness.changes();

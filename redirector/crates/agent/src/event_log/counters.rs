@@ -24,7 +24,8 @@ pub(crate) struct CounterWatch {
     paused_rounds_total: Option<u64>,
     /// A pause of detection: its timer rounds so far, and the calls since the last of them.
     current_pause: Option<(u64, u32)>,
-    heartbeats: Option<u64>,
+    /// The heartbeats of an unknown version that XDP had counted at the first call.
+    unknown_heartbeats_at_start: Option<u64>,
     counts: BTreeMap<ErrorCounter, Count>,
     /// Peers that packets do not reach over the preferred interface, and the interface in use.
     reroutes: BTreeMap<NodeId, String>,
@@ -88,7 +89,7 @@ impl CounterWatch {
     /// Reports the number of heartbeats of an unknown version that XDP has dropped since the maps were created.
     pub(crate) fn observe_unknown_heartbeats(&mut self, unknown: u64) {
         // An earlier agent has logged those before.
-        let before = *self.heartbeats.get_or_insert(unknown);
+        let before = *self.unknown_heartbeats_at_start.get_or_insert(unknown);
         self.log_growth(ErrorCounter::HeartbeatVersions, unknown.saturating_sub(before));
     }
 

@@ -161,9 +161,10 @@ impl Server {
             Some(Ok(listener)) => listener,
             _ => self.listen().await,
         };
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        // One entry for each open connection. Its task has the only strong reference, so the entry expires with it.
         let mut sources: Vec<Weak<IpAddr>> = Vec::new();
-        while let Ok(place) = places.clone().acquire_owned().await {
+        while let Ok(permit) = permits.clone().acquire_owned().await {
             if let Ok((stream, source)) = listener.accept().await {
                 let source = Arc::new(source.ip().to_canonical());
                 sources.retain(|other| other.strong_count() > 0);
@@ -178,7 +179,7 @@ impl Server {
                     if let Err(error) = server.serve(stream, *source).await {
                         tracing::debug!(%source, "join failed: {error:#}");
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
             sleep(ACCEPT_PAUSE).await;

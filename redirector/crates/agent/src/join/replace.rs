@@ -22,7 +22,7 @@ use super::{RETRY_PAUSE, Server};
 use crate::request::Operation;
 
 /// How long a member may seem to respond after its host has died. Its connection times out after 5 s.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long an election may take.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -79,7 +79,7 @@ impl Server {
     }
 
     async fn wait_until_unreachable(&self, id: NodeId, name: &str) -> Result<()> {
-        let deadline = Time::now() + SILENCE_TIMEOUT;
+        let deadline = Time::now() + UNREACHABLE_TIMEOUT;
         while self.transport.connected().contains(&id) || self.answers_heartbeats(name).await {
             ensure!(
                 Time::now() < deadline,
@@ -93,8 +93,8 @@ impl Server {
 
     /// Returns whether the data plane of a member without a connection replies. It needs no agent for that.
     async fn answers_heartbeats(&self, name: &str) -> bool {
-        let Ok((findings, _)) = self.agent.status::<NodeSnapshot>().await else { return true };
-        findings.peers.iter().any(|peer| peer.name == name && matches!(peer.heard, Heard::Agent | Heard::DataPlane))
+        let Ok((snapshot, _)) = self.agent.status::<NodeSnapshot>().await else { return true };
+        snapshot.peers.iter().any(|peer| peer.name == name && matches!(peer.heard, Heard::Agent | Heard::DataPlane))
     }
 
     async fn wait_for_quorum(&self) -> bool {

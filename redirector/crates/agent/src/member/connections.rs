@@ -27,8 +27,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::member::flow_reports::{self, ReceivedReports};
 
-/// How often to check whether this host has its place in the cluster.
-const PLACE_INTERVAL: Duration = Duration::from_millis(200);
+/// How often to check whether this host has the address of its member, or a peer has accepted it.
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -86,7 +86,7 @@ pub(crate) async fn wait_for_member_address(config: &Config) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     while transport.connected().is_empty() && missing().await?.is_some() {
         tokio::select! {
-            () = sleep(PLACE_INTERVAL) => {}
+            () = sleep(ADDRESS_POLL_INTERVAL) => {}
             signal = signals.next() => if signal == ProcessSignal::Stop { bail!("stopped: {problem}") },
         }
     }

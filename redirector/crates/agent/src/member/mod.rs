@@ -180,7 +180,7 @@ impl Cluster {
             return Ok(());
         }
         let staying: Vec<NodeId> = state.voters().filter(|id| next.voters().any(|(next, _)| next == *id)).collect();
-        let transport = consensus.transport();
+        let transport = consensus.transport_counters();
         let alive = self.liveness.maps.alive();
         let responds = |id: NodeId| {
             let is_connected = transport.peers.get(&id).is_some_and(|peer| peer.connected);
@@ -221,7 +221,8 @@ impl Cluster {
 
     /// Returns a warning if no other member of the configuration can be asked whether there is a cluster already.
     pub(super) fn bootstrap_warning(&self, config: &Config) -> Option<String> {
-        let is_reached = |consensus: &ConsensusClient| consensus.transport().peers.values().any(|peer| peer.connected);
+        let is_reached =
+            |consensus: &ConsensusClient| consensus.transport_counters().peers.values().any(|peer| peer.connected);
         let can_ask = is_alone(config) || self.consensus.as_ref().is_some_and(is_reached);
         let warning = "no other member answers: if they are in a cluster already, there are two now, and `redirector get \
                        nodes` says so as soon as they answer";
@@ -263,7 +264,7 @@ impl Cluster {
     }
 
     /// Returns a receiver that changes with the committed state.
-    pub(super) fn decisions(&self) -> watch::Receiver<Arc<ClusterState>> {
+    pub(super) fn state_changes(&self) -> watch::Receiver<Arc<ClusterState>> {
         self.consensus.as_ref().map_or_else(|| watch::channel(Arc::default()).1, |consensus| consensus.handle().state())
     }
 
@@ -311,7 +312,7 @@ impl Cluster {
         } else {
             BTreeMap::new()
         };
-        let decisions = self.decisions();
+        let state_changes = self.state_changes();
         let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);
         let unreachable_agents = self.liveness.unreachable_agents.subscribe();
         let dead = BTreeSet::new();
@@ -323,7 +324,7 @@ impl Cluster {
             dead,
             removes_voter,
             leaving,
-            decisions,
+            state_changes,
             install_timeout,
         })
     }
@@ -374,13 +375,14 @@ impl Cluster {
         let of_peers = state.members.keys().filter_map(|&id| Some((id, &self.peer_versions.of(id)?.report)));
         let reports = of_peers.chain([(me, &own.report)]).collect();
         let heartbeats = Some(HeartbeatFacts::of(self.node.controller(), view.clone()));
-        let mut status =
-            status::consensus_status(&consensus.overview(), &state, &consensus.transport(), reports, heartbeats);
+        let transport = consensus.transport_counters();
+        let mut status = status::consensus_status(&consensus.overview(), &state, &transport, reports, heartbeats);
         status.applied = self.node.reconciler().installed();
 
         // Its heartbeats show a peer's cluster even if its agent cannot be reached.
-        let begun = self.bootstrapped_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
-        status.rivals.extend(begun);
+        let clustered =
+            self.bootstrapped_peers().into_iter().map(name).filter(|_| status.version == ConfigVersion::NONE);
+        status.rivals.extend(clustered);
         status.rivals.sort_unstable();
         status.rivals.dedup();
         status.problem.clone_from(&self.problem);
@@ -391,16 +393,16 @@ impl Cluster {
     }
 
     /// Logs the errors that consensus, the transport and flow sync have counted.
-    pub(super) fn log_counters(&self, events: &mut CounterWatch) {
+    pub(super) fn log_counters(&self, counters: &mut CounterWatch) {
         if let Some(consensus) = &self.consensus {
-            events.observe_consensus(&consensus.overview());
-            events.observe_transport(&consensus.transport());
+            counters.observe_consensus(&consensus.overview());
+            counters.observe_transport(&consensus.transport_counters());
             if let Some(groups) = &consensus.groups {
-                events.observe_group_repairs(groups.own_repairs());
+                counters.observe_group_repairs(groups.own_repairs());
             }
         }
         if let Some(received) = self.messaging.as_ref().and_then(PeerMessaging::received_flows) {
-            events.observe_received_flows(&received);
+            counters.observe_received_flows(&received);
         }
     }
 

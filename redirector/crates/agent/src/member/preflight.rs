@@ -68,7 +68,7 @@ pub(crate) struct ConfigPeers {
     /// Names of the nodes that the configuration removes as soon as it is applied, by id.
     pub(crate) leaving: BTreeMap<NodeId, String>,
     /// The committed state.
-    pub(crate) decisions: watch::Receiver<Arc<ClusterState>>,
+    pub(crate) state_changes: watch::Receiver<Arc<ClusterState>>,
     /// How long a node may take to apply the configuration, before it is reported.
     pub(crate) install_timeout: Duration,
 }
@@ -150,11 +150,11 @@ impl ConfigPeers {
 
     /// Waits until the removed nodes have left the cluster. Returns those that have not.
     pub(crate) async fn wait_for_removal(&self) -> Vec<LaggingNode> {
-        let mut decisions = self.decisions.clone();
+        let mut state_changes = self.state_changes.clone();
         let has_left = |state: &Arc<ClusterState>| self.leaving.keys().all(|id| !state.members.contains_key(id));
         // If the time is over, the state says which nodes are still there.
-        let _ = timeout(REMOVAL_TIMEOUT, decisions.wait_for(has_left)).await;
-        let state = decisions.borrow();
+        let _ = timeout(REMOVAL_TIMEOUT, state_changes.wait_for(has_left)).await;
+        let state = state_changes.borrow();
         let remaining = self.leaving.iter().filter(|(id, _)| state.members.contains_key(id));
         let reason = "it still votes: let it run until `redirector get nodes` shows no role for it";
         remaining

@@ -149,7 +149,8 @@ impl ConsensusClient {
         let has_quorum = self.has_quorum();
         let is_newer =
             |id, peer: &PeerCounters| state.is_node(id) && peer.refused_at_version > Some(state.config.version);
-        self.transport().peers.iter().any(|(id, peer)| peer.refuses_this_node && (!has_quorum || is_newer(*id, peer)))
+        let peers = self.transport_counters().peers;
+        peers.iter().any(|(id, peer)| peer.refuses_this_node && (!has_quorum || is_newer(*id, peer)))
     }
 
     /// Returns the Raft status and the counters.
@@ -244,7 +245,7 @@ impl ConsensusClient {
         sizes: BTreeMap<String, u32>,
         peers: &[(NodeId, u64)],
         slots: &[Slot],
-        begun: Vec<NodeId>,
+        clustered_peers: Vec<NodeId>,
     ) -> impl Future<Output = Result<(), node::BootstrapError>> + Send + use<> {
         let incarnation = self.incarnation;
         let genesis = commands::genesis(config, &saved.content.text, saved.version, sizes.clone(), incarnation);
@@ -265,7 +266,7 @@ impl ConsensusClient {
             state
         });
         let handle = self.handle.clone();
-        async move { handle.bootstrap(genesis, begun).await }
+        async move { handle.bootstrap(genesis, clustered_peers).await }
     }
 
     /// Applies the list of possible members and the planner's settings. The leader also corrects the members' weights.
@@ -281,7 +282,7 @@ impl ConsensusClient {
     }
 
     /// Returns the counters of the transport.
-    pub(crate) fn transport(&self) -> Counters {
+    pub(crate) fn transport_counters(&self) -> Counters {
         self.transport.as_ref().map(Transport::counters).unwrap_or_default()
     }
 

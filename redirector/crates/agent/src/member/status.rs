@@ -8,14 +8,14 @@ use redirector_policy::state::ClusterState;
 use redirector_status::consensus::{ConsensusStatus, LogStatus};
 use redirector_status::invalid_input::InvalidInputStats;
 use redirector_status::redundancy::{ClusterFacts, HeartbeatFacts, MemberReport};
-use redirector_transport::quic::{Counters as Transport, PeerCounters};
+use redirector_transport::quic::{Counters as TransportCounters, PeerCounters};
 use redirector_types::node::{NodeId, name};
 
 /// Returns the status of consensus. A witness has neither reports nor heartbeats.
 pub(crate) fn consensus_status(
     overview: &ConsensusOverview,
     state: &ClusterState,
-    transport: &Transport,
+    transport: &TransportCounters,
     reports: BTreeMap<NodeId, &MemberReport>,
     heartbeats: Option<HeartbeatFacts>,
 ) -> ConsensusStatus {
@@ -45,11 +45,11 @@ pub(crate) fn consensus_status(
     status
 }
 
-fn peers_with(transport: &Transport, condition: impl Fn(&PeerCounters) -> bool) -> Vec<NodeId> {
+fn peers_with(transport: &TransportCounters, condition: impl Fn(&PeerCounters) -> bool) -> Vec<NodeId> {
     transport.peers.iter().filter(|(_, peer)| condition(peer)).map(|(node, _)| *node).collect()
 }
 
-fn invalid_input(transport: &Transport, consensus: &ConsensusCounters) -> InvalidInputStats {
+fn invalid_input(transport: &TransportCounters, consensus: &ConsensusCounters) -> InvalidInputStats {
     let peers = || transport.peers.values();
     InvalidInputStats {
         unknown_senders: transport.unknown_senders,
@@ -77,7 +77,7 @@ mod tests {
             ..PeerCounters::default()
         };
         let peers = [(NodeId(2), peer(3, 0)), (NodeId(3), peer(1, 5))].into();
-        let transport = Transport { peers, unknown_senders: 7, ..Transport::default() };
+        let transport = TransportCounters { peers, unknown_senders: 7, ..TransportCounters::default() };
         let consensus = ConsensusCounters { foreign: 2, out_of_turn: 1, ..ConsensusCounters::default() };
         let rejected = invalid_input(&transport, &consensus);
         assert_eq!((rejected.rejected_certificates, rejected.damaged_frames), (4, 5));

@@ -522,7 +522,7 @@ impl DataPlane {
     }
 
     /// Logs when XDP selects another interface for a peer.
-    pub(crate) fn log_reroutes(&self, events: &mut CounterWatch) {
+    pub(crate) fn log_reroutes(&self, counters: &mut CounterWatch) {
         for (&node, first) in &self.desired.peers {
             if self.desired.peer_paths.range((node, 0)..=(node, u8::MAX)).nth(1).is_none() {
                 continue;
@@ -530,14 +530,14 @@ impl DataPlane {
             // If the map cannot be read, the next check reads it.
             let Ok(selected) = self.maps.peer_egress.get(&u32::from(node.0), 0) else { continue };
             let name = self.desired.registry.name(kind::INTERFACE, selected as u32 + 1).unwrap_or("another interface");
-            events.observe_peer_interface(node, name, selected == u64::from(first.interface));
+            counters.observe_peer_interface(node, name, selected == u64::from(first.interface));
         }
     }
 
     /// Logs the errors that XDP has counted.
-    pub(crate) fn log_counters(&self, events: &mut CounterWatch) {
+    pub(crate) fn log_counters(&self, counters: &mut CounterWatch) {
         if let Ok(unknown) = self.maps.reasons.get(&(Reason::HeartbeatBadVersion as u32), 0) {
-            events.observe_unknown_heartbeats(unknown.iter().sum());
+            counters.observe_unknown_heartbeats(unknown.iter().sum());
         }
     }
 

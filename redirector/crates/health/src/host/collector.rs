@@ -17,7 +17,7 @@ use super::storage::Storage;
 
 /// What the agent already knows about its host.
 #[derive(Clone, Debug, Default)]
-pub struct Host {
+pub struct HostFacts {
     /// Number of configured interfaces.
     pub interfaces: usize,
     /// How many of them have a carrier, and how many have XDP attached in the configured mode; `None` if not yet known.
@@ -53,7 +53,7 @@ impl HostCollector {
     }
 
     /// Collects all metrics. `now` is monotonic.
-    pub fn read(&mut self, host: &Host, now: Time) -> Vec<MetricValue> {
+    pub fn read(&mut self, host: &HostFacts, now: Time) -> Vec<MetricValue> {
         let mut readings = Vec::new();
         self.cpu(host, now, &mut readings);
         memory(&mut readings);
@@ -72,7 +72,7 @@ impl HostCollector {
         self.storage.status().failure
     }
 
-    fn cpu(&mut self, host: &Host, now: Time, readings: &mut Vec<MetricValue>) {
+    fn cpu(&mut self, host: &HostFacts, now: Time, readings: &mut Vec<MetricValue>) {
         let cpus = CpuTime::per_cpu().unwrap_or_default();
         if cpus.len() == self.cpus.len() {
             let spent = cpus.iter().zip(&self.cpus).map(|(after, before)| after.since(*before));
@@ -94,7 +94,7 @@ impl HostCollector {
         }
     }
 
-    fn network(&mut self, host: &Host, readings: &mut Vec<MetricValue>) {
+    fn network(&mut self, host: &HostFacts, readings: &mut Vec<MetricValue>) {
         if let Some((with_carrier, attached)) = host.links {
             readings.push(MetricValue { metric: Metric::CARRIER, value: percent(with_carrier, host.interfaces) });
             readings.push(MetricValue { metric: Metric::ATTACHED, value: percent(attached, host.interfaces) });

@@ -9,4 +9,4 @@ pub mod interfaces;
 mod receive_drops;
 mod storage;
 
-pub use collector::{Host, HostCollector};
+pub use collector::{HostCollector, HostFacts};
