@@ -182,17 +182,19 @@ impl DnsUpdate<'_> {
                 }
                 Err(error) => Err(error.to_string()),
             };
-            let result = result.map(|(backends, ttl)| {
-                let known = committed.of(&pool.name);
-                if known.iter().filter(|backend| key.has_given(backend)).eq(&backends) {
-                    return ttl;
+            let known = committed.of(&pool.name);
+            let result = match result {
+                Ok((backends, ttl)) if known.iter().filter(|backend| key.has_given(backend)).eq(&backends) => Ok(ttl),
+                Ok((backends, ttl)) => {
+                    let next = changed.entry(pool.name.clone()).or_insert_with(|| known.to_vec());
+                    next.retain(|backend| !key.has_given(backend));
+                    next.extend(backends);
+                    changed_names.push(key.clone());
+                    // The proposal may fail, and only the next lookup repeats it.
+                    Ok(ttl.min(RETRY))
                 }
-                let next = changed.entry(pool.name.clone()).or_insert_with(|| known.to_vec());
-                next.retain(|backend| !key.has_given(backend));
-                next.extend(backends);
-                changed_names.push(key.clone());
-                ttl.min(RETRY)
-            });
+                Err(failure) => Err(failure),
+            };
             self.dns.finish(&key, result);
         }
         if let Err(failure) = self.check_dns_answers(committed, &changed).await {
