@@ -17,7 +17,7 @@ use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
 
 /// Index of `lo` in every network namespace.
-pub(crate) const LOOPBACK: u32 = 1;
+pub const LOOPBACK: u32 = 1;
 /// Metric of a local route to a single address. With the default, it would replace the kernel's route for that address.
 const SINGLE_METRIC: u32 = 4200;
 

@@ -26,6 +26,7 @@ use anyhow::Result;
 use etherparse::TcpHeader;
 use redirector_base::clock::now;
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::netlink::loopback;
 use redirector_base::worker;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::flow_hash::FlowHash;
@@ -57,8 +58,7 @@ const BURST: usize = 64;
 /// firewall allows twice as much.
 const KEEPALIVE_ACK_LAG_BYTES: u32 = 1 << 15;
 
-/// Index of `lo` in every network namespace.
-const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: 1, mtu: 0 };
+const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: loopback::LOOPBACK, mtu: 0 };
 
 const ETHERNET_HEADER_BYTES: usize = 14;
 

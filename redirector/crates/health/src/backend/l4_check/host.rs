@@ -8,6 +8,7 @@ use std::time::Duration;
 use redirector_base::net::arp_nd;
 use redirector_base::net::arp_nd::socket::Segment;
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_base::netlink::loopback::LOOPBACK;
 use redirector_ebpf::tables::path::kind;
 use redirector_node::path_health::host_check::{DueCheck, HostCheck};
 use redirector_node::path_health::l4_plan::{is_neighbour, own_address};
@@ -15,7 +16,6 @@ use redirector_tables::address::{ip, mac_bytes};
 use redirector_tables::desired::checks::{CHECK_TTL, CheckedHost, CheckedService, Expected};
 use redirector_types::time::Time;
 
-use super::own_host::LOOPBACK;
 use super::packet::{self, ROUTED_TTL, Request, Secret};
 use crate::backend::probe::ProbeResults;
 use crate::path_frame::FrameAddresses;

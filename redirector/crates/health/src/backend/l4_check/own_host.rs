@@ -22,9 +22,6 @@ use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
 use crate::backend::responses;
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
-/// The index of `lo` in every network namespace.
-pub(super) const LOOPBACK: u32 = 1;
-
 /// Offsets in a frame.
 const ETHERTYPE_AT: usize = 12;
 const IP_AT: usize = 14;

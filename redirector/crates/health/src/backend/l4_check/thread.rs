@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use redirector_base::clock::{TimeExt as _, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::reserved_port::ReservedPorts;
+use redirector_base::netlink::loopback::LOOPBACK;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::L4CheckTiming;
 use redirector_dataplane::maps;
@@ -29,7 +30,7 @@ use socket2::Socket;
 
 use super::CANNOT_START;
 use super::host::{Frames, Host, Sockets};
-use super::own_host::{LOOPBACK, OwnHost};
+use super::own_host::OwnHost;
 use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
 use super::snat::SnatChecks;
 use super::symptoms::{Symptom, Symptoms};
