@@ -40,8 +40,8 @@ use Situation::*;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
-    Look,
-    Ask,
+    CheckTimeouts,
+    Acquire,
     /// The result of a call of the current generation.
     Succeeded,
     Failed,
@@ -109,7 +109,7 @@ const TABLE: [Row; 10] = [
     (ClosedStalled, true, BreakerState::Closed, &[]),
     (ClosedStalledOnTheEdge, false, BreakerState::Open, &[]),
     (Open, false, BreakerState::Open, &[]),
-    (OpenAndOver, true, BreakerState::Open, &[(Ask, BreakerState::HalfOpen)]),
+    (OpenAndOver, true, BreakerState::Open, &[(Acquire, BreakerState::HalfOpen)]),
     (HalfOpenTrying, false, BreakerState::HalfOpen, &[(Succeeded, BreakerState::Closed), (Failed, BreakerState::Open)]),
     (HalfOpenTryingTooLong, false, BreakerState::Open, &[]),
     (HalfOpenFree, true, BreakerState::HalfOpen, &[]),
@@ -118,11 +118,11 @@ const TABLE: [Row; 10] = [
 #[test]
 fn every_event_in_every_situation() {
     for (situation, allows_call, usual, exceptions) in TABLE {
-        for event in [Look, Ask, Succeeded, Failed, Abandoned, LateSuccess, LateFailure, LateAbandoned] {
+        for event in [CheckTimeouts, Acquire, Succeeded, Failed, Abandoned, LateSuccess, LateFailure, LateAbandoned] {
             let (mut machine, present, stale) = machine(situation);
             match event {
-                Look => machine.check_timeouts(NOW),
-                Ask => assert_eq!(machine.try_acquire(NOW).is_ok(), allows_call, "{situation:?}"),
+                CheckTimeouts => machine.check_timeouts(NOW),
+                Acquire => assert_eq!(machine.try_acquire(NOW).is_ok(), allows_call, "{situation:?}"),
                 // No call is under way in these situations.
                 Succeeded | Failed | Abandoned if matches!(situation, Open | OpenAndOver | HalfOpenFree) => continue,
                 Succeeded => machine.succeeded(present.unwrap(), NOW),
@@ -268,18 +268,18 @@ fn dropped_breaker_leaves_the_list() {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Look,
-    Ask,
-    Tell { call: usize, ok: bool },
+    CheckTimeouts,
+    Acquire,
+    Report { call: usize, ok: bool },
     Abandon(usize),
     Wait(u64),
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        1 => Just(Step::Look),
-        3 => Just(Step::Ask),
-        3 => (any::<usize>(), any::<bool>()).prop_map(|(call, ok)| Step::Tell { call, ok }),
+        1 => Just(Step::CheckTimeouts),
+        3 => Just(Step::Acquire),
+        3 => (any::<usize>(), any::<bool>()).prop_map(|(call, ok)| Step::Report { call, ok }),
         1 => any::<usize>().prop_map(Step::Abandon),
         2 => (0u64..7000).prop_map(Step::Wait),
     ]
@@ -295,8 +295,8 @@ proptest! {
         let mut calls: Vec<(CallToken, Option<Time>)> = Vec::new();
         for step in steps {
             match step {
-                Step::Look => machine.check_timeouts(now),
-                Step::Ask => {
+                Step::CheckTimeouts => machine.check_timeouts(now),
+                Step::Acquire => {
                     let was_closed = machine.state() == BreakerState::Closed;
                     if let Ok(token) = machine.try_acquire(now) {
                         if !was_closed {
@@ -306,7 +306,7 @@ proptest! {
                         calls.push((token, (!was_closed).then_some(now + POLICY.call_timeout)));
                     }
                 }
-                Step::Tell { call, ok } if !calls.is_empty() => {
+                Step::Report { call, ok } if !calls.is_empty() => {
                     let (token, _) = calls.swap_remove(call % calls.len());
                     if ok { machine.succeeded(token, now) } else { machine.failed(token, now, "no") }
                 }
@@ -315,7 +315,7 @@ proptest! {
                     machine.abandoned(token, now);
                 }
                 Step::Wait(ms) => now += Duration::from_millis(ms),
-                Step::Tell { .. } | Step::Abandon(_) => {}
+                Step::Report { .. } | Step::Abandon(_) => {}
             }
             if machine.state() == BreakerState::Closed {
                 calls.iter_mut().for_each(|(_, trial)| *trial = None);
