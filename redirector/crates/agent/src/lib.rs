@@ -3,7 +3,7 @@
 //! ```text
 //! netlink (next hops, links) ─┐
 //! control socket (apply) ─────┼─► agent ─► maps
-//! timers (peers, GC) ──────────┘
+//! timers (peers, GC) ─────────┘
 //! ```
 //!
 //! When the agent stops, the data plane keeps forwarding. The next agent adopts it.
