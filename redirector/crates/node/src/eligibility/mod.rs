@@ -214,7 +214,9 @@ impl EligibilityRule {
         }
 
         if self.is_confirmed() || self.damping.holds(now) {
-            if own.links.is_losing { Verdict::Lossy } else { Verdict::LinkFault }
+            // Heavy loss can make all targets but one look unreachable, and the meter then no longer blames this link. The
+            // node must still distrust its timeouts, or it would take the VIPs back at each lost heartbeat.
+            if own.links.is_losing || own.links.is_heavy { Verdict::Lossy } else { Verdict::LinkFault }
         } else if own.is_critical && peers.iter().any(|peer| is_healthier(peer, own)) {
             Verdict::Unhealthy
         } else {

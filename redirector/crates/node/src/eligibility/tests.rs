@@ -378,3 +378,16 @@ fn peers_are_lossier_only_if_none_has_a_comparable_link() {
         assert_eq!(super::are_all_lossier(&peers, own_gaps), expected, "{gaps:?} beside {own_gaps}");
     }
 }
+
+#[test]
+fn lossy_node_stays_lossy_when_only_its_peer_still_replies() {
+    for mut site in Site::pairs() {
+        site.network.outbound[0] = 50;
+        assert_eq!(site.run(5.0), [0]);
+        site.nodes[0].is_cut_off = true;
+        for _ in 0..100 {
+            site.run(0.1);
+            assert_eq!(site.nodes[0].verdict, Verdict::Lossy);
+        }
+    }
+}
