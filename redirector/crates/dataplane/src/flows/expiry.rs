@@ -40,7 +40,7 @@ pub(super) struct SnatExpiry<'a> {
 }
 
 impl SnatExpiry<'_> {
-    /// Returns whether the scan must read an assured entry's record, to call [`Self::is_over`].
+    /// Returns whether the scan must read an assured entry's record, to call [`Self::expire`].
     pub(super) fn is_due(&self, entry: FlowEntry) -> bool {
         !self.node.snat_sources.is_empty()
             && (entry.is_closed()
@@ -60,7 +60,7 @@ impl SnatExpiry<'_> {
     }
 
     /// Returns whether a connection is deleted now. If it has ended, this adds it to `resets`.
-    pub(super) fn is_over(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
+    pub(super) fn expire(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
         let has_lost_port = self.moved.contains(&flow.entry.backend()) && self.claim(flow).is_none();
         if has_lost_port {
             // No packet can end it any more, and it would count against the backend's limit for hours.

@@ -537,7 +537,7 @@ impl FlowRules<'_> {
         let task = self.task;
         let time = self.snat.now;
         match flow {
-            Some(flow) if SnatExpiry::applies_to(flow) => self.snat.is_over(flow, &mut self.resets.borrow_mut()),
+            Some(flow) if SnatExpiry::applies_to(flow) => self.snat.expire(flow, &mut self.resets.borrow_mut()),
             Some(flow) if self.snat.is_answered(flow) => true,
             _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
             Some(flow) if self.may_expire_early(entry) => {
