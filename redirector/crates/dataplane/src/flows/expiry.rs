@@ -2,6 +2,8 @@
 //!
 //! If a TCP flow were just deleted, both ends would keep the connection open. So the node that has allocated its port
 //! resets both ends, and keeps the entry for a while as finished. The replicas then end too, which frees the port.
+//!
+//! A port is reserved by a *claim*, at a *place* (an index) in the [port table](redirector_ebpf::tables::snat).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,9 +20,9 @@ use redirector_tables::flows::{Flow, Reset};
 
 use super::FlowTables;
 
-/// Idle seconds after an unanswered retransmission at which both ends are [asked](super::inquiry). TCP retransmits at
-/// least every 120 s, so the backend has given up by then, unless the client's response has passed another node. The upper
-/// bound saves later scans from reading the record of every idle connection.
+/// Idle seconds after an unanswered retransmission at which both ends get a [tickle](super::inquiry): an ACK that makes
+/// a live socket respond. TCP retransmits at least every 120 s, so the backend has given up by then, unless the client's
+/// response has passed another node. The upper bound saves later scans from reading every idle connection's record.
 const UNANSWERED_IDLE_S: Range<u64> = 130..600;
 
 // Otherwise a peer could serve the response to a tickle from its replica, and the owner would reset a live connection.
@@ -59,7 +61,7 @@ impl SnatExpiry<'_> {
             && !binding.has(Binding::ENDED)
     }
 
-    /// Returns whether a connection is deleted now. If it has ended, this adds it to `resets`.
+    /// Aborts a connection that must end, and adds it to `resets`. Returns whether the scan must delete its entry now.
     pub(super) fn expire(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
         let has_lost_port = self.moved.contains(&flow.entry.backend()) && self.claim(flow).is_none();
         if has_lost_port {
@@ -75,11 +77,14 @@ impl SnatExpiry<'_> {
             return flow.entry.idle(self.now) > self.node.idle[FlowState::Established as usize].into();
         }
 
-        let member = flow.record.binding.member();
-        let is_own = member == self.node.id;
+        // Peers have replicas of the flow, but only the node that has allocated its port sends the resets.
+        let port_owner = flow.record.binding.member();
+        let is_own = port_owner == self.node.id;
         let must_reset = if is_aborted || is_drained {
-            is_own || !self.alive.is_alive(member)
+            // The connection must end in any case, so a peer acts for a lost owner.
+            is_own || !self.alive.is_alive(port_owner)
         } else {
+            // A connection that is idle here may be busy on a node that this one cannot reach.
             is_expired && is_own && !self.may_live_on_lost_peer(flow)
         };
         if !must_reset {
@@ -148,7 +153,8 @@ impl SnatExpiry<'_> {
         peers.any(|(position, peer)| state.has_replica(position) && !self.alive.is_alive(peer.member))
     }
 
-    /// Marks a connection as ended. `None` if a packet has changed it: the next scan decides again.
+    /// Marks a connection as ended, and returns its reset with the TCP sequence numbers, if they are known. `None` if a
+    /// packet has changed it: the next scan decides again.
     pub(super) fn abort(&self, flow: &Flow) -> Option<Reset> {
         let ports = self.flows.ports(&self.node.hash_key, &self.node.idle, self.now);
         let ended = ports.end(flow, Binding::ABORTED | Binding::ENDED)?;
