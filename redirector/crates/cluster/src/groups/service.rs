@@ -44,11 +44,11 @@ impl Groups {
             polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 // The voter must see each change of the voters, also while no supervisor asks.
-                let has_groups = own.voter().has_groups();
+                let has_groups = own.updated_voter().has_groups();
                 tokio::select! {
                     Ok(()) = commits.changed() => {}
                     _ = polls.tick(), if has_groups => {
-                        let tasks = own.voter().poll();
+                        let tasks = own.updated_voter().poll();
                         tasks.into_iter().for_each(|task| own.execute(task));
                     }
                     Some(_) = connections.join_next() => {}
@@ -66,23 +66,23 @@ impl Groups {
 
     /// Returns all groups, as this member sees them.
     pub fn status(&self) -> Vec<GroupStatus> {
-        self.shared.voter().status(Time::now())
+        self.shared.updated_voter().status(Time::now())
     }
 
     /// Returns the groups for which this member is a voter, but does not renew the lease.
     pub fn ungranted_leases(&self) -> BTreeSet<String> {
-        self.shared.voter().ungranted_leases(Time::now())
+        self.shared.updated_voter().ungranted_leases(Time::now())
     }
 
     /// Returns how often the instances on this node have repaired damaged files, by group.
     pub fn own_repairs(&self) -> BTreeMap<String, u32> {
-        self.shared.voter().own_repairs()
+        self.shared.updated_voter().own_repairs()
     }
 }
 
 impl Shared {
     /// Returns the voter, with the present state.
-    fn voter(&self) -> MutexGuard<'_, GroupVoter> {
+    fn updated_voter(&self) -> MutexGuard<'_, GroupVoter> {
         let mut voter = self.voter.lock();
         // Consensus publishes its state before its status.
         let status = self.consensus.overview().borrow().status.clone();
@@ -94,7 +94,7 @@ impl Shared {
     async fn respond(self: Arc<Self>, node: NodeId, connection: Connection) {
         while let Ok(datagram) = connection.read_datagram().await {
             let Some(request) = Request::decode(&datagram) else { continue };
-            let Some((response, task)) = self.voter().handle(node, request, Time::now()) else { continue };
+            let Some((response, task)) = self.updated_voter().handle(node, request, Time::now()) else { continue };
             // The supervisor repeats its request if the response is lost.
             let _ = connection.send_datagram(response.encode().into());
             if let Some(task) = task {
