@@ -81,10 +81,11 @@ impl Groups {
 }
 
 impl Shared {
-    /// Returns the voter, with the present state.
+    /// Locks the voter, and updates it with the Raft status and the committed state.
     fn updated_voter(&self) -> MutexGuard<'_, GroupVoter> {
         let mut voter = self.voter.lock();
-        // Consensus publishes its state before its status.
+        // Consensus publishes its state before its status, so this order never gives a state older than the status.
+        // Otherwise the voter could consider an outdated state current.
         let status = self.consensus.overview().borrow().status.clone();
         let state = self.consensus.state().borrow().clone();
         voter.follow(&status, &state, Time::now());
