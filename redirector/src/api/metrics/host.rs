@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use redirector_policy::slots::FULL_SHARE;
+
 use super::Views;
 use super::encoder::{Encoder, from_ms, from_percent};
 use crate::api::view::names::variant_name;
@@ -26,11 +28,13 @@ pub(super) fn health(out: &mut Encoder, health: Option<&HealthStatus>) -> fmt::R
     rows.gauges("health_points", "Points of each area of the score, 0 to 25.", "area", |health| {
         health.areas.iter().map(|one| (variant_name(one.area), one.points))
     })?;
-    rows.gauge("health_slot_share_ratio", "Part of its slots that it keeps.", |health| {
-        f64::from(health.slot_share) / 4.0
+    rows.gauge("health_slot_share_ratio", "Part of its slots that this node keeps.", |health| {
+        f64::from(health.slot_share) / f64::from(FULL_SHARE)
     })?;
-    rows.gauge("health_draining", "Whether it moves all its slots and VIPs away.", |health| health.is_draining)?;
-    rows.gauge("storage_failing", "Whether its data directory fails.", |health| health.storage_failure.is_some())?;
+    rows.gauge("health_draining", "Whether this node moves all its slots and VIPs away.", |health| health.is_draining)?;
+    rows.gauge("storage_failing", "Whether this node's data directory fails.", |health| {
+        health.storage_failure.is_some()
+    })?;
     rows.counter("dropped_log_lines", "Log lines that were dropped.", |health| health.dropped_log_lines)?;
     rows.gauge("shed_level", "Shed level of this node, 0 to 3.", |health| health.load.level)?;
     rows.gauges("load_ratio", "Load of this node, by source.", "source", |health| {
@@ -59,10 +63,15 @@ pub(super) fn health(out: &mut Encoder, health: Option<&HealthStatus>) -> fmt::R
 pub(super) fn breakers(out: &mut Encoder, breakers: &[BreakerStatus]) -> fmt::Result {
     let mut rows = out.table(breakers, ["breaker"], |breaker| [breaker.name.clone()]);
     rows.state("breaker_state", "State of a circuit breaker.", |breaker| Some(variant_name(breaker.state)))?;
-    rows.gauge("breaker_failures", "Failures that count towards opening it.", |breaker| breaker.failures)?;
-    rows.counter("breaker_openings", "How often it opened.", |breaker| breaker.counters.opened)?;
-    rows.counter("breaker_trials", "Trials that it allowed.", |breaker| breaker.counters.trials)?;
-    rows.counters("breaker_calls", "Its calls, by result.", "result", |BreakerStatus { counters: calls, .. }| {
-        [("succeeded", calls.succeeded), ("failed", calls.failed), ("late", calls.late), ("skipped", calls.skipped)]
-    })
+    rows.gauge("breaker_failures", "Failures that count towards opening a breaker.", |breaker| breaker.failures)?;
+    rows.counter("breaker_openings", "How often a breaker opened.", |breaker| breaker.counters.opened)?;
+    rows.counter("breaker_trials", "Trials that a breaker allowed.", |breaker| breaker.counters.trials)?;
+    rows.counters(
+        "breaker_calls",
+        "Calls through a breaker, by result.",
+        "result",
+        |BreakerStatus { counters: calls, .. }| {
+            [("succeeded", calls.succeeded), ("failed", calls.failed), ("late", calls.late), ("skipped", calls.skipped)]
+        },
+    )
 }

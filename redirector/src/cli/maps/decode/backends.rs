@@ -40,6 +40,7 @@ pub(in crate::cli::maps) fn maglev_tables(decoder: &Decoder) -> Result<Contents<
 
         let user = pools.iter().find(|(_, pool)| u32::from(pool.table) == number && pool.maglev_entries != 0);
         let pool = user.map_or_else(|| format!("#{number}"), |(id, _)| names.pool(*id as u16));
+        // Only the word with the two backends is compared, so entries that differ in their head start form one run.
         let words = (0..).zip(entries.iter().map(|entry| entry.backends)).collect();
         let contents = decoder.runs(words, move |index, word| {
             let entry = MaglevEntry { backends: word, head_start_ms: 0 };
@@ -56,7 +57,7 @@ pub(in crate::cli::maps) fn maglev_tables(decoder: &Decoder) -> Result<Contents<
 
 pub(in crate::cli::maps) fn pool_overrides(decoder: &Decoder) -> Result<Contents<'_>> {
     let names = &decoder.names;
-    // An entry stays after its service has lost the flag, but no packet reads it then.
+    // An entry stays after its service has lost the flag `HAS_OVERRIDE`, but no packet reads it then.
     let services = decoder.maps.services()?;
     let mut overrides = decoder.array::<PoolOverride>("POOL_OVERRIDES")?;
     overrides.retain(|(id, _)| services.iter().any(|service| u32::from(service.id) == *id && service.has_override()));
@@ -97,6 +98,8 @@ pub(in crate::cli::maps) fn loads(Decoder { maps, names, .. }: &Decoder) -> Resu
     })))
 }
 
+/// Decodes the virtual clocks of each pool's scheduler, which connections advance. `turn` is the start of the last
+/// backend's turn. `debt` counts new and early reset connections; a backend that fails fast repays its debt by it.
 pub(in crate::cli::maps) fn pool_clocks(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     let mut entries = Vec::new();
     for (id, name) in names.registry.of(kind::POOL) {
