@@ -68,6 +68,7 @@ impl Liveness {
         liveness.sender.set_plan(plan);
         liveness.start_error = liveness.configure_paths(config, desired).err();
         controller.adopt(&liveness.maps);
+        // Heartbeats carry the age of this timestamp, from which peers see that the agent is active.
         liveness.maps.local_status().agent.store(now());
         Ok((liveness, controller))
     }
@@ -182,8 +183,8 @@ impl Cluster {
         self.liveness.unreachable_agents.send_replace(peers.collect());
     }
 
-    /// Lets the heartbeat thread send changes of the alive bits to the VIP thread directly. Members and eligibility stay
-    /// those of `view`.
+    /// Installs a callback by which the heartbeat thread sends each change of the alive bits to the VIP thread, without
+    /// waiting for the agent's loop. The callback copies members, eligibility and this node's link from `view`.
     pub(crate) fn notify_vip_thread(&self, vips: VipHandle, me: NodeId, view: &ClusterLiveness) {
         let links = self.node.controller().links().to_vec();
         let timeout = self.node.controller().timeout();

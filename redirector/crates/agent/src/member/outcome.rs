@@ -49,7 +49,7 @@ impl Change {
 pub(crate) struct PendingChange {
     pub(crate) proposal: Proposal,
     pub(crate) changes: Vec<String>,
-    /// What it stops, with consent.
+    /// The losses that the change causes. The operator has consented to them.
     pub(crate) losses: Vec<Loss>,
     /// The request to check a new configuration, and the nodes that must be able to use it.
     pub(crate) configuration: Option<(ConfigRequest, ConfigPeers)>,
@@ -60,13 +60,13 @@ pub(crate) struct PendingChange {
 }
 
 impl PendingChange {
-    /// A change that is no configuration.
+    /// Creates a change that leaves the configuration as it is, and so needs no checks.
     pub(crate) fn of(proposal: Proposal, change: String) -> Self {
         Self { proposal, changes: vec![change], losses: Vec::new(), configuration: None, disk: None, programs: None }
     }
 
-    /// Waits for the decision. Asks the other nodes before whether they could use a new configuration, and afterwards
-    /// whether they do.
+    /// Proposes the change, and waits for the decision. For a new configuration, it first checks that the other nodes
+    /// can run it, and afterwards waits until they have applied it.
     pub(crate) async fn decide(mut self) -> Result<Applied, ApplyError> {
         if let Some(disk) = self.disk {
             disk.write().await?;
@@ -81,8 +81,9 @@ impl PendingChange {
             if let Some(LaggingNode { node, reason, .. }) = incompatible {
                 return Err(ApplyError::Incompatible { node, reason });
             }
-            // This node stays too.
-            if peers.removes_voter && unreachable.len() * 2 > peers.nodes.len() {
+            // The nodes that remain are the peers and this node. More than half of them must be reachable.
+            let remaining = peers.nodes.len() + 1;
+            if peers.removes_voter && unreachable.len() * 2 >= remaining {
                 return Err(ApplyError::LosesQuorum(unreachable.join(" and ")));
             }
         }
