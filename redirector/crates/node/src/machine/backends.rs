@@ -55,7 +55,7 @@ impl Node {
         for &peer in controller.faulty_peers().keys() {
             backends.checks.behind_faulty_links.extend(context.desired.backends_on(peer));
         }
-        context.paths.forget_outages_of_links(&backends.checks);
+        context.paths.forget_outages_from_link_faults(&backends.checks);
 
         let ejections = context.peer_reports().ejections(now);
         for (backend, service) in ejections.iter().filter_map(|ejection| ejection.ids(&context.desired.catalog)) {

@@ -32,7 +32,7 @@ pub trait PathChecks {
 
     /// Forgets the outages that a faulty link explains. Otherwise a healthy backend would count as flapping, and
     /// return late after its next restart.
-    fn forget_outages_of_links(&mut self, checks: &CheckResults);
+    fn forget_outages_from_link_faults(&mut self, checks: &CheckResults);
 
     /// Gives the passive check all nodes' counts of replies in mode `nat`, and returns those of this node. All live peers
     /// have reported since `counted_until`.

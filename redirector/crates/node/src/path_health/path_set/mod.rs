@@ -212,7 +212,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         let is_other_used = self.other_paths(path.tracking.path).any(|other| other.health.admitted);
         let is_ejected = is_other_used && path.passive.ejected(Scope::Path, now).next().is_some();
         // A server that flaps fails on all paths, and must be held down as with one.
-        let has_path_fault = self.other_paths(path.tracking.path).any(|other| !other.is_out_for_server());
+        let has_other_path_fault = self.other_paths(path.tracking.path).any(|other| !other.is_out_for_server());
         Observation {
             on: path.tracking.is_on(&self.maps),
             carrier: !self.without_carrier.contains(&path.tracking.interface),
@@ -222,7 +222,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             is_host_unreachable: path.is_host_unreachable(),
             probes: path.probe_result(),
             flows: if is_ejected { CheckResult::Unhealthy } else { CheckResult::Unknown },
-            is_needed: !is_other_used && has_path_fault,
+            is_needed: !is_other_used && has_other_path_fault,
         }
     }
 
@@ -335,7 +335,7 @@ impl<P: SharedProbe, M: PathTables> PathChecks for PathSet<P, M> {
         self.passive.ejected_by_peers.clone_from(ejected);
     }
 
-    fn forget_outages_of_links(&mut self, checks: &CheckResults) {
+    fn forget_outages_from_link_faults(&mut self, checks: &CheckResults) {
         for id in &self.unsteady {
             if let Some(path) = self.paths.get_mut(id)
                 && (checks.has_link_fault || checks.behind_faulty_links.contains(&path.backend))
