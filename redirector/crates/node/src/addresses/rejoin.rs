@@ -7,6 +7,9 @@
 //! ```text
 //! connected ─► isolated ─ a peer responds ─┬─ this node has clients, or its peers may have none ─► connected
 //!                                          └─► withdrawn ─ a peer marks it alive, or none serves ─► connected
+//!
+//! connected ─ a stall ─► resumed ─┬─ its peers have gone on without it ─► withdrawn
+//!                                 └─ no sign of that for 1.5 s ─► connected
 //! ```
 //!
 //! A host that has stalled, such as a paused virtual machine, was isolated without noticing it. It withdraws too, if its
@@ -19,7 +22,8 @@ use redirector_types::time::Time;
 /// A shorter pause between two packets does not show that the clients have left.
 pub(crate) const IDLE_MIN: Duration = Duration::from_millis(500);
 
-/// After the repair of a link, peers and health checks recover within this time of the first backend.
+/// Once the first backend responds over a repaired link, peers and the other health checks follow within this time.
+/// A resumed node waits as long for fresh heartbeats.
 const RECOVERY_TIME: Duration = Duration::from_millis(1500);
 
 /// Time limit of a withdrawal. The peers may never mark this node alive, as behind a firewall that passes only
@@ -44,7 +48,7 @@ pub(crate) struct Observation {
     /// Whether the agent has not run for [`IDLE_MIN`]. It cannot tell whether the whole host has stalled.
     pub(crate) has_stalled: bool,
     pub(crate) reaches_no_backend: bool,
-    /// The total of the packets that it has sent to backends. It must be current only in isolation.
+    /// Counts the packets that this node has sent to backends. The value may be stale unless the node is isolated.
     pub(crate) served_packets: u64,
 }
 
@@ -94,6 +98,7 @@ impl Isolation {
     }
 
     fn has_lost_clients_to(&self, other_side: OtherSide, now: Time) -> bool {
+        // Clients that send rarely leave long pauses, so the pause must also cover the second half of the isolation.
         let is_idle = now - self.served_at >= IDLE_MIN.max((now - self.since) / 2);
         match other_side {
             OtherSide::NotServing => false,

@@ -27,8 +27,8 @@ use super::path_state::{Observation, PathAction, PathState};
 use super::shared_probe::SharedProbe;
 use crate::flow_report::PeerFlowReports;
 
-/// A host's timeout is confirmed if another host has responded within this time before it, or later. L4 checks take
-/// longer than this to fail, and most other hosts are checked in that time.
+/// A timeout may be this node's own fault. It is confirmed as the host's once another host has responded, at most this
+/// long before the timeout. L4 checks take longer than this to fail, and most other hosts are checked in that time.
 const CONFIRMATION_WINDOW: Duration = Duration::from_millis(400);
 
 /// Most faulty paths that are reported. The agent's loop collects them, and a large site may lose all its paths at
@@ -47,6 +47,7 @@ pub struct PathSet<P, M> {
     boot_id: u64,
     /// Interfaces without a carrier.
     without_carrier: Vec<u8>,
+    /// Backends that have stopped answering large pings. Only passed on to [`CheckResults`].
     without_large_pings: BTreeSet<BackendId>,
     passive: PassiveRounds,
 
@@ -131,8 +132,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         }
     }
 
-    /// Tells the timer which paths to bypass while a backend has no live path. Its remaining flows would hang on a dead
-    /// first path, although the second one fails only the probe.
+    /// Makes the timer bypass all but the least faulty paths of a backend that has no live path. Otherwise its remaining
+    /// flows would hang on a dead first path, although the second one fails only the probe.
     fn choose_fallbacks(&mut self) {
         for id in &self.unsteady {
             let path = &self.paths[id];
@@ -211,7 +212,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         let awaits_reply = monitor.is_some() && path.health.is_out_for(PathFault::Unreachable);
         let is_other_used = self.other_paths(path.tracking.path).any(|other| other.health.admitted);
         let is_ejected = is_other_used && path.passive.ejected(Scope::Path, now).next().is_some();
-        // A server that flaps fails on all paths, and must be held down as with one.
+        // The hold-down is shortened only if another path is out for a fault of its own. A server that flaps fails on
+        // all paths, and must be held down in full.
         let has_other_path_fault = self.other_paths(path.tracking.path).any(|other| !other.is_out_for_server());
         Observation {
             on: path.tracking.is_on(&self.maps),
