@@ -1,6 +1,8 @@
 //! Repairs lost entries and bad blocks from another copy, whatever the roles of the two hosts are.
 //!
 //! The damaged copy's manifest says what is right. So the other copy may be stale, or damaged elsewhere.
+//!
+//! A *promise* is a record in the [journal](super::journal) that an entry is on the disk, with certain checksums.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -72,6 +74,7 @@ impl Store {
                 self.read(path, block.checked_mul(BLOCK)?, BLOCK).ok().map(RepairResponse::Block)
             }
             Some(_) => None,
+            // A lost or unusable entry is not offered. Bad blocks do not matter, since each block is requested later.
             None if self.damage.entries.get(path).is_some_and(|fault| fault.blocks().is_none()) => None,
             None => Some(RepairResponse::Entry(OfferedEntry {
                 kind: item.kind.clone(),
@@ -130,11 +133,13 @@ impl Store {
     /// Returns whether another copy's entry has all acknowledged changes of a lost one.
     fn can_replace(&self, lost: &Item, offered: &OfferedEntry) -> bool {
         let size = offered.attributes.size.unwrap_or(0);
+        // The journal has no checksums for extents that were being written.
         let has_all_checksums = !lost.is_only_in_journal() || lost.dirty.is_empty();
         let is_equal = has_all_checksums && size == lost.size() && offered.checksums == lost.checksums;
         // After a crash, two copies at one position differ only in writes that no `fsync` has covered.
         let has_same_syncs = offered.position.is_some() && offered.position == self.proven_position();
-        offered.kind == lost.kind && (is_equal || lost.is_only_in_journal() && has_same_syncs && size >= lost.size())
+        let has_synced_data = lost.is_only_in_journal() && has_same_syncs && size >= lost.size();
+        offered.kind == lost.kind && (is_equal || has_synced_data)
     }
 
     /// Creates a lost entry again, and notes the blocks that it still lacks.
@@ -144,11 +149,13 @@ impl Store {
         if !self.can_replace(lost, &offered) {
             return Ok(());
         }
+        // The journal does not store the attributes.
         let attributes = if lost.is_only_in_journal() { offered.attributes } else { lost.attributes };
         let entry = Entry { path: path.into(), kind: offered.kind.clone(), attributes };
         let mut item = Item::new(offered.kind, attributes, now);
         item.checksums = offered.checksums;
         item.promised = Some(item.size());
+        // A part of the entry may still be on the disk, such as a truncated file. Its bytes need no new room.
         let remainder = self.plain.entry(path).ok().filter(|found| found.kind == entry.kind);
         let kept_bytes = remainder.as_ref().and_then(|found| found.attributes.size).unwrap_or(0);
         self.room()?.check(item.data_bytes().saturating_sub(kept_bytes), 1)?;
@@ -156,6 +163,7 @@ impl Store {
         // Promise first. After a crash, the holes of the new file would otherwise pass for its content.
         self.journal()?.commit(&[first_promise(path, &item, item.size(), &[])])?;
         self.manifest.insert(path.to_owned(), item);
+        // Reuse that part, unless it is a file that the standby group has not created.
         if remainder.is_some() && (entry.kind != EntryKind::File || self.plain.is_own(path)?) {
             self.plain.set(path, &attributes)?;
         } else {
