@@ -63,7 +63,7 @@ fn status_of(
         _ if record.failure.is_some() => {
             paths.states.first_fault(own_paths).map(|why| format!("no path to it is alive; the first: {why}"))
         }
-        Some(drain) if !record.is_out() => Some(drain.why()),
+        Some(drain) if !record.is_out_for_fault() => Some(drain.why()),
         _ if record.is_busy => Some("its probe finds it at its limit".to_owned()),
         _ => paths
             .states

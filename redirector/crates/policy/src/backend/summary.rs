@@ -140,7 +140,7 @@ impl Trouble {
         match record.phase() {
             BackendPhase::Removed => None,
             BackendPhase::Suspect => Some(Self::Suspect),
-            _ if record.is_out() => Some(Self::Out),
+            _ if record.is_out_for_fault() => Some(Self::Out),
             _ => record.failure.map(|_| Self::DownWithPool),
         }
     }

@@ -237,7 +237,7 @@ pub struct Planner {
     added_services: slots::AddedServices,
     voters: voters::Voters,
     one_active: one_active::OneActivePools,
-    settled_at: BTreeMap<String, Time>,
+    agreed_at: BTreeMap<String, Time>,
     /// Log index of the last state in which no pool migrated.
     settled_index: LogIndex,
     /// Version of the last configuration whose services all had a previous pool recorded.

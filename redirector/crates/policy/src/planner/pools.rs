@@ -24,7 +24,7 @@ impl Planner {
         if self.settled_index == state.index {
             return None;
         }
-        self.settled_at.retain(|name, _| state.pools.get(name).is_some_and(|pool| pool.is_migrating()));
+        self.agreed_at.retain(|name, _| state.pools.get(name).is_some_and(|pool| pool.is_migrating()));
         self.announced_at.retain(|name, _| state.pools.get(name).is_some_and(|pool| pool.is_announced()));
         if !state.pools.values().any(|pool| pool.is_migrating()) {
             self.settled_index = state.index;
@@ -56,7 +56,7 @@ impl Planner {
         pool: &Pool,
         now: Time,
     ) -> Option<MigrationStep> {
-        let last = *self.settled_at.entry(name.to_owned()).or_insert(now);
+        let last = *self.agreed_at.entry(name.to_owned()).or_insert(now);
         if pool.is_announced() {
             self.announced_at.entry(name.to_owned()).or_default().entry(pool.since).or_insert(now);
         }
@@ -80,7 +80,7 @@ impl Planner {
             MigrationPhase::Switched => {
                 let may_settle_some = now - last >= self.timeouts.settling;
                 let entries = quiet_entries(name, pool, &reports, may_settle_some)?;
-                self.settled_at.insert(name.to_owned(), now);
+                self.agreed_at.insert(name.to_owned(), now);
                 MigrationStep::Agree(entries)
             }
         };

@@ -105,7 +105,7 @@ impl BackendPolicy {
         for (&id, service) in &self.catalog.services {
             let Some(canary) = service.canary else { continue };
             for (backend, spec) in self.catalog.backends_of(canary.pool).filter(|(_, spec)| spec.admin.is_active()) {
-                if self.decision.records[&backend].is_out() || self.findings.is_closed(backend, id) {
+                if self.decision.records[&backend].is_out_for_fault() || self.findings.is_closed(backend, id) {
                     return Some((&service.name, spec.name.to_string()));
                 }
             }
@@ -123,7 +123,7 @@ impl BackendPolicy {
         }
         let pool = self.catalog.pool_id(&next.name).filter(|id| !self.decision.pool_modes.contains_key(id))?;
         let records = self.catalog.backends_of(pool).map(|(id, spec)| (&spec.name.backend, self.decision.records[&id]));
-        let down: BTreeMap<&String, BackendRecord> = records.filter(|(_, record)| record.is_out()).collect();
+        let down: BTreeMap<&String, BackendRecord> = records.filter(|(_, record)| record.is_out_for_fault()).collect();
 
         let active = next.backends.iter().filter(|backend| backend.state == BackendState::Active);
         let backends = active.map(|backend| Backend {

@@ -223,7 +223,7 @@ impl BackendRecord {
     /// `alive` by the flow tables and the paths.
     pub fn phase(&self) -> BackendPhase {
         let is_in_panic = matches!(self.pool_mode, PoolMode::Panic { .. });
-        let is_unused = self.is_taken_out() || self.is_out() || self.has_failed_with_its_pool();
+        let is_unused = self.is_taken_out() || self.is_out_for_fault() || self.has_failed_with_its_pool();
         match (self.admin, self.rotation, self.verdict()) {
             (AdminState::Removed, ..) => BackendPhase::Removed,
             (.., BackendVerdict::Down) if is_unused => BackendPhase::Down,
@@ -246,7 +246,7 @@ impl BackendRecord {
     }
 
     /// Returns whether it was taken out for a fault.
-    pub fn is_out(&self) -> bool {
+    pub fn is_out_for_fault(&self) -> bool {
         let is_unused = self.is_taken_out() || matches!(self.rotation, Rotation::Fenced | Rotation::Paused);
         is_unused && !self.has_other_role()
     }
