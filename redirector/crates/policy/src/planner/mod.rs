@@ -237,6 +237,7 @@ pub struct Planner {
     added_services: slots::AddedServices,
     voters: voters::Voters,
     one_active: one_active::OneActivePools,
+    /// For each migrating pool, the time of its last `Agree` step, or when the planner first saw its migration.
     agreed_at: BTreeMap<String, Time>,
     /// Log index of the last state in which no pool migrated.
     settled_index: LogIndex,

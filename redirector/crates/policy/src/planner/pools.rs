@@ -1,4 +1,12 @@
-//! Plans the migrations of pools.
+//! Plans the migrations of pools, in which Maglev entries move to other backends.
+//!
+//! | phase | the migrating entries | next step |
+//! |---|---|---|
+//! | announced | still name their previous backends | `Switch` |
+//! | switched | name their new backends; old flows stay on the previous ones | `Agree`, on entries without old flows |
+//! | agreed | are about to end their migration, all or some | `Settle` |
+//!
+//! Each further change adds to a pool's list of steps. `Fold` replaces a long list by one step with the same result.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,6 +29,7 @@ impl Planner {
     /// The end of a migration waits for all nodes: a late node still opens untracked flows on the previous backends,
     /// and these must stay there.
     pub(super) fn pools(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
+        // No pool migrated in this state at the last call, so there is no need to look at all pools again.
         if self.settled_index == state.index {
             return None;
         }

@@ -47,7 +47,7 @@ pub struct BackendRecord {
     pub is_busy: bool,
     /// The services that avoid it although a path works.
     pub closed: Closed,
-    /// Whether it may fail its probe on purpose.
+    /// Whether its probe selects a role, such as replica. A healthy server in another role then fails the probe.
     pub probe_selects_role: bool,
     /// Whether it is a DNS server.
     pub serves_dns: bool,
@@ -89,7 +89,7 @@ pub enum Rotation {
     Active,
     /// It is a standby in such a pool. Its connections are reset.
     Fenced,
-    /// This node is cut off or has just started, and cannot know whether the backend is active or fenced.
+    /// It is in such a pool, but this node cannot know whether it is active or fenced: it is isolated or just started.
     Paused,
 }
 
@@ -117,7 +117,7 @@ pub enum BackendPhase {
     Alive,
     /// It serves a pool with `one_active`.
     Active,
-    /// It responds, but is another backend of that pool, or fails a probe that selects a role.
+    /// It responds, but is not the active backend of a pool with `one_active`, or fails a probe that selects a role.
     Standby,
     /// It is used, but no check has found it alive.
     Unwatched,
@@ -163,6 +163,7 @@ impl BackendRecord {
     /// Returns the state that packets follow; see [`redirector_ebpf::pipeline::old_flow`].
     pub(crate) fn packet_state(&self) -> BackendState {
         let when_down = self.state_for(self.on_down);
+        // The first matching arm wins: the role with `one_active`, an eviction, faults, and last the admin state.
         match (self.rotation, self.eviction, self.pool_mode) {
             (Rotation::Active, ..) => BackendState::Active,
             (Rotation::Fenced, ..) => BackendState::Fenced,
@@ -177,8 +178,10 @@ impl BackendRecord {
             (.., PoolMode::Rejecting) if self.admin.is_active() && when_down.keeps_connections() => {
                 BackendState::Closed
             }
+            // The same, but its connections must end too.
             (.., PoolMode::Rejecting) if self.admin.is_active() => BackendState::Fenced,
             _ if self.rotation == Rotation::Out || self.has_failed_with_its_pool() => when_down,
+            // Panic mode keeps using a dead backend. But `on_down` applies briefly, or its connections would hang.
             (.., PoolMode::Panic { .. }) if self.failure.is_some_and(|it| it.is_dead && it.is_reset_due) => when_down,
             _ if self.admin.is_active() => BackendState::Active,
             // All nodes would reroute the packets of a draining backend, perhaps to one that has lost its path.
@@ -245,7 +248,7 @@ impl BackendRecord {
         }
     }
 
-    /// Returns whether it was taken out for a fault.
+    /// Returns whether it is taken out, fenced or paused, and not merely because it has another role.
     pub fn is_out_for_fault(&self) -> bool {
         let is_unused = self.is_taken_out() || matches!(self.rotation, Rotation::Fenced | Rotation::Paused);
         is_unused && !self.has_other_role()
@@ -267,6 +270,7 @@ impl BackendRecord {
         has_failed && self.is_only_path_lost && matches!(self.on_down, DownAction::Auto | DownAction::Keep)
     }
 
+    /// Returns whether it is out of the rotation or leaves it, for a fault or for its role.
     fn is_taken_out(&self) -> bool {
         matches!(self.rotation, Rotation::Leaving | Rotation::Out)
     }
