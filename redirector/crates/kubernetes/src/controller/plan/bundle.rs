@@ -27,7 +27,10 @@ pub(super) fn check_ports(service: &Service) -> Result<(), String> {
     }
 }
 
-/// Returns the bundle of a Service, or why it cannot have one. It has services only at the open addresses and ports.
+/// Returns the bundle of a Service, or why it cannot have one.
+///
+/// Only the *open* addresses and ports get services. A new address opens once the Service's status shows it to
+/// kube-proxy. A new port may have to wait for a late agent.
 pub(super) fn of_service(
     service: &Service,
     vips: &[Vip],
@@ -76,6 +79,7 @@ fn services_at(
         if has_affinity(selection.service) {
             table["hash"] = "client".into();
         }
+        // A range of length 0 admits all clients, as a service without `clients` does.
         if !clients.is_empty() && clients.iter().all(|range| range.prefix_len() > 0) {
             table["clients"] = json!(clients);
         }

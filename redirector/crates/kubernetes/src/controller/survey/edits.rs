@@ -1,6 +1,7 @@
-//! Notes when a Service gets an edit that kube-proxy must apply. Kubernetes records no time for that.
+//! Records when each Service was last edited, to find a kube-proxy that missed the edit. Kubernetes has no such time.
 //!
-//! Each pod that may lead does so. The Node that misses an edit may be that of the leader, which then misses it too.
+//! Every pod that may become the leader records it. If the leader's own Node loses the API server, the leader misses
+//! the edit too, and its successor needs the time.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -59,7 +60,8 @@ impl Edits {
     }
 }
 
-/// Other edits may cause no sync, so that a healthy kube-proxy would seem to have missed them.
+/// Returns whether an edit changes kube-proxy's rules. Other edits do not count: they may cause no sync, so a healthy
+/// kube-proxy would seem to have missed them.
 fn needs_other_rules(before: &Service, after: &Service) -> bool {
     published_addresses(before) != published_addresses(after)
         || spec(before).ports != spec(after).ports
