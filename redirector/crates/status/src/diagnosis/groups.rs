@@ -1,5 +1,6 @@
 //! What is wrong with standby groups.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use redirector_policy::lease::status::{GroupStatus, InstanceRole, InstanceStatus};
@@ -13,13 +14,17 @@ pub fn absent(group: &GroupStatus) -> usize {
     group.instances.iter().filter(|instance| instance.role == InstanceRole::Absent).count()
 }
 
-/// Returns each standby group as the member sees it that knows its newest fencing token and hears most instances. They
-/// report to voters.
+/// Ranks a member's view of a group: the newest fencing token wins, then the fewest absent instances.
+fn rank(group: &GroupStatus) -> (u64, Reverse<usize>) {
+    (group.token, Reverse(absent(group)))
+}
+
+/// Returns the best view of each standby group. The members' views differ, since instances report only to voters.
 pub fn join<'a>(snapshots: impl Iterator<Item = &'a NodeSnapshot>) -> Vec<GroupStatus> {
     let mut best: BTreeMap<&str, &GroupStatus> = BTreeMap::new();
     for group in snapshots.flat_map(|snapshot| &snapshot.groups) {
         let known = best.entry(&group.name).or_insert(group);
-        if (group.token, absent(known)) > (known.token, absent(group)) {
+        if rank(group) > rank(known) {
             *known = group;
         }
     }
