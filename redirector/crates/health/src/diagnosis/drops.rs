@@ -24,10 +24,12 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// the ring of any driver: for example, when all connections of a backend are reset.
 const LOSS_PERCENT_MIN: u64 = 1;
 
-/// Least share of the clients' frames whose loss is a problem at once, in per cent. Few clients may come after the first one.
+/// Least share of the clients' frames whose loss is a problem after one sample, in per cent. On a quiet site, the next
+/// sample may have no clients to confirm the loss.
 const HEAVY_LOSS_PERCENT_MIN: u64 = 50;
 
-/// How long a loss of clients' frames counts while no further ones come. An operator looks only after a request has timed out.
+/// How long a loss stays a problem if no client sends further frames. It must still be shown when an operator looks,
+/// which is only after a request has timed out.
 const LOSS_LIFETIME: Duration = Duration::from_secs(300);
 
 /// Clients may wait for full backends for this long before that is a problem.
@@ -98,9 +100,9 @@ impl DropWatch {
             self.has_wrong_heartbeats = sample.wrong_heartbeats > last.wrong_heartbeats;
             self.has_unreadable_frames = sample.not_linear > last.not_linear;
             let sent = sample.sent.saturating_sub(last.sent);
-            // Heartbeats prove nothing: they may take another interface.
             let served = sample.served.saturating_sub(last.served);
             let has_clients = served > 0;
+            // Only clients' frames can show that a loss has ended. Heartbeats may leave by another interface.
             self.losses.retain(|_, (_, until)| !has_clients && now < *until);
             // The driver is read a moment before XDP's counters, so a frame's drop may come one sample later.
             let had_clients = std::mem::replace(&mut self.had_clients, has_clients);
