@@ -9,7 +9,7 @@ use promises::{Exemption, Tally};
 
 use super::site::{Problem, Status};
 use super::verdict::Episode;
-use crate::testbed::{Fault, FaultKind as Kind};
+use crate::testbed::{Fault, FaultKind as Kind, Lab};
 
 /// Time that `status` may take to find out about a fault.
 pub(super) const DIAGNOSIS_TIME: Duration = Duration::from_secs(5);
@@ -63,6 +63,7 @@ impl Episode {
         let first_peer = if fault.target == "n1" { "n2" } else { "n1" };
         match fault.kind {
             Kind::DeadSite => host.starts_with('b'),
+            Kind::KillWitness => host == Lab::witness_name(),
             Kind::PartitionFromOneBackend => host == "b1",
             Kind::PartitionFromOne => host == first_peer,
             Kind::Partition | Kind::PartitionOneWay | Kind::PartitionHeartbeats => {

@@ -31,6 +31,11 @@ impl Lab {
     /// The host of the witness. It has no data plane.
     pub const WITNESS_HOST: &str = "c1";
 
+    /// Returns the name of the witness in the cluster.
+    pub(crate) fn witness_name() -> String {
+        format!("n{WITNESS}")
+    }
+
     /// Writes the configuration of every node and backend, and puts the VIPs on the backends' `lo`.
     ///
     /// # Errors
