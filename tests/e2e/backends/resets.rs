@@ -15,6 +15,8 @@ use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, wait_until};
 
 /// Longer than the first resets take, and than a client's firewall remembers a closed connection.
 const OUTAGE: Duration = Duration::from_secs(12);
+/// Longer than a scan of the flow tables takes.
+const SCAN_TIME: Duration = Duration::from_secs(6);
 /// Modes and names of the pools: that of the stateless services, and that of the stateful ones.
 const MODES: [&str; 2] = ["l2", "ipip"];
 
@@ -98,7 +100,22 @@ fn idle_connections_of_dead_hosts_are_reset_with_dsr_and_nat() -> Result<()> {
 
 #[test]
 fn idle_connections_of_dead_hosts_are_reset_with_source_nat() -> Result<()> {
-    ensure_dead_hosts_are_reset(&start_site("snatrst", &["snat"])?)
+    let mut cluster = start_site("snatrst", &["snat"])?;
+    backend_that_was_out_keeps_its_new_connections(&mut cluster)?;
+    ensure_dead_hosts_are_reset(&cluster)
+}
+
+/// A scan of the flow tables that has begun while the backend was out must not end them.
+fn backend_that_was_out_keeps_its_new_connections(cluster: &mut Cluster) -> Result<()> {
+    cluster.set_state("b1", "out");
+    cluster.apply_by_force()?;
+    thread::sleep(SCAN_TIME);
+    cluster.set_state("b1", "active");
+    cluster.apply()?;
+    wait_for_entries(cluster, &["b1", "b2"])?;
+    let mut idle = Idle::open(cluster, &cluster.config.targets(HTTP_PORT), 100)?;
+    thread::sleep(SCAN_TIME);
+    idle.ensure_on(&["b1", "b2"])
 }
 
 fn ensure_dead_hosts_are_reset(cluster: &Cluster) -> Result<()> {

@@ -344,6 +344,12 @@ impl FlowScan {
         Ok(())
     }
 
+    /// Stops ending the flows of drained backends that are active again. A scan takes seconds, and would otherwise end
+    /// their new connections too.
+    pub(crate) fn spare_active_backends(&mut self, is_active: impl Fn(BackendId) -> bool) {
+        self.task.overlay.drained.retain(|backend| !is_active(*backend));
+    }
+
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
     pub(crate) fn step(

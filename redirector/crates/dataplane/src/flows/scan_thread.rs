@@ -11,6 +11,7 @@ use redirector_base::clock::now;
 use redirector_base::error::with_causes;
 use redirector_base::worker;
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::BackendState;
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::FlowCounts;
@@ -151,6 +152,7 @@ fn scan(
     let mut pause = Duration::ZERO;
     let mut woke_at = Instant::now();
     while let Some(shared) = shared.upgrade() {
+        scan.spare_active_backends(|backend| maps.backend_state(backend) == BackendState::Active);
         if let Some(result) = scan.step(maps, &maps.flows, inquiries, now()) {
             return Ok(Some(result));
         }

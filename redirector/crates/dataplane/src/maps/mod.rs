@@ -30,9 +30,10 @@ use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_ebpf::tables::snat::PortShare;
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
-    Backend, ClosedService, DeniedKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Outage, Path,
-    Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    Backend, BackendState, ClosedService, DeniedKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
+    Outage, Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
+use redirector_policy::backend::BackendId;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
@@ -185,6 +186,11 @@ impl Maps {
         let mut counts: Vec<(DeniedKey, u64)> = counts.collect::<Result<_, _>>().map_err(read("DENIED"))?;
         counts.sort_by_key(|(key, _)| key.parts().0);
         Ok(counts)
+    }
+
+    /// Returns the state by which XDP treats a backend's flows now. A failed lookup counts as active.
+    pub fn backend_state(&self, backend: BackendId) -> BackendState {
+        BackendState::from_number(self.backends.get(&backend.0.into(), 0).map_or(0, |backend| backend.state))
     }
 
     /// Returns the path that packets to another node use now. All zeros if the node is not a member.
