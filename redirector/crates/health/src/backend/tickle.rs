@@ -270,7 +270,10 @@ impl Tickler {
         let flow = &connection.reset.flow;
         let hash = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6);
         let cell = maps.path_health.sequence_cell(SequenceCell::index(hash));
-        connection.sequence = cell.and_then(|cell| cell.load(hash)).or(connection.sequence);
+        // The numbers may be those of a new connection from the same port. Tickles and old numbers do it no harm.
+        if !self.is_in_use_again(flow, maps) {
+            connection.sequence = cell.and_then(|cell| cell.load(hash)).or(connection.sequence);
+        }
         for segment in connection.segments_to_client() {
             sockets.tickle_client(flow, segment)?;
         }
@@ -278,6 +281,14 @@ impl Tickler {
             .segments_to_backend()
             .into_iter()
             .try_for_each(|segment| self.tickle_backend(flow, segment, maps, sockets))
+    }
+
+    /// Returns whether a flow is open on its backend, and XDP no longer resets the connections there.
+    fn is_in_use_again(&self, flow: &Flow, maps: &Maps) -> bool {
+        let backend = flow.entry.backend();
+        let present = maps.flows.find(&self.node.hash_key, &flow.record.tuple, flow.v6);
+        present.is_some_and(|present| present.entry.backend() == backend && !present.entry.is_closed())
+            && maps.backend_state(BackendId(backend)).keeps_connections()
     }
 
     fn is_affected(&self, flow: &Flow) -> bool {
