@@ -119,6 +119,8 @@ impl Decision {
                 && !pool.rules.has_one_active
                 && record.verdict().is_unreachable()
                 && !committed.unreachable.contains(name);
+            record.keeps_only_tcp =
+                matches!(input.installed.state(id), BackendState::Refusing | BackendState::Orphaned);
             self.lost_paths.extend(record.is_only_path_lost.then_some(id));
             if let Some(failure) = record.failure.as_mut().filter(|_| down_backends.panic_share == Some(0)) {
                 if has_died_last(failure, pool, findings) {
@@ -278,6 +280,7 @@ fn default_record(id: BackendId, backend: &BackendSpec, findings: &Findings) -> 
         pool_mode: PoolMode::Normal,
         failure: findings.failures.get(&id).copied(),
         is_only_path_lost: false,
+        keeps_only_tcp: false,
         is_busy: findings.busy.contains(&id),
         closed: Closed::None,
         probe_selects_role: false,

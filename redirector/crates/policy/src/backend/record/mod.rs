@@ -43,6 +43,8 @@ pub struct BackendRecord {
     pub failure: Option<Failure>,
     /// Whether it is unreachable from this node, but not from a majority. Its server may still work then.
     pub is_only_path_lost: bool,
+    /// Whether the maps keep only its TCP connections, so that its other flows have moved.
+    pub keeps_only_tcp: bool,
     /// Whether its probe finds it at its limit.
     pub is_busy: bool,
     /// The services that avoid it although a path works.
@@ -172,6 +174,8 @@ impl BackendRecord {
             (_, Some(action), _) => self.state_for(action),
             // TCP connections stay, and time out if it dies. Other flows would never notice that, so they move.
             (Rotation::Orphaned, ..) => BackendState::Orphaned,
+            // As in the next arm. But the flows that have left a refusing server must not return when its host dies.
+            (.., PoolMode::Normal) if self.is_left_to_peers() && self.keeps_only_tcp => BackendState::Orphaned,
             // XDP reroutes its packets in this state, and a peer that reaches the server decides about their flows.
             _ if self.is_left_to_peers() => BackendState::Draining,
             // The Maglev table has no other backend to name, so XDP must reject the new flows.
