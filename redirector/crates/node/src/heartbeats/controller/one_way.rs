@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_ebpf::tables::liveness::NodeStatus;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -16,7 +17,10 @@ use super::{LivenessController, reported_view};
 /// sooner, and has flows that this node lacks.
 const REPLIES_WITHOUT_REQUEST: u64 = 3;
 
-/// The counters of a link when the peer's last request arrived, or when the link began to respond.
+/// An agent that has been inactive for this long has stalled. That explains its missing requests.
+const STALLED_AGENT_AGE_MS: u32 = 150;
+
+/// The counters of a link when the peer's last request arrived, or when the link or the peer's agent last resumed.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LastRequest {
     request: u64,
@@ -32,7 +36,8 @@ impl LivenessController {
             let responds = self.responds(maps, node, interface, time);
             let current = LastRequest { request: rx.last_peer_request.load(), reply: rx.last_reply.load() };
             let last = self.last_requests.entry((node, interface)).or_default();
-            if !responds || current.request != last.request {
+            let has_stalled = NodeStatus::of(rx.node_status.load()).agent_age >= STALLED_AGENT_AGE_MS;
+            if !responds || has_stalled || current.request != last.request {
                 *last = current;
             }
             if responds {
