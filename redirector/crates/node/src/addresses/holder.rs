@@ -255,8 +255,9 @@ impl AddressHolder {
         // peer.
         self.announcements.skips_repetitions = view.own_link == OwnLink::NoReplies;
         self.floating.handle_view(&view, now);
-        if self.election.replaces_watcher(&view) {
-            self.watch.replace_watcher(now);
+        let inherited = self.election.inherited_watches(&view);
+        if !inherited.is_empty() {
+            self.watch.replace_watcher(inherited, now);
         }
         let actions = self.election.handle_view(view, now);
         self.queue(actions, now);

@@ -42,13 +42,15 @@ pub(crate) struct HolderWatch {
     cursor: usize,
     /// Number of rounds that are left with the short interval.
     short_rounds: u8,
+    /// The VIPs that those rounds are for.
+    inherited: BTreeSet<IpAddr>,
     due: Time,
 }
 
 impl HolderWatch {
     /// Creates a watch without open probes.
     pub(crate) fn new(now: Time) -> Self {
-        Self { unanswered: BTreeMap::new(), cursor: 0, short_rounds: 0, due: now }
+        Self { unanswered: BTreeMap::new(), cursor: 0, short_rounds: 0, inherited: BTreeSet::new(), due: now }
     }
 
     /// Returns when the next round is due.
@@ -56,9 +58,10 @@ impl HolderWatch {
         self.due
     }
 
-    /// Replaces another watcher. The holder may have been silent for long, or that watcher may have held its VIPs, so
-    /// clients must not wait for the usual rounds again.
-    pub(crate) fn replace_watcher(&mut self, now: Time) {
+    /// Replaces another watcher of `vips`. Their holder may have been silent for long, or that watcher may have held them,
+    /// so clients must not wait for the usual rounds again.
+    pub(crate) fn replace_watcher(&mut self, vips: BTreeSet<IpAddr>, now: Time) {
+        self.inherited = vips;
         self.short_rounds = MISSES;
         self.due = now;
     }
@@ -76,7 +79,9 @@ impl HolderWatch {
         self.unanswered.retain(|vip, _| watched.contains(vip));
         // Batches in short rounds would exceed the rate that a switch accepts.
         let added = if !is_short && self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };
-        for vip in watched.iter().cycle().skip(self.cursor).take(added) {
+        // The node that is out may have been the holder of other VIPs. Short rounds would overtake their successor.
+        let candidates = watched.iter().filter(|vip| !is_short || self.inherited.contains(vip));
+        for vip in candidates.cycle().skip(self.cursor).take(added) {
             self.unanswered.entry(*vip).or_default();
         }
         self.cursor = (self.cursor + added) % watched.len().max(1);
@@ -127,13 +132,16 @@ mod tests {
     }
 
     #[test]
-    fn new_watcher_finds_a_silent_holder_within_one_usual_round() {
+    fn new_watcher_hurries_only_for_the_vips_that_it_has_inherited() {
+        let [other, inherited] = [1, 2].map(|last| IpAddr::from([192, 0, 2, last]));
         let start = Time::from_secs(1000);
         let mut watch = HolderWatch::new(start);
-        watch.replace_watcher(start);
-        while watch.run_round(&[IpAddr::from([192, 0, 2, 1])].into(), watch.due()).unreachable.is_empty() {
-            assert!(watch.due() < start + INTERVAL);
+        watch.replace_watcher([inherited].into(), start);
+        let mut unreachable = Vec::new();
+        while watch.due() < start + INTERVAL {
+            unreachable.extend(watch.run_round(&[other, inherited].into(), watch.due()).unreachable);
         }
+        assert_eq!(unreachable, [inherited]);
     }
 
     #[test]

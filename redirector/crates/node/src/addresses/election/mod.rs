@@ -358,17 +358,18 @@ impl VipStateMachine {
         watched.map(|(vip, _)| *vip).collect()
     }
 
-    /// Returns whether the next view makes this node watch a holder in place of a node that is out.
+    /// Returns the VIPs whose holders the next view makes this node watch in place of a node that is out.
     ///
     /// A watcher that only suspects the holder does not count. This node will probably suspect it in a moment too, and
     /// would take its VIPs before the election does.
-    pub(crate) fn replaces_watcher(&self, next: &ClusterLiveness) -> bool {
+    pub(crate) fn inherited_watches(&self, next: &ClusterLiveness) -> BTreeSet<IpAddr> {
         let Self { me, view, .. } = self;
-        self.vips.values().any(|(ranks, _)| {
+        let inherited = self.vips.iter().filter(|(_, (ranks, _))| {
             watcher(next, *me, ranks) == Some(*me)
                 && watcher(view, *me, ranks).is_some_and(|before| before != *me && !next.can_take_over(before))
                 && holder(view, *me, ranks) == holder(next, *me, ranks)
-        })
+        });
+        inherited.map(|(vip, _)| *vip).collect()
     }
 
     /// Handles a watched VIP for which no node answers. This node holds it until another one answers.

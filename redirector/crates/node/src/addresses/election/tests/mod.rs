@@ -452,8 +452,8 @@ fn node_that_is_cut_off_from_the_holder_does_not_watch_it() {
 fn second_successor_watches_if_the_first_is_cut_off_from_the_holder() {
     let mut machine = machine(&[1, 2, 3], Standby);
     machine.handle_plan(&plan_with(&[1, 3, 2]), START);
-    assert!(machine.replaces_watcher(&view(&[1, 2], &[1, 2, 3])), "the first successor is dead");
-    assert!(!machine.replaces_watcher(&view(&[1, 2, 3], &[2, 3])), "the holder may be dead");
+    assert_eq!(machine.inherited_watches(&view(&[1, 2], &[1, 2, 3])), [VIP].into(), "the first successor is dead");
+    assert_eq!(machine.inherited_watches(&view(&[1, 2, 3], &[2, 3])), [].into(), "the holder may be dead");
     machine.handle_view(view(&[1, 2, 3], &[2, 3]), START);
     assert_eq!(machine.watched(), [VIP].into());
 }
