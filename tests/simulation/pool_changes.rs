@@ -183,10 +183,12 @@ fn drain_waits_for_the_clients_that_respond_and_for_no_others() -> Result {
 /// Each slot has four owners, so the fifth node needs extra replicas.
 #[test]
 fn isolated_node_of_five_knows_the_connections_of_changed_services() -> Result {
-    for is_stateful in [false, true] {
+    for (is_stateful, forged) in [(false, 0), (true, 0), (true, 3300)] {
         let mut site = start(Kind::Tier, 5, 2, |layout| layout.services[0].is_stateful = is_stateful)?;
         site.connect(0, 100, Habit::Idle);
         site.change(|layout| layout.pools[0].servers.push(3))?;
+        site.forge_handshakes(0, forged);
+        site.run_for(1)?;
         assert!(site.connect(0, 200, Habit::Idle).contains(&3));
         site.settle()?;
 

@@ -61,8 +61,11 @@ fn reported(view: &[u8], from: &[u8]) -> (u8, SelfState) {
         rx.node_status.store(NodeStatus { state: state::ACTIVE, health: 100, ..NodeStatus::default() }.word());
         rx.view.iter().zip(alive.words).for_each(|(word, bits)| word.store(bits));
     }
-    let sync_status =
-        FlowSyncStatus { to: [1, 2].map(NodeId).into(), from: from.iter().copied().map(NodeId).collect() };
+    let sync_status = FlowSyncStatus {
+        to: [1, 2].map(NodeId).into(),
+        from: from.iter().copied().map(NodeId).collect(),
+        lacks_extra_replicas: false,
+    };
     controller.step(
         &plane.board,
         Some(&sync_status),

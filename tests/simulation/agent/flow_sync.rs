@@ -1,6 +1,6 @@
 //! Flow replication between simulated agents.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fixtures::random::Random;
@@ -88,12 +88,12 @@ impl FlowSync for FlowReplication {
 
     fn delivered(&self) -> Option<FlowSyncStatus> {
         if self.bug == InjectedBug::EarlyDelivery {
-            return Some(FlowSyncStatus { to: NodeId::all().collect(), from: NodeId::all().collect() });
+            let all = || NodeId::all().collect();
+            return Some(FlowSyncStatus { to: all(), from: all(), lacks_extra_replicas: false });
         }
-        let connected = |id: &NodeId| self.connected.contains(id);
-        let complete_from: BTreeSet<NodeId> =
-            self.receiver.complete_from(self.view_version).into_iter().filter(connected).collect();
-        Some(sync_status(&self.peers, complete_from))
+        let mut received = self.receiver.status(self.view_version);
+        received.complete_from.retain(|id| self.connected.contains(id));
+        Some(sync_status(&self.peers, received))
     }
 
     fn peer_reports(&self) -> PeerFlowReports {

@@ -20,6 +20,8 @@ pub struct FlowSyncStatus {
     pub to: BTreeSet<NodeId>,
     /// Peers from which this node has received all flows that it needs.
     pub from: BTreeSet<NodeId>,
+    /// Whether this node has no room for the flows of [`extra_replica_services`]. It would break them if it were isolated.
+    pub lacks_extra_replicas: bool,
 }
 
 /// What decides which nodes need copies of flows.

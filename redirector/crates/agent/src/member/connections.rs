@@ -100,9 +100,9 @@ impl PeerMessaging {
     /// `status` must not report that wait as a fault: most changes need no further replicas.
     pub(super) fn last_sync_status(&self) -> Option<FlowSyncStatus> {
         let replication = self.replication.as_ref()?;
-        let from = replication.complete_from();
+        let received = replication.receiver_status();
         replication.read_peers(|peers| {
-            let mut status = sync_status(peers, from);
+            let mut status = sync_status(peers, received);
             status.to.extend(peers.iter().filter(|(_, peer)| peer.was_in_sync).map(|(id, _)| id));
             Some(status)
         })
@@ -213,8 +213,8 @@ impl FlowSync for PeerMessaging {
 
     fn delivered(&self) -> Option<FlowSyncStatus> {
         let replication = self.replication.as_ref()?;
-        let from = replication.complete_from();
-        Some(replication.read_peers(|peers| sync_status(peers, from)))
+        let received = replication.receiver_status();
+        Some(replication.read_peers(|peers| sync_status(peers, received)))
     }
 
     fn peer_reports(&self) -> PeerFlowReports {

@@ -22,7 +22,7 @@
 //!
 //! - [`Replication::set_view`] when it applies a slot table or when alive bits change,
 //! - [`Replication::names_changed`] after each configuration change,
-//! - [`Replication::complete_from`] before it lets this node own slots again.
+//! - [`Replication::receiver_status`] before it lets this node own slots again.
 //!
 //! XDP emits flow events only if [`redirector_ebpf::tables::LocalNode::emit_flow_events`] is set.
 

@@ -50,6 +50,15 @@ pub struct BatchOutcome {
     pub rejected: Option<BatchError>,
 }
 
+/// Which flows of its peers a node has.
+#[derive(Clone, Debug)]
+pub struct ReceiverStatus {
+    /// The peers from which it has all flows that it needs for its own slots.
+    pub complete_from: BTreeSet<NodeId>,
+    /// Whether it has refused [extra replicas](View::extra_replica_services), and still has no room for them.
+    pub lacks_extra_replicas: bool,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct SenderState {
     incarnation: u64,
@@ -65,6 +74,9 @@ pub struct FlowReceiver {
     senders: BTreeMap<NodeId, SenderState>,
     connected: BTreeSet<NodeId>,
     view: View,
+    /// [`View::version`], cached because it visits all slots.
+    view_version: u64,
+    lacks_extra_replicas: bool,
     /// Counters of received flows.
     pub counters: Received,
 }
@@ -75,22 +87,41 @@ enum FlowOutcome {
     Missed,
 }
 
+/// Which extra replicas a node accepts. It saves the rest of its flow table for its own slots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Room {
+    Ample,
+    /// Handshakes may be forged, and must not take the room of real connections.
+    Scarce,
+    Exhausted,
+}
+
+impl Room {
+    fn admits(self, state: FlowState) -> bool {
+        self == Self::Ample || self == Self::Scarce && state != FlowState::HANDSHAKE_ONLY
+    }
+}
+
 impl FlowReceiver {
     /// Creates a receiver that knows no senders.
     pub fn new(own: Identity, replicas: Arc<ReplicatedFlows>) -> Self {
         let (senders, connected, view, counters) = Default::default();
-        Self { own, replicas, senders, connected, view, counters }
+        Self { own, replicas, senders, connected, view, view_version: 0, lacks_extra_replicas: false, counters }
     }
 
-    /// Returns the peers from which this node has all flows that it needs, for slot table `version` or later.
-    pub fn complete_from(&self, version: u64) -> BTreeSet<NodeId> {
+    /// Returns which flows this node has, for slot table `version` or later.
+    pub fn status(&self, version: u64) -> ReceiverStatus {
         let complete = |sender: &SenderState| sender.complete.is_some_and(|as_of| as_of >= version);
-        self.senders.iter().filter(|(_, sender)| complete(sender)).map(|(id, _)| *id).collect()
+        ReceiverStatus {
+            complete_from: self.senders.iter().filter(|(_, sender)| complete(sender)).map(|(id, _)| *id).collect(),
+            lacks_extra_replicas: self.lacks_extra_replicas && !self.view.extra_replica_services.is_empty(),
+        }
     }
 
     /// Applies a slot table and the alive nodes.
     pub fn handle_view(&mut self, view: View) {
         self.own.renew_after_headless(&self.view, &view);
+        self.view_version = view.version();
         self.view = view;
     }
 
@@ -135,11 +166,15 @@ impl FlowReceiver {
         let mut status = BatchStatus::Stored;
         let mut missed = Vec::new();
         let mut decided = Vec::new();
-        let refuses_extra_replicas = self.refuses_extra_replicas(&header, flows);
+        let room = self.room_for_extra_replicas(flows);
+        self.lacks_extra_replicas &= room != Room::Ample;
         for (place, copy) in batch.flows.iter().enumerate() {
             let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
             let outcome = match names {
-                _ if refuses_extra_replicas && self.is_new_extra_replica(copy, flows) => FlowOutcome::Missed,
+                _ if !room.admits(copy.state) && self.is_new_extra_replica(&header, copy, flows) => {
+                    self.lacks_extra_replicas = true;
+                    FlowOutcome::Missed
+                }
                 (Some(service), Some(backend)) if !copy.source.binding.is_bound() => {
                     self.apply_flow(from, copy, service, backend, flows, now)
                 }
@@ -167,19 +202,25 @@ impl FlowReceiver {
         BatchOutcome { response: self.response(status, header.sequence, missed), decided, rejected: None }
     }
 
-    /// Returns whether this node must save the rest of its flow table for its own slots. It refuses nothing while its
-    /// slot table differs from the sender's, since it may be about to own the flow.
-    fn refuses_extra_replicas(&self, header: &Header, flows: &impl Flows) -> bool {
-        !self.view.extra_replica_services.is_empty()
-            && !self.view.is_returning
-            && self.replicas.len() as u64 > flows.places() / 4
-            && header.slot_table_version == self.view.version()
+    fn room_for_extra_replicas(&self, flows: &impl Flows) -> Room {
+        // A node that returns is in no rank, so it would take the flows of its own slots for extra replicas.
+        if self.view.extra_replica_services.is_empty() || self.view.is_returning {
+            return Room::Ample;
+        }
+        match self.replicas.len() as u64 {
+            used if used > flows.places() / 2 => Room::Exhausted,
+            used if used > flows.places() / 4 => Room::Scarce,
+            _ => Room::Ample,
+        }
     }
 
-    fn is_new_extra_replica(&self, copy: &FlowCopy, flows: &impl Flows) -> bool {
+    /// No flow counts as an extra replica while this node's slot table differs from the sender's, since it may be about
+    /// to own the flow.
+    fn is_new_extra_replica(&self, header: &Header, copy: &FlowCopy, flows: &impl Flows) -> bool {
         let slot_of_vip = copy.key.slot_of_vip(&self.own.hash_key, self.view.slot_mask());
         [self.slot(copy), slot_of_vip].into_iter().all(|slot| self.view.is_outside(slot, self.own.node))
             && flows.find(&copy.key).is_none()
+            && header.slot_table_version == self.view_version
     }
 
     fn slot(&self, copy: &FlowCopy) -> u32 {

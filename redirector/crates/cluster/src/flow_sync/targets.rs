@@ -1,6 +1,6 @@
 //! Chooses the peers that need copies of flows, and reports to the [node](redirector_node::flow_sync) which are in sync.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use redirector_ebpf::tables::NodeSet;
 use redirector_node::committed_view::CommittedView;
@@ -8,18 +8,18 @@ use redirector_node::flow_sync::{FlowSyncStatus, SyncInput};
 use redirector_policy::state::ClusterState;
 use redirector_types::node::NodeId;
 
+use super::receiver::ReceiverStatus;
 use super::{PeerCounters, SyncState, View};
 
 /// A peer is in sync only if its oldest waiting flow is younger than this, in ms. Without the limit, a stalled peer
 /// would look in sync until its first batch times out.
 const MAX_WAITING_MS: u64 = 500;
 
-/// Returns the peers that are in sync with this node, in both directions. `complete_from` are the peers from which this
-/// node has all flows.
-pub fn sync_status(peers: &BTreeMap<NodeId, PeerCounters>, complete_from: BTreeSet<NodeId>) -> FlowSyncStatus {
+/// Returns the peers that are in sync with this node, in both directions.
+pub fn sync_status(peers: &BTreeMap<NodeId, PeerCounters>, received: ReceiverStatus) -> FlowSyncStatus {
     let is_current = |peer: &PeerCounters| peer.state == SyncState::InSync && peer.waiting_ms < MAX_WAITING_MS;
     let to = peers.iter().filter(|(_, peer)| is_current(peer)).map(|(&id, _)| id).collect();
-    FlowSyncStatus { to, from: complete_from }
+    FlowSyncStatus { to, from: received.complete_from, lacks_extra_replicas: received.lacks_extra_replicas }
 }
 
 /// Decides which nodes need copies of flows, and remembers the last decision.

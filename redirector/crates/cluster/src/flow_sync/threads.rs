@@ -1,6 +1,6 @@
 //! Runs replication: three threads (ring buffer, sender, inbox) and their shared state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::events::{EVENTS_MAX, EventCounts, FlowChange, Ring};
 use super::identity::Identity;
 use super::pace::Pace;
 use super::placement::View;
-use super::receiver::{FlowReceiver, ResolvedConflict};
+use super::receiver::{FlowReceiver, ReceiverStatus, ResolvedConflict};
 use super::replicated_flows::ReplicatedFlows;
 use super::sender_thread::SenderThread;
 use super::shared::{Shared, read_settings};
@@ -179,10 +179,10 @@ impl Replication {
         self.shared.wake_sender();
     }
 
-    /// Returns the connected peers from which this node has all flows that it needs, for the current slot table.
-    pub fn complete_from(&self) -> BTreeSet<NodeId> {
+    /// Returns which flows of the connected peers this node has, for the current slot table.
+    pub fn receiver_status(&self) -> ReceiverStatus {
         let version = *self.shared.view_version.lock();
-        self.shared.receiver.lock().complete_from(version)
+        self.shared.receiver.lock().status(version)
     }
 
     /// Calls `read` with the counters of each peer, without copying them.

@@ -21,7 +21,7 @@ impl NodeFacts<'_> {
             problem: self.node.problem().cloned(),
             cannot_vote: false,
             suspects: self.node.controller().peers_in(&[PeerState::Suspect, PeerState::Unknown]).collect(),
-            partial_failures: self.partial_failures(),
+            partial_failures: self.partial_failures(synced),
             has_unsynced_flows: has_unsynced_flows(self.config.node.id, &self.view.alive, state, synced),
         }
     }
@@ -35,10 +35,13 @@ impl NodeFacts<'_> {
     }
 
     /// Describes the faults despite which this node serves, such as by rerouting.
-    fn partial_failures(&self) -> Vec<String> {
+    fn partial_failures(&self, synced: &FlowSyncStatus) -> Vec<String> {
         let mut failures: Vec<String> = self.floating.iter().filter_map(|group| self.floating_failure(group)).collect();
         if self.node.record().verdict.is_link_fault() {
             failures.push("has a faulty link".to_owned());
+        }
+        if synced.lacks_extra_replicas {
+            failures.push("has no room for the flows of other nodes, so its flow table must be enlarged".to_owned());
         }
         failures.extend(self.backend_failure());
         for (holder, vips) in self.temporarily_held_vips() {

@@ -87,10 +87,10 @@ fn extra_replicas_leave_room_for_own_slots() {
     let mut world = World::new(6);
     world.copy_to_all();
     world.give_extra_replicas();
-    (0..3_000).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
+    (0..5_500).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
     world.run(15 * SECOND);
     world.assert_same();
-    assert!(world.node(NodeId(6)).flows.len() < 3_000);
+    assert!(world.node(NodeId(6)).flows.len() < 5_500);
 }
 
 #[test]

@@ -421,7 +421,7 @@ impl World {
     }
 
     pub(super) fn complete(&self, id: NodeId) -> BTreeSet<NodeId> {
-        self.node(id).receiver.complete_from(self.view.version())
+        self.node(id).receiver.status(self.view.version()).complete_from
     }
 
     /// Returns the name of a flow's backend on a node.

@@ -180,7 +180,7 @@ mod tests {
 
     fn in_sync(peers: &[u8]) -> FlowSyncStatus {
         let peers = || peers.iter().copied().map(NodeId).collect();
-        FlowSyncStatus { to: peers(), from: peers() }
+        FlowSyncStatus { to: peers(), from: peers(), ..FlowSyncStatus::default() }
     }
 
     #[test]
