@@ -202,6 +202,25 @@ fn isolated_node_of_five_knows_the_connections_of_changed_services() -> Result {
     Ok(())
 }
 
+/// The returning server passes its L4 checks sooner than its probe, and so starts panic mode.
+#[test]
+fn panic_mode_avoids_the_closed_port_of_a_backend_that_fails_its_probe() -> Result {
+    let mut site = start(Kind::Tier, 3, 3, |layout| {
+        layout.has_probes = true;
+        layout.pools[0].settings = "health.panic_threshold = 50";
+        layout.add_service(0, Protocol::Tcp);
+    })?;
+    site.set_health(3, Health::FailsProbe);
+    site.set_health(1, Health::Dead);
+    site.settle()?;
+    site.set_health(1, Health::Closed(0));
+    for _ in 0..30 {
+        assert!(!servers_of(&mut site, 0).contains(&1));
+        site.step()?;
+    }
+    Ok(())
+}
+
 #[test]
 fn service_that_is_closed_on_all_backends_does_not_touch_another_of_its_pool() -> Result {
     let mut site = start(Kind::Tier, 2, 3, |layout| _ = layout.add_service(0, Protocol::Udp))?;

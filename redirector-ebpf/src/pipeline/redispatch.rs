@@ -3,7 +3,8 @@
 //! The same holds for a backend that is closed for the flow's service.
 //!
 //! Only the flow's owner redispatches, since it records the new backend. An untracked flow stays with its Maglev entry,
-//! on which all nodes must agree. In panic mode suspect backends keep their flows, since too few others are left.
+//! on which all nodes must agree. In panic mode suspect backends keep their flows, since too few others are left. Closed
+//! ones do not.
 
 use super::context::PacketContext;
 use super::{flow, maglev, path};
@@ -82,7 +83,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
     let first = entry_hash.maglev_index(maglev_entries);
     if is_panic_mode != 0 {
         // Without a quorum, the Maglev table still names the backends that even panic mode does not use.
-        let is_out = tables.backend(context.backend)?.state > BackendState::Draining as u32;
+        let own = tables.backend(context.backend)?;
+        let is_out = own.state > BackendState::Draining as u32 || own.is_closed_for(context.backend, &service, tables);
         let id = substitute(tables, &service, first).filter(|id| is_out && *id != 0)?;
         let backend = tables.backend(id)?;
         let first_path = path::SelectedPath { path: backend.paths[0], rank: 0, alive: false };

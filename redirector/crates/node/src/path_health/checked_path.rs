@@ -39,7 +39,7 @@ pub struct CheckedPath<P> {
     pub siblings: [u16; PATHS],
     /// The results of its L4 checks.
     pub services: ServiceResults<P>,
-    /// The services that fail while the path is used.
+    /// The services that fail while the path is used, or while others pass their L4 checks.
     pub closed: BTreeSet<u16>,
     /// The results of its probe.
     pub probed: Option<Arc<P>>,

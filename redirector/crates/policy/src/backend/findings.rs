@@ -50,6 +50,8 @@ pub struct CheckResults {
     pub verified: BTreeSet<BackendId>,
     /// The services that fail on backends with a working path.
     pub closed: ClosedServices,
+    /// The services that fail on backends in `failed`, while others pass their L4 checks there.
+    pub closed_on_failed: Vec<(BackendId, ServiceId)>,
     /// The services for which this node's passive check has ejected a backend.
     pub ejected: ClosedServices,
     /// The same from its peers. This node must not report these, or an ejection would never end.
@@ -364,6 +366,10 @@ impl CheckHistory {
     /// Returns the services whose new flows must avoid a backend.
     fn closed(&self, catalog: &Catalog, checks: &CheckResults, now: Time) -> ClosedServices {
         let mut closed = checks.closed.clone();
+        // Panic mode uses a backend that fails its probe, and must not send clients to its closed ports.
+        for &(backend, service) in &checks.closed_on_failed {
+            closed.entry(backend).or_default().insert(service);
+        }
         // A new agent must not open a service before it has checked it.
         if self.is_starting(now) {
             for (backend, services) in &self.adopted {

@@ -192,7 +192,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         let state_before = path.health.state;
         let why_before = path.health.why;
         let action = path.health.observe(now, &seen);
-        closed.retain(|_| path.health.admitted);
+        closed.retain(|_| path.health.admitted || results[0] == CheckResult::Healthy);
         let has_other_services = closed != path.closed;
         path.closed = closed;
         self.changes += u64::from(action.is_some() || has_other_services);
@@ -258,10 +258,12 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
     fn sum_up_failures(&self) -> CheckResults {
         let mut results = CheckResults::default();
         for path in self.with_ids(&self.unsteady) {
+            let closed = path.closed.iter().copied().map(ServiceId);
             if !path.health.admitted
                 && let Some(verdict) = self.verdict(&path.siblings)
             {
                 results.failed.insert(path.backend, verdict);
+                results.closed_on_failed.extend(closed.clone().map(|service| (path.backend, service)));
                 results.failed_probes.extend((path.probe_result() == CheckResult::Unhealthy).then_some(path.backend));
             }
             if path.health.admitted
@@ -269,8 +271,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             {
                 results.busy.insert(path.backend, since);
             }
-            if !path.closed.is_empty() {
-                results.closed.entry(path.backend).or_default().extend(path.closed.iter().copied().map(ServiceId));
+            if path.health.admitted && !path.closed.is_empty() {
+                results.closed.entry(path.backend).or_default().extend(closed);
             }
         }
         results.is_isolated =

@@ -12,7 +12,8 @@ use crate::path_health::shared_probe::SharedProbe;
 impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
     /// Returns why a service fails on these paths, while others work.
     pub fn why_closed(&self, paths: &[u16]) -> Option<String> {
-        let failure = self.with_ids(paths).find(|path| !path.closed.is_empty())?.services.failure()?;
+        let mut used = self.with_ids(paths).filter(|path| path.health.admitted);
+        let failure = used.find(|path| !path.closed.is_empty())?.services.failure()?;
         Some(format!("only its other services use it: {failure}"))
     }
 
