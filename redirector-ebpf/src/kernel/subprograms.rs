@@ -149,12 +149,12 @@ extern "C" fn distrust_replica() -> u32 {
     established::distrust_replica(&MapTables::new(&NO_PACKET), &context.packet, context.hash).is_some().into()
 }
 
-/// Renews the version of the current packet's flow. Not inlined, so that its branches end here.
+/// Renews the record of the current packet's flow. Not inlined, so that its branches end here.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn renew_version() -> u32 {
+extern "C" fn renew_record() -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    flow::renew_version(&MapTables::new(&NO_PACKET), context).is_some().into()
+    flow::renew_record(&MapTables::new(&NO_PACKET), context).is_some().into()
 }
 
 /// Checks the current packet's client. Not inlined, since its key needs stack.
@@ -368,8 +368,8 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn renew_version(&self, _: &PacketContext) {
-        renew_version();
+    fn renew_record(&self, _: &PacketContext) {
+        renew_record();
     }
 
     #[inline(always)]

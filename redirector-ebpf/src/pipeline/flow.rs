@@ -233,13 +233,17 @@ pub fn reopen<T: Tables>(
 /// Gives a reopened flow the current version of its slot, if this node serves it. The entry still has the version of the
 /// port's previous connection, so the new one could lose a conflict against an old replica.
 #[inline(always)]
-pub fn renew_version<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+pub fn renew_record<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
     if !context.has_new_entry || !context.has_flow_entry || Destination::from_word(context.destination).is_node() {
         return None;
     }
     let record = tables.shared_record(context.packet.v6, context.flow_index)?;
     // The replica of a reopened flow has a higher version than its slot. A peer may still have that one.
     record.set_version(record.version().max(context.version as u32));
+    // Its replicas name another backend, so it must count as young. Source NAT sets that time itself.
+    if FlowEntry(context.entry_before).backend() != context.backend && !record.binding().is_bound() {
+        record.since.store(tables.timestamp().now);
+    }
     Some(())
 }
 

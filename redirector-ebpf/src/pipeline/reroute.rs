@@ -56,12 +56,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
         if state == alive::ON {
             return None;
         }
-        // A path that fails a probe may still carry packets. Its newest flows must not overtake their replicas, or
-        // the other node would send them to another backend.
-        // That includes a SYN from a reused port, which may keep its backend here.
-        let needs_replica =
-            (!context.is_new_flow || context.has_flow_entry) && context.backend != context.previous_backend;
-        if state == alive::JUST_FAILED && needs_replica && tables.path(context.path)?.kind != kind::SNAT {
+        if state == alive::JUST_FAILED && may_overtake_replica(tables, context)? {
             return None;
         }
         // If the backend is down or in use only by panic mode, most other nodes see the same fault. Rerouting would not
@@ -86,6 +81,22 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
     let has_new_entry = context.has_new_entry || is_pickup;
     // An owner that was headless asks the next owner about unknown connections.
     choose_node(Cause::NoPath { has_new_entry, may_be_asked: !context.is_new_flow }, &owners, forwarded_by).target()
+}
+
+/// Whether the packet's flow needs a replica that may still be on its way. The other node would then send it to another
+/// backend, although a path that only fails a probe may still carry it.
+#[inline(always)]
+fn may_overtake_replica<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+    // That includes a SYN from a reused port, which may keep its backend here.
+    let needs_replica = (!context.is_new_flow || context.has_flow_entry) && context.backend != context.previous_backend;
+    if !needs_replica || tables.path(context.path)?.kind == kind::SNAT {
+        return Some(false);
+    }
+    if !FlowEntry(context.entry_before).is_established() {
+        return Some(true);
+    }
+    let record = tables.shared_record(context.packet.v6, find_index(tables, context)?)?;
+    Some(context.is_new_flow || tables.timestamp().now < record.since.load() + REPLICA_DELAY_NS)
 }
 
 /// Whether the flow's source port is, or will be, known only on this node.

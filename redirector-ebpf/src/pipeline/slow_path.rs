@@ -59,7 +59,7 @@ pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, cont
     if context.service.is_some() && Destination::from_word(context.destination).is_node() {
         tables.distrust_replica(context);
     }
-    tables.renew_version(context);
+    tables.renew_record(context);
     let context = barrier_ref(context);
     context.verdict = match send(frame, tables, context) {
         Ok(verdict) => verdict,

@@ -61,8 +61,8 @@ pub trait Subprograms: Tables {
     fn is_served_here(&self, context: &PacketContext) -> u8;
     /// [`distrust_replica`](super::established::distrust_replica).
     fn distrust_replica(&self, context: &PacketContext);
-    /// [`renew_version`](super::flow::renew_version).
-    fn renew_version(&self, context: &PacketContext);
+    /// [`renew_record`](super::flow::renew_record).
+    fn renew_record(&self, context: &PacketContext);
     /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
     fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool;
     /// [`yields_to_diverted_flow`](super::hash_fallback::yields_to_diverted_flow).

@@ -7,7 +7,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::path::{REPLICA_DELAY_NS, alive};
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use redirector_policy::backend::BackendId;
 
@@ -335,15 +335,22 @@ fn connection_is_not_rerouted_ahead_of_the_replica_that_it_needs() {
     for (previous, first_second) in [("l2/b", Reason::Served), ("l2/a", Reason::ForwardedFinal)] {
         let mut tables = owner_without(&[]);
         node::set_ranks(&mut tables, [1, 2, 0, 0]);
-        let [open, new] = [0, 1].map(|at| tcp_of(&tables, HTTPS, "l2/a", at));
+        let [old, open, new] = [0, 1, 2].map(|at| tcp_of(&tables, HTTPS, "l2/a", at));
         let entry = MaglevEntry::new(backend(&tables, "l2/a"), backend(&tables, previous), previous != "l2/a");
         set_maglev_entries(&mut tables, "l2", entry);
-        stays(&tables, "SYN", &open.clone().syn(), "l2/a", &[Reason::FlowInserted]);
+        for connection in [&old, &open] {
+            tables.now.update(|now| now + REPLICA_DELAY_NS);
+            stays(&tables, "SYN", &connection.clone().syn(), "l2/a", &[Reason::FlowInserted]);
+            for _ in 0..2 {
+                assert_eq!(send(&tables, &connection.bytes()).verdict.reason, Reason::Served);
+            }
+        }
 
         ALL.iter().for_each(|name| take_down(&mut tables, name));
         for (word, expected) in [(alive::JUST_FAILED, first_second), (alive::OFF, Reason::ForwardedFinal)] {
             tables.paths_off.values_mut().for_each(|state| *state = word);
             assert_eq!(send(&tables, &open.bytes()).verdict.reason, expected, "previous backend {previous}");
+            assert_eq!(send(&tables, &old.bytes()).verdict.reason, Reason::ForwardedFinal);
             assert_eq!(send(&tables, &new.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
         }
     }

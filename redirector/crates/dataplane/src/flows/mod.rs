@@ -212,7 +212,7 @@ pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u32; 8], n
     }
     let Some(record) = record else { return false };
     let limit_s = u64::from(idle[usize::from(entry.state_bits() & 7)]);
-    // A flow that reuses a port keeps the record of the flow before it, except with source NAT. By the record alone, a
+    // A flow that reuses a port may keep the record of the flow before it, except with source NAT. By the record alone, a
     // connection would be deleted during its handshake, and its ACK could reach another backend.
     let min_age_ms = if record.binding.is_bound() { RECORD_DELAY_MS } else { MIDSTREAM_MIN_AGE_MS };
     entry.idle(now) >= min_age_ms && now.saturating_sub(record.since) / 1_000_000_000 > limit_s

@@ -96,8 +96,8 @@ impl Subprograms for MemoryTables {
         established::distrust_replica(self, &context.packet, context.hash);
     }
 
-    fn renew_version(&self, context: &PacketContext) {
-        flow::renew_version(self, context);
+    fn renew_record(&self, context: &PacketContext) {
+        flow::renew_record(self, context);
     }
 
     fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool {
