@@ -14,9 +14,6 @@ use redirector_ebpf::tables::{RateLimit, Tables as _, UNSENT_REPLIES_PER_S};
 use super::maps;
 use super::tables::MapTables;
 
-/// An agent whose keepalive is older may have ended.
-const KEEPALIVE_AGE_MAX_NS: u64 = 500_000_000;
-
 /// The queue is crowded with this many bytes: half of its size.
 const CROWDED_BYTES: u64 = 1 << 18;
 
@@ -63,7 +60,7 @@ pub(super) fn hand_over(ctx: &XdpContext, service: u16) -> u32 {
         return XDP_PASS;
     }
     match maps::LOCAL_STATUS.get(0) {
-        Some(status) if now.saturating_sub(status.agent.load()) < KEEPALIVE_AGE_MAX_NS => XDP_DROP,
+        Some(status) if !status.is_agent_late(now) => XDP_DROP,
         _ => XDP_PASS,
     }
 }

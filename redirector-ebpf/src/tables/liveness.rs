@@ -99,6 +99,12 @@ impl LocalStatus {
     /// A value of `synced_at` for maps that have no earlier incarnation, as in tests and benchmarks.
     pub const SYNCED_LONG_AGO: u64 = 1;
 
+    /// Whether the agent has missed its updates for half a second, and so may have ended.
+    #[inline(always)]
+    pub fn is_agent_late(&self, now: u64) -> bool {
+        now.saturating_sub(self.agent.load()) >= 500_000_000
+    }
+
     /// Whether a drill keeps the node unreachable at this time.
     #[inline(always)]
     pub fn is_in_drill(&self, now: u64) -> bool {

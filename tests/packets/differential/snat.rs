@@ -5,6 +5,7 @@ use etherparse::{Icmpv4Type, Icmpv6Type, Ipv4Header};
 use fixtures::node::{self, mac, mac_of};
 use fixtures::packet::{Layer, Packet, tcp, tcp_between, too_big, udp};
 use redirector_ebpf::reason::Reason;
+use redirector_tables::liveness::LivenessTables as _;
 
 use super::routes::{GATEWAY, TAGGED_CLIENT};
 use super::sites::{ENDS, Site, error, flows, host, sent, socket, unfinished};
@@ -150,6 +151,10 @@ fn snat_reply_follows_the_route_to_its_client() {
     let expected = sent(udp(vip, &client), GATEWAY).tags(&[12]).sized(1_300);
     assert_eq!(site.send(&reply.sized(1_300).bytes(), Reason::NatReply), expected.bytes());
 
+    // A node without an agent would leave the unresolved client to a peer.
+    for status in [&*site.host.local_status, site.kernel.liveness.local_status()] {
+        status.agent.store(u64::MAX);
+    }
     for (client, reason) in [("10.0.0.99:9", Reason::NatReplyUnresolved), ("10.0.0.1:9", Reason::NatReplyViaKernel)] {
         let reply = udp(backend, &open(&site, udp(client, vip))).sized(1_300);
         let expected = udp(vip, client).sized(1_300);

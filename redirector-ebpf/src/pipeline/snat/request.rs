@@ -168,7 +168,11 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
     let address = choose_address(tables, node, context, addresses);
     let opens_flow = opens_flow(&context.packet);
     // The next owner has served the slot while this node was away. Its newest connections have no replicas yet.
-    if (address.is_none() || !opens_flow || lacks_flows(tables) || is_fragment_of_peer(tables, node, context))
+    if (address.is_none()
+        || !opens_flow
+        || lacks_flows(tables)
+        || is_fragment_of_peer(tables, node, context)
+        || cannot_reply(tables, context))
         && let Some(destination) = leave_to_peer(tables, node, context)
     {
         // An assured entry may be a replica whose claim the agent is about to write. Its sender would not send it again.
@@ -246,6 +250,16 @@ fn has_one_reply(context: &PacketContext) -> bool {
 fn is_fragment_of_peer<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> bool {
     let Some((slot, alive)) = tables.slot(context.slot).zip(tables.alive()) else { return false };
     context.packet.is_fragment() && owner::first_alive(slot, alive) != node.id
+}
+
+/// Whether the client's replies would be lost here: its next hop is unresolved, and only an agent can send to those.
+#[inline(always)]
+fn cannot_reply<T: Tables>(tables: &T, context: &PacketContext) -> bool {
+    if !tables.local_status().is_some_and(|status| status.is_agent_late(tables.now())) {
+        return false;
+    }
+    let route = tables.client_route(&context.packet.tuple.src, context.packet.v6);
+    route.has_interface() && !route.is_direct()
 }
 
 /// Drops a packet whose source port is unknown, or resets its connection if no replica has come in time.

@@ -1,7 +1,9 @@
 //! Which node translates a flow, and how its replicas keep its port.
 
 use fixtures::packet::ROUTER;
+use redirector_ebpf::tables::Route;
 use redirector_ebpf::tables::liveness::{NodeStatus, link, state};
+use redirector_tables::address::address;
 
 use super::*;
 
@@ -150,6 +152,18 @@ fn node_without_its_flows_leaves_packets_to_a_peer() {
     assert_eq!(node.reason(unknown()), Reason::ForwardedFinal);
     assert_eq!(node.reason(unknown().final_from(2)), Reason::SnatUnknownReply);
     assert!(node.source_of(syn(client(1)).final_from(2)).unwrap().port() >= 49_152);
+}
+
+#[test]
+fn node_without_an_agent_leaves_a_client_that_it_cannot_resolve_to_a_peer() {
+    for (has_agent, mac, expected) in
+        [(true, 0, Reason::Served), (false, 1, Reason::Served), (false, 0, Reason::ForwardedFinal)]
+    {
+        let mut node = Node::new(1);
+        node.0.local_status.agent.store(if has_agent { node.0.now.get() } else { 0 });
+        node.0.routes.insert(address(client(1).ip()), Route::new(0, 0, mac));
+        assert_eq!(node.reason(syn(client(1))), expected);
+    }
 }
 
 #[test]
