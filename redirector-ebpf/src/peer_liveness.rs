@@ -14,8 +14,8 @@
 //!
 //! Peers whose interfaces have no carrier do not count for the last case. They become suspect at once.
 //!
-//! Without an agent, a timeout alone proves nothing: the peer's agent may have stopped too. An unreachable peer then
-//! becomes suspect if all reachable peers suspect it. A node that hears no peer at all serves every slot after 2 s.
+//! Without an agent, a timeout alone proves nothing: the peer's agent may have stopped too. A peer that is unreachable or not
+//! active then becomes suspect if no active peer sees it alive. A node that hears no peer at all serves every slot after 2 s.
 //!
 //! Packets to a peer leave through its preferred interface. If the peer is unreachable there, they leave through
 //! another one on which it replies.
@@ -28,7 +28,7 @@ use crate::atomic::SharedU64;
 use crate::tables::LocalNode;
 use crate::tables::liveness::{
     AGENT_TIMEOUT, HeartbeatConfig, LinkRx, LinkTx, LocalStatus, NodeStatus, SuspectLatch, TimerState, TrackedPeer,
-    TrackedPeerCell, answered_at, link,
+    TrackedPeerCell, answered_at, link, state,
 };
 
 /// Nanoseconds between two rounds while a response is overdue.
@@ -245,7 +245,7 @@ fn is_overdue(config: &HeartbeatConfig, last: &SharedU64, now: u64) -> bool {
     now.saturating_sub(last.load()) > u64::from(config.multiplier) * config.interval
 }
 
-/// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], unless the peer is unreachable.
+/// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], if the peer is reachable and active.
 #[inline(always)]
 fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<()> {
     let config = tables.heartbeat_config()?;
@@ -253,6 +253,11 @@ fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell,
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     // A peer with new maps sees no node alive at first.
     if is_overdue(config, &rx.at, timer.now.load()) || rx.incarnation.load() != tracked.incarnation.load() {
+        return None;
+    }
+    // A peer that has handed over for its lossy link still replies now and then. If it vouched for itself, this node would
+    // keep forwarding to it after all others have stopped.
+    if NodeStatus::of(rx.node_status.load()).state != state::ACTIVE {
         return None;
     }
 

@@ -64,6 +64,23 @@ fn node_with_a_lossy_link_gives_up_its_traffic() -> Result {
 }
 
 #[test]
+fn node_without_an_agent_bypasses_a_peer_with_a_lossy_link() -> Result {
+    for kind in [Kind::Tier, Kind::Snat] {
+        let mut site = start(kind, 3, 3, |layout| layout.services[0].is_stateful = true)?;
+        site.connect(0, 60, Habit::Busy);
+        site.run_for(1)?;
+        site.kill_agent(3);
+        site.run_with_lossy_link(LinkLoss::both_ways(NodeId(2), 50), 2)?;
+        for _ in 0..30 {
+            let flow = site.new_flow(0);
+            assert!(matches!(site.send_by(3, flow, Segment::Syn), Outcome::Reached(_)), "{kind:?}");
+        }
+        finish(site)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn loss_on_all_links_is_a_problem_of_the_network() -> Result {
     let mut site = tier(3, 3)?;
     site.network().switch_loss = 15;

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use redirector_ebpf::peer_liveness::{LATE, PeerLivenessTables as _, ROUND, round, shed_level};
 use redirector_ebpf::tables::liveness::{
     AGENT_TIMEOUT, HeartbeatConfig, LinkRx, LinkTx, LocalStatus, MULTIPLIER_MAX, NodeStatus, REMEMBERED, TrackedPeer,
-    link, slot,
+    link, slot, state,
 };
 use redirector_ebpf::tables::{LocalNode, NodeSet};
 
@@ -91,6 +91,7 @@ impl MonitoringNode {
             slot(&rx.times, number).store(self.now);
         }
         rx.incarnation.store(INCARNATION);
+        rx.node_status.store(NodeStatus { state: state::ACTIVE, ..NodeStatus::default() }.word());
     }
 
     /// When the peer last responded on its first link.
