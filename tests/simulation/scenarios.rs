@@ -118,6 +118,29 @@ fn forged_handshakes_leave_no_new_connection_with_a_refusing_backend() -> Result
     site.run_for(1)
 }
 
+/// Single datagrams of different services are no flood, so they keep their entries in a spare bucket.
+#[test]
+fn datagrams_of_other_services_leave_no_new_connection_with_a_refusing_backend() -> Result {
+    const UDP_SERVICES: usize = 30;
+    let mut site = start(Kind::Tier, 1, 3, |layout| {
+        layout.flows = 1024;
+        layout.services[0].is_stateful = true;
+        for _ in 0..UDP_SERVICES {
+            let service = layout.add_service(0, Protocol::Udp);
+            layout.services[service].is_stateful = true;
+        }
+    })?;
+    site.connect(0, 850, Habit::Vanishes);
+    site.set_health(3, Health::Refusing);
+    site.settle()?;
+    for service in (1..=UDP_SERVICES).cycle().take(600) {
+        let flow = site.new_flow(service);
+        site.send(flow, Segment::Ack);
+    }
+    assert_eq!(servers_of(&mut site, 0), [1, 2]);
+    site.run_for(1)
+}
+
 #[test]
 fn half_closed_connections_get_a_late_response() -> Result {
     let mut site = tier(3, 3)?;

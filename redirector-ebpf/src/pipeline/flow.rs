@@ -84,6 +84,12 @@ impl FlowLocation<'_> {
         self.bucket.is_full()
     }
 
+    /// Whether a new flow has room here without an eviction.
+    #[inline(always)]
+    pub(super) fn has_empty_way(&self) -> bool {
+        self.bucket.has_empty_way()
+    }
+
     /// Whether a new flow has room here at most in place of an entry that is [no part of a flood](Bucket::overflows).
     #[inline(always)]
     pub(super) fn overflows(&self) -> bool {

@@ -85,7 +85,11 @@ fn make_room<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
 #[inline(always)]
 pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext, bucket: BucketKind) -> Option<()> {
     let opens_no_flow = matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment);
-    if opens_no_flow || !flow::locate(tables, &context.packet, context.hash).ok()?.overflows() {
+    if opens_no_flow || !flow::locate_newest(tables, &context.packet, context.hash, BucketKind::Main)?.overflows() {
+        return None;
+    }
+    // Unassured entries are no room in the spare bucket: those of other services stay unless they look like a flood.
+    if flow::locate(tables, &context.packet, context.hash).ok()?.has_empty_way() {
         return None;
     }
     let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;

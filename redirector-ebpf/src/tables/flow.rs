@@ -73,10 +73,16 @@ impl Bucket {
         FlowEntry(common).is_assured()
     }
 
+    /// Whether a way is empty.
+    #[inline(always)]
+    pub fn has_empty_way(&self) -> bool {
+        self.entries.iter().any(|word| word.load() == 0)
+    }
+
     /// Whether a new flow must use its spare bucket: no entry is empty, and the unassured ones are [few](FEW_UNASSURED).
     #[inline(always)]
     pub fn overflows(&self) -> bool {
-        !self.entries.iter().any(|word| word.load() == 0) && self.has_assured(WAYS as u64 - FEW_UNASSURED)
+        !self.has_empty_way() && self.has_assured(WAYS as u64 - FEW_UNASSURED)
     }
 
     /// Whether at least half of the entries are assured.
