@@ -38,21 +38,6 @@ fn dead_node_ends_redundancy_before_it_is_down() -> Result {
     Ok(())
 }
 
-#[test]
-fn node_without_room_for_extra_replicas_ends_redundancy() -> Result {
-    let mut site = start(Kind::Tier, 5, 2, |layout| layout.services[0].is_stateful = true)?;
-    site.connect(0, 20, Habit::Idle);
-    site.forge_handshakes(0, 4000);
-    site.run_for(2)?;
-    assert_eq!(site.threats(1), []);
-
-    site.begin_change(|layout| layout.pools[0].servers.push(3))?;
-    site.run_for(2)?;
-    let threats = site.threats(1);
-    assert!(threats.iter().any(|threat| format!("{threat:?}").contains("has no room")), "{threats:?}");
-    Ok(())
-}
-
 /// Other threats hold too, but only these tell the operator what is at stake, and what to do.
 #[test]
 fn lost_disk_of_one_of_two_nodes_is_explained_on_both() -> Result {

@@ -55,7 +55,7 @@ pub struct BatchOutcome {
 pub struct ReceiverStatus {
     /// The peers from which it has all flows that it needs for its own slots.
     pub complete_from: BTreeSet<NodeId>,
-    /// Whether it has refused [extra replicas](View::extra_replica_services), and still has no room for them.
+    /// Whether it has refused [extra replicas](View::extra_replica_services) of real flows, and still has no room for them.
     pub lacks_extra_replicas: bool,
 }
 
@@ -167,12 +167,12 @@ impl FlowReceiver {
         let mut missed = Vec::new();
         let mut decided = Vec::new();
         let room = self.room_for_extra_replicas(flows);
-        self.lacks_extra_replicas &= room != Room::Ample;
+        self.lacks_extra_replicas &= room == Room::Exhausted;
         for (place, copy) in batch.flows.iter().enumerate() {
             let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
             let outcome = match names {
                 _ if !room.admits(copy.state) && self.is_new_extra_replica(&header, copy, flows) => {
-                    self.lacks_extra_replicas = true;
+                    self.lacks_extra_replicas |= copy.state != FlowState::HANDSHAKE_ONLY;
                     FlowOutcome::Missed
                 }
                 (Some(service), Some(backend)) if !copy.source.binding.is_bound() => {

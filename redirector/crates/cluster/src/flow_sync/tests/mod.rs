@@ -91,6 +91,7 @@ fn extra_replicas_leave_room_for_own_slots() {
     world.run(15 * SECOND);
     world.assert_same();
     assert!(world.node(NodeId(6)).flows.len() < 5_500);
+    assert!(world.node(NodeId(6)).receiver.status(0).lacks_extra_replicas);
 }
 
 #[test]
