@@ -14,8 +14,9 @@
 //!
 //! Peers whose interfaces have no carrier do not count for the last case. They become suspect at once.
 //!
-//! Without an agent, a timeout alone proves nothing: the peer's agent may have stopped too. A peer that is unreachable or not
-//! active then becomes suspect if no active peer sees it alive. A node that hears no peer at all serves every slot after 2 s.
+//! Without an agent, a timeout alone proves nothing: the peer's agent may have stopped too. An unreachable peer then
+//! becomes suspect if no active peer sees it alive. One that replies but is not active gets no packets for as long as that
+//! holds. A node that hears no peer at all serves every slot after 2 s.
 //!
 //! Packets to a peer leave through its preferred interface. If the peer is unreachable there, they leave through
 //! another one on which it replies.
@@ -245,16 +246,23 @@ fn is_overdue(config: &HeartbeatConfig, last: &SharedU64, now: u64) -> bool {
     now.saturating_sub(last.load()) > u64::from(config.multiplier) * config.interval
 }
 
+/// Returns whether a peer's heartbeats arrive in time, from the maps that this node has marked alive.
+#[inline(always)]
+fn is_heard<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<bool> {
+    let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
+    let is_in_time = !is_overdue(tables.heartbeat_config()?, &rx.at, tables.timer_state()?.now.load());
+    Some(is_in_time && rx.incarnation.load() == tracked.incarnation.load())
+}
+
 /// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], if the peer is reachable and active.
 #[inline(always)]
 fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<()> {
-    let config = tables.heartbeat_config()?;
-    let timer = tables.timer_state()?;
-    let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     // A peer with new maps sees no node alive at first.
-    if is_overdue(config, &rx.at, timer.now.load()) || rx.incarnation.load() != tracked.incarnation.load() {
+    if !is_heard(tables, tracked, node)? {
         return None;
     }
+    let timer = tables.timer_state()?;
+    let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     // A peer that has handed over for its lossy link still replies now and then. If it vouched for itself, this node would
     // keep forwarding to it after all others have stopped.
     if NodeStatus::of(rx.node_status.load()).state != state::ACTIVE {
@@ -349,7 +357,8 @@ pub fn decide_round<W: PeerLivenessTables>(tables: &W, can_suspect: bool) -> Opt
 #[inline(always)]
 pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     let timer = tables.timer_state()?;
-    let TrackedPeer { node, alive_epoch, .. } = TrackedPeer::of(tables.tracked_peer(index)?.word.load());
+    let tracked = tables.tracked_peer(index)?;
+    let TrackedPeer { node, alive_epoch, .. } = TrackedPeer::of(tracked.word.load());
     if node == 0 || alive_epoch == 0 {
         return Some(());
     }
@@ -360,7 +369,12 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
 
     let is_timed_out = timer.verdict.load() != 0 && is_set(&timer.newly_unreachable, node);
     // After a late round, heartbeats may still wait in the receive queue.
-    if is_timed_out || timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node) {
+    let is_unvouched = timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node);
+    // A peer that replies is not latched, so that it gets packets again once it is active.
+    if is_unvouched && is_heard(tables, tracked, node)? {
+        return Some(());
+    }
+    if is_timed_out || is_unvouched {
         latch.at.store(timer.now.load());
         // The agent reads the time after it has seen the epoch.
         latch.alive_epoch.fence();

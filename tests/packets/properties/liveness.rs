@@ -50,6 +50,9 @@ impl MonitoringNode {
         let sends = true;
         let round_interval = ROUND;
         let mut node = Self { maps, now, alive, sends, round_interval, next: now, peers, replying };
+        for link in node.links() {
+            node.rx(link).node_status.store(NodeStatus { state: state::ACTIVE, ..NodeStatus::default() }.word());
+        }
         node.advance(2 * INTERVAL);
         for peer in node.peers.clone() {
             node.mark_alive(peer, 1);
@@ -91,7 +94,6 @@ impl MonitoringNode {
             slot(&rx.times, number).store(self.now);
         }
         rx.incarnation.store(INCARNATION);
-        rx.node_status.store(NodeStatus { state: state::ACTIVE, ..NodeStatus::default() }.word());
     }
 
     /// When the peer last responded on its first link.
