@@ -172,8 +172,8 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
         Cause::Headless if is_from_client => forward(owners.other_owner(0)),
         Cause::Headless => forward_final(owners.next_owner(sender)),
 
-        // The previous owner has returned the packet, since it is headless or has no path either.
-        Cause::NoPath { .. } if is_final && owner == me && sender == slot.previous => Serve,
+        // A peer has returned the packet, since it is headless or has no path either.
+        Cause::NoPath { .. } if is_final && owner == me => Serve,
         // The owner has asked this node about a flow that was new to both, and may reach its backend.
         Cause::NoPath { has_new_entry: true, may_be_asked } if is_final && (may_be_asked || slot.previous == me) => {
             forward_final(sender)
@@ -234,7 +234,8 @@ mod tests {
             (NO_PATH, 4, [ForwardFinal(1), ForwardFinal(1), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 4, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
-            (ASKED_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
+            (ASKED_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
+            (ASKED_FOR_NEW_ENTRY, 3, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
             (Cause::Paused, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
             (Cause::Headless, 1, [Forward(2), ForwardFinal(2), ForwardFinal(2)]),
         ] {
@@ -249,22 +250,6 @@ mod tests {
         }
         for cause in [Cause::Tracked, Cause::FirstFragment, Cause::UnknownFlow] {
             assert_eq!(decisions(cause, 3, &[2, 3])[1], Serve, "{cause:?}");
-        }
-    }
-
-    #[test]
-    fn owner_serves_what_the_previous_owner_returns_unless_it_has_paused() {
-        let slot = Slot { ranks: [1, 3, 0, 0], previous: 2, ..Slot::default() };
-        let mut alive = NodeSet::default();
-        (1..=3).for_each(|node| alive.set(node, true));
-        let owners = Owners::of(&slot, &alive, 1);
-        for (cause, expected) in
-            [(ASKED_FOR_NEW_ENTRY, [Serve, ForwardFinal(3)]), (Cause::Paused, [ForwardFinal(2), ForwardFinal(3)])]
-        {
-            assert_eq!(
-                [2, 3].map(|sender| choose_node(cause, &owners, ForwardedBy::forwarded_final(sender))),
-                expected
-            );
         }
     }
 
