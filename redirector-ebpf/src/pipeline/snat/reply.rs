@@ -9,7 +9,8 @@
 //! | is dead, syncs or drains | no flow, or a finished one | goes to the member: it may answer a new flow or a check |
 //! | is dead | a finished flow | is translated here if it has no data, as the last ACK |
 //!
-//! A SYN-ACK always goes to the member, which needs it to assure the flow.
+//! A SYN-ACK goes to the member, which needs it to assure the flow. If the member is dead, that of an open flow is translated
+//! here: its client has connected again from the same port, after a reset that no node could verify.
 
 use super::bound_flow::{self, BoundFlow};
 use super::{fragments, has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
@@ -261,14 +262,15 @@ fn may_peer_have_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<
 fn may_translate_replica<T: Tables>(tables: &T, context: &PacketContext) -> bool {
     let packet = &context.packet;
     let member = context.snat.member;
+    let is_open = !context.snat.update.binding.is_finished();
+    let is_dead = tables.alive().is_some_and(|alive| !alive.is_alive(member));
     if packet.tcp_flags & SYN != 0 {
-        return false;
+        return is_open && is_dead;
     }
-    if !context.snat.update.binding.is_finished() {
+    if is_open {
         return is_serving(tables, member) != Some(true);
     }
     // Behind a partition, the member may have given the port away. That client's data must not reach this one.
-    let is_dead = tables.alive().is_some_and(|alive| !alive.is_alive(member));
     is_dead && matches!(packet.kind, PacketKind::Unfragmented) && context.snat.segment.is_empty()
 }
 

@@ -38,6 +38,7 @@ fn peer_translates_a_replica_unless_its_member_serves() {
     second.0.desired.alive.set(1, false);
     assert_eq!(second.client_of(reply(source)), Some(client(1)));
     assert_eq!(second.source_of(request(client(1))), Some(source));
+    assert_eq!(second.connect(client(1)), Some(source), "the client has lost its connection, and uses the same port");
     second.close(client(1), source);
     assert_eq!(second.connect(client(1)).unwrap().ip().to_string(), "10.0.0.102");
 }
