@@ -10,6 +10,7 @@ use redirector_ebpf::peer_liveness::AFTER_HEADLESS;
 use redirector_types::node::NodeId;
 
 use super::Fault;
+use crate::host::Host;
 use crate::sites::{Connection, Flow, Kind, Site};
 use crate::{MS, SECOND};
 
@@ -153,7 +154,9 @@ impl Site {
             return;
         }
         let mut hosts = route.iter().map(|node| world.host(*node));
-        let exemption = if hosts.clone().any(|host| host.is_cut_from_backends) {
+        // A node keeps rerouting after a cut, until its checks pass again.
+        let has_path_out = |host: &Host| host.plane.as_ref().is_some_and(|it| !it.tables.memory.paths_off.is_empty());
+        let exemption = if hosts.clone().any(|host| host.is_cut_from_backends || has_path_out(host)) {
             Some(Exemption::REROUTED)
         } else if let [entry, owner, last] = route[..]
             && entry == last
