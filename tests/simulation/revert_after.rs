@@ -2,7 +2,7 @@
 
 use simulation::sites::{Habit, Health, Kind, Site, Unconfirmed};
 
-use crate::scenarios::{Result, finish, servers_of, start, tier};
+use crate::scenarios::{Result, end_node_faults_with, finish, servers_of, start, tier};
 
 /// Starts a site that replaces backend 1 by backend 3 until the deadline. All three have connections.
 fn with_unconfirmed_change(nodes: u8) -> Result<(Site, Unconfirmed)> {
@@ -78,6 +78,25 @@ fn node_that_reverts_by_itself_avoids_a_dead_backend_that_it_has_restored() -> R
     site.settle()?;
     assert_eq!(site.connect(0, 300, Habit::Short), [1; 300]);
     site.repair_after_deadline()
+}
+
+/// The committed state rejects the pool's clients until the leader has heard the rebooted node.
+#[test]
+fn rebooted_node_uses_the_last_backend_whose_drain_was_reverted() -> Result {
+    for node in 1..=2 {
+        let mut site = start(Kind::Tier, 2, 2, |layout| {
+            layout.has_probes = true;
+            layout.pools[0].settings = "health.probe_selects_role = true";
+        })?;
+        site.set_health(2, Health::Refusing);
+        site.settle()?;
+        let unconfirmed = site.change_unconfirmed(|layout| layout.pools[0].draining = [1].into())?;
+        site.kill_node(node);
+        site.await_revert(unconfirmed)?;
+        site.run_for(4)?;
+        end_node_faults_with(&mut site, &[1])?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -101,8 +101,7 @@ impl Decision {
                 self.candidates.insert(id);
             }
             // A healthy backend whose drain ends must keep its UDP flows until the leader has reopened the pool.
-            let has_kept_working = findings.verified.contains(&id)
-                && matches!(input.installed.state(id), BackendState::Active | BackendState::Draining);
+            let has_kept_working = findings.verified.contains(&id) && !committed.down.contains(name);
             let pool_mode =
                 if pool_mode == PoolMode::Rejecting && has_kept_working { PoolMode::Normal } else { pool_mode };
             let rotation = if pool.rules.has_one_active {
