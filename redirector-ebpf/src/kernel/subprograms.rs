@@ -141,6 +141,14 @@ extern "C" fn backend_by_hash(v6: u32, index: u32) -> u32 {
     hash_fallback::backend_by_hash(&tables, || tables.record(v6 != 0, index), v6 != 0).unwrap_or(0).into()
 }
 
+/// Returns the index of the current packet's flow record, plus 1; 0: none. Not inlined, so that it is verified only once.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn find_flow_index() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    reroute::find_flow_index(&MapTables::new(&NO_PACKET), context).map_or(0, |index| index.wrapping_add(1))
+}
+
 /// Marks the replica of the current packet's flow. Not inlined, so that its branches end here.
 #[inline(never)]
 #[unsafe(no_mangle)]
@@ -385,6 +393,11 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16> {
         Some(backend_by_hash(context.packet.v6.into(), index) as u16).filter(|backend| *backend != 0)
+    }
+
+    #[inline(always)]
+    fn find_flow_index(&self, _: &PacketContext) -> Option<u32> {
+        find_flow_index().checked_sub(1)
     }
 
     #[inline(always)]

@@ -89,7 +89,7 @@ pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext,
         return None;
     }
     // Unassured entries are no room in the spare bucket: those of other services stay unless they look like a flood.
-    if flow::locate(tables, &context.packet, context.hash).ok()?.has_empty_way() {
+    if flow::locate_newest(tables, &context.packet, context.hash, BucketKind::Spare)?.has_empty_way() {
         return None;
     }
     let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;

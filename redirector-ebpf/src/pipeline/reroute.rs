@@ -12,13 +12,14 @@
 use super::context::PacketContext;
 use super::flow;
 use super::owner::{Cause, Owners, choose_node, first_alive};
+use super::subprograms::Subprograms;
 use crate::tables::flow::FlowEntry;
 use crate::tables::path::{REPLICA_DELAY_NS, alive, kind};
 use crate::tables::{BackendState, ForwardedBy, Tables};
 
 /// Returns the node to which a packet is rerouted after its path is chosen. 0: the packet takes that path.
 #[inline(always)]
-pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8 {
+pub fn find_reroute_target<T: Subprograms>(tables: &T, context: &PacketContext) -> u8 {
     let target = find(tables, context).unwrap_or(0);
     let is_return = context.forwarded_by.is_final();
     if target == 0 || !(is_return || context.has_new_entry || context.is_new_flow) {
@@ -34,7 +35,7 @@ pub fn find_reroute_target<T: Tables>(tables: &T, context: &PacketContext) -> u8
 
 /// Returns the index of the record of the packet's flow.
 #[inline(always)]
-fn find_index<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
+pub fn find_flow_index<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     let packet = &context.packet;
     flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)
 }
@@ -43,12 +44,12 @@ fn find_index<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
 /// only guesses the backend: the target may know that this one has failed, and choose another. If the guess replaced that
 /// choice, the connection would break. Returns whether the version has changed.
 #[inline(always)]
-fn yield_to_target<T: Tables>(tables: &T, context: &PacketContext, version: u32) -> Option<bool> {
-    Some(tables.shared_record(context.packet.v6, find_index(tables, context)?)?.set_version(version))
+fn yield_to_target<T: Subprograms>(tables: &T, context: &PacketContext, version: u32) -> Option<bool> {
+    Some(tables.shared_record(context.packet.v6, tables.find_flow_index(context)?)?.set_version(version))
 }
 
 #[inline(always)]
-fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
+fn find<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<u8> {
     let backend = tables.backend(context.backend)?;
     let is_paused = backend.state == BackendState::Paused as u32;
     if !is_paused {
@@ -86,7 +87,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u8> {
 /// Whether the packet's flow needs a replica that may still be on its way. The other node would then send it to another
 /// backend, although a path that only fails a probe may still carry it.
 #[inline(always)]
-fn may_overtake_replica<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+fn may_overtake_replica<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<bool> {
     // That includes a SYN from a reused port, which may keep its backend here.
     let needs_replica = (!context.is_new_flow || context.has_flow_entry) && context.backend != context.previous_backend;
     if !needs_replica || tables.path(context.path)?.kind == kind::SNAT {
@@ -95,13 +96,13 @@ fn may_overtake_replica<T: Tables>(tables: &T, context: &PacketContext) -> Optio
     if !FlowEntry(context.entry_before).is_established() {
         return Some(true);
     }
-    let record = tables.shared_record(context.packet.v6, find_index(tables, context)?)?;
+    let record = tables.shared_record(context.packet.v6, tables.find_flow_index(context)?)?;
     Some(context.is_new_flow || tables.timestamp().now < record.since.load() + REPLICA_DELAY_NS)
 }
 
 /// Whether the flow's source port is, or will be, known only on this node.
 #[inline(always)]
-fn needs_binding_here<T: Tables>(tables: &T, context: &PacketContext, forwarded_by: ForwardedBy) -> Option<bool> {
+fn needs_binding_here<T: Subprograms>(tables: &T, context: &PacketContext, forwarded_by: ForwardedBy) -> Option<bool> {
     if forwarded_by.is_final() {
         // The rest of the handshake is rerouted here too, and would not find a source port that the sender has bound.
         return Some(context.packet.is_syn() && tables.path(context.path)?.kind == kind::SNAT);
@@ -114,12 +115,12 @@ fn needs_binding_here<T: Tables>(tables: &T, context: &PacketContext, forwarded_
 
 /// Whether the packet's flow has a source port of this node that may have no replica yet.
 #[inline(always)]
-fn has_young_binding<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
+fn has_young_binding<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<bool> {
     let packet = &context.packet;
     if packet.is_syn() || tables.path(context.path)?.kind != kind::SNAT {
         return None;
     }
-    let record = tables.record(packet.v6, find_index(tables, context)?)?;
+    let record = tables.record(packet.v6, tables.find_flow_index(context)?)?;
     // A replica is young too, but the node that has sent it knows the port.
     let is_own = record.binding.is_bound() && record.binding.member() == tables.node()?.id;
     Some(is_own && tables.timestamp().now < record.since + REPLICA_DELAY_NS)

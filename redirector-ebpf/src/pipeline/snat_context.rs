@@ -13,6 +13,8 @@ pub struct SnatContext {
     pub(super) place: u32,
     /// The member whose port it is.
     pub(super) member: u8,
+    /// Whether this node could not send replies to the client of a request.
+    pub(super) cannot_reply: bool,
     /// The backend in the entry of a reply's flow.
     pub(super) backend: u16,
     /// For a fragment: the ports and the missing length that later fragments need, as a word.

@@ -69,6 +69,8 @@ pub trait Subprograms: Tables {
     fn yields_to_diverted_flow(&self, context: &PacketContext, index: u32) -> bool;
     /// [`backend_by_hash`](super::hash_fallback::backend_by_hash) for the record at `index` in the packet's flow table.
     fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16>;
+    /// [`find_flow_index`](super::reroute::find_flow_index).
+    fn find_flow_index(&self, context: &PacketContext) -> Option<u32>;
     /// [`is_snat_backend`](super::snat::is_snat_backend).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).

@@ -31,6 +31,9 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     if context.service.as_ref().is_some_and(|service| service.has(option::PER_DATAGRAM)) {
         return use_shared_port(tables, node, context);
     }
+    // Looked up first, since the verifier would check the lookup again for each branch that leads to `bind`.
+    context.snat.cannot_reply = cannot_reply(tables, context);
+    let context = barrier_ref(context);
     if let Some(destination) = find_flow(tables, node, context)? {
         return Ok(destination);
     }
@@ -172,7 +175,7 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
         || !opens_flow
         || lacks_flows(tables)
         || is_fragment_of_peer(tables, node, context)
-        || cannot_reply(tables, context))
+        || context.snat.cannot_reply)
         && let Some(destination) = leave_to_peer(tables, node, context)
     {
         // An assured entry may be a replica whose claim the agent is about to write. Its sender would not send it again.

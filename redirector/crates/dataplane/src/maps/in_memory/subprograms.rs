@@ -112,6 +112,10 @@ impl Subprograms for MemoryTables {
         hash_fallback::backend_by_hash(self, || self.record(context.packet.v6, index), context.packet.v6)
     }
 
+    fn find_flow_index(&self, context: &PacketContext) -> Option<u32> {
+        reroute::find_flow_index(self, context)
+    }
+
     fn is_snat_backend(&self, backend: u16) -> bool {
         snat::is_snat_backend(self, backend)
     }
