@@ -10,7 +10,7 @@ pub const INTERFACES_MAX: usize = 16;
 /// Maximum number of VLAN interfaces above the attached ones.
 pub const VLANS_MAX: usize = 4096;
 
-/// Interface of the programs that all interfaces share.
+/// Stands in for the interface number in the programs that all interfaces share.
 pub const EVERY_INTERFACE: u32 = u32::MAX;
 
 /// Indices of the shared programs in the array for tail calls.

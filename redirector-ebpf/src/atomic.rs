@@ -52,8 +52,8 @@ impl SharedU64 {
 
     /// Makes the load before it acquire, and the store after it release.
     ///
-    /// BPF in Linux 6.1 has no barrier, but an atomic instruction that returns a value is fully ordered. This one adds 0
-    /// to the word. That takes the cache line from other CPUs, so it is too slow for every packet.
+    /// BPF in Linux 6.1 has no barrier, but an atomic instruction that returns a value is fully ordered. This one adds
+    /// 0 to the word. That takes the cache line from other CPUs, so it is too slow for every packet.
     #[inline(always)]
     pub fn fence(&self) {
         #[cfg(target_arch = "bpf")]

@@ -1,7 +1,7 @@
-//! The backend's side: decapsulates packets from configured tunnel sources to configured VIPs, and replies to
-//! heartbeats. Heartbeats arrive like packets: in a tunnel, or without one.
+//! The XDP program for backends: decapsulates IPIP and GUE packets from configured sources to configured VIPs, and
+//! replies to path heartbeats. These arrive like the path's other packets: tunnelled or plain.
 //!
-//! The host may have other tunnels. So the kernel gets all packets that are not to a VIP, or not addressed to this host.
+//! The host may have other tunnels, so the kernel gets all packets that are not for a VIP or not for this host.
 
 use crate::abi::HEARTBEAT_PORT;
 use crate::heartbeat::{Heartbeat, HeartbeatKind};

@@ -1,4 +1,5 @@
-//! The keyed hash of a flow. Slot, Maglev entry, entropy, bucket and tag each take their own bits of it.
+//! The keyed hash of a flow's 5-tuple. Slot, Maglev entry, tunnel entropy, and the bucket and tag in the flow table
+//! each use their own bits of it.
 //!
 //! The tuple's words are multiplied by secret words and added up: multilinear hashing, which is universal. Without the
 //! key, flows cannot be aimed at one slot or bucket (Lemire and Kaser, "Strongly universal string hashing is fast",
@@ -37,12 +38,14 @@ const FLOW: (u64, u64) = (0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53);
 /// The hash of a flow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowHash {
+    /// The multilinear sum, before mixing.
     sum: u64,
+    /// The mixed sum. Slot, Maglev entry and entropy are bit fields of it.
     position: u64,
 }
 
-/// The parts of a flow by which a service chooses backends, as in [`Service::hash_by`](crate::tables::Service::hash_by).
-/// Numbers from 1 to 64 select the client's address; for IPv6, the number is the prefix length.
+/// The parts of a flow that select its backend, as in [`Service::hash_by`](crate::tables::Service::hash_by). Numbers
+/// from 1 to 64 select the client's address; for IPv6, the number is the prefix length.
 pub mod hash_by {
     /// All of the flow.
     pub const FLOW: u8 = 0;

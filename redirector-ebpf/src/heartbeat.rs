@@ -266,7 +266,7 @@ impl Heartbeat {
         [self.words[11], self.words[12], self.words[13], self.words[14]]
     }
 
-    /// Writes bytes 0..24, which name kind, sender and receiver. It clears the state, so call it before [`Self::set_status`].
+    /// Writes bytes 0..24: kind, sender and receiver. It clears the state, so call it before [`Self::set_status`].
     #[inline(always)]
     pub fn set_head(&mut self, config: &HeartbeatConfig, cluster: u32, kind: HeartbeatKind, source: u8, target: u8) {
         self.words[0] = MAGIC as u64

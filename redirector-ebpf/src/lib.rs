@@ -1,11 +1,11 @@
-//! Packet decisions, and the map keys and values that the XDP programs and the agent share.
+//! The data plane: the packet pipeline, and the map keys and values that the XDP programs and the agent share.
 //!
 //! The library builds for BPF and for the host. The decisions are plain functions over two traits:
 //! - [`packet::Frame`]: the bytes of one packet.
 //! - [`tables::Tables`]: the maps of a node.
 //!
-//! The XDP programs implement these traits with real packets and maps. Tests, `why` and the simulation implement them
-//! in ordinary memory. So there is one packet path, and the differential tests run both implementations side by side.
+//! The XDP programs implement these traits with real packets and maps. Tests, the `why` command and the simulation
+//! implement them in ordinary memory. So the pipeline exists once, and differential tests compare both sides.
 //!
 //! ```text
 //! bytes ─ parse ─ (heartbeat) ─ neighbour ─ service ─ admission ─ maglev ─ owner ─ flow ─ path ─ transmit ─ verdict

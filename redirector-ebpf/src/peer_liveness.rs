@@ -1,5 +1,5 @@
-//! Decides which peers are alive. The kernel timer runs these functions on the requests sent and the heartbeats
-//! received.
+//! Failure detection for peers. In each *round*, the BPF timer runs these functions on the requests sent and the
+//! heartbeats received, and publishes the alive bits.
 //!
 //! A peer is *unreachable* on a link if a configured number of requests in a row got no response in time. A response is
 //! a reply, or the peer's next request. The peer becomes suspect in two cases:
@@ -14,9 +14,9 @@
 //!
 //! Peers whose interfaces have no carrier do not count for the last case. They become suspect at once.
 //!
-//! Without an agent, a timeout alone proves nothing: the peer's agent may have stopped too. An unreachable peer then
-//! becomes suspect if no active peer sees it alive. One that replies but is not active gets no packets for as long as that
-//! holds. A node that hears no peer at all serves every slot after 2 s.
+//! While this node has no agent, a timeout alone proves nothing: the peer's agent may have stopped too. An unreachable
+//! peer then becomes suspect if no active peer sees it alive. A peer that replies but is not active gets no packets for
+//! as long as none does. If this node hears no peer at all, it serves every slot after 2 s.
 //!
 //! Packets to a peer leave through its preferred interface. If the peer is unreachable there, they leave through
 //! another one on which it replies.
@@ -47,8 +47,8 @@ const AGENT_RESTART_NS: u64 = 2_000_000_000;
 /// Headless forwarding uses a peer only while its agent's last update is younger than this, milliseconds.
 pub const HEADLESS_AGENT_AGE_MS: u32 = 500;
 
-/// Time for the last flows of headless forwarding to end their handshakes and to be copied, nanoseconds. It is the
-/// default of `tcp_syn`.
+/// Time for the last flows of headless forwarding to finish their handshakes and be replicated, in nanoseconds. It is
+/// the default of `tcp_syn`.
 pub const AFTER_HEADLESS: u64 = 60_000_000_000;
 
 /// The tables that the check reads and writes.
@@ -81,8 +81,8 @@ pub fn shed_level(node: &LocalNode, status: &LocalStatus, now: u64) -> u8 {
 
 /// Whether enough requests on a link have no response, and the timeout has passed.
 ///
-/// It counts from the last response, since the peer's next one is due an interval later. It also counts from the first
-/// unanswered request, since this node may have paused before.
+/// The timeout must have passed since the last response, as the next one is due an interval later. It must also have
+/// passed since the first unanswered request, as this node may have sent that late.
 #[inline(always)]
 pub fn is_timed_out(config: &HeartbeatConfig, tx: &LinkTx, rx: &LinkRx, now: u64) -> bool {
     if tx.down.load() != 0 {
@@ -137,7 +137,7 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
     }
     if last == 0 || gap > LATE {
         timer.late.store(timer.late.load() + 1);
-        // With a whole interval each time, one short stall per interval would hide a dead peer for good.
+        // If each stall paused detection for a whole interval, one short stall per interval would hide a dead peer.
         let until = now + (2 * gap).min(config.interval);
         timer.hold_until.store(until.max(timer.hold_until.load()));
     }
@@ -163,7 +163,7 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
         return Some(());
     }
 
-    // With its new epoch and its old incarnation, a peer that has just returned would be suspected again.
+    // Without the fence, this CPU could see a returned peer's new epoch with its old incarnation, and suspect it again.
     tracked.word.fence();
     check_links(tables, tracked, node, ports)?;
 
@@ -220,7 +220,7 @@ fn collect_headless_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Opti
 /// each other.
 ///
 /// Forwarded flows may be missing for [`AFTER_HEADLESS`] more. That time starts again while an agent is missing, since
-/// only agents copy flows.
+/// only agents replicate flows.
 #[inline(always)]
 pub fn update_headless<W: PeerLivenessTables>(tables: &W) -> Option<()> {
     let config = tables.heartbeat_config()?;
@@ -246,7 +246,7 @@ fn is_overdue(config: &HeartbeatConfig, last: &SharedU64, now: u64) -> bool {
     now.saturating_sub(last.load()) > u64::from(config.multiplier) * config.interval
 }
 
-/// Returns whether a peer's heartbeats arrive in time, from the maps that this node has marked alive.
+/// Returns whether a peer's heartbeats arrive in time, and with the incarnation that the agent has marked alive.
 #[inline(always)]
 fn is_heard<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<bool> {
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
@@ -254,7 +254,7 @@ fn is_heard<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: 
     Some(is_in_time && rx.incarnation.load() == tracked.incarnation.load())
 }
 
-/// Adds a peer and the nodes that it sees alive to [`TimerState::alive_for_peers`], if the peer is reachable and active.
+/// If a peer is reachable and active, adds it and the nodes that it sees alive to [`TimerState::alive_for_peers`].
 #[inline(always)]
 fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell, node: u8) -> Option<()> {
     // A peer with new maps sees no node alive at first.
@@ -263,8 +263,8 @@ fn collect_view_of<W: PeerLivenessTables>(tables: &W, tracked: &TrackedPeerCell,
     }
     let timer = tables.timer_state()?;
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
-    // A peer that has handed over for its lossy link still replies now and then. If it vouched for itself, this node would
-    // keep forwarding to it after all others have stopped.
+    // A peer that has given up its slots because of a lossy link still replies now and then. If its own view counted,
+    // this node would keep forwarding to it after all others have stopped.
     if NodeStatus::of(rx.node_status.load()).state != state::ACTIVE {
         return None;
     }
@@ -369,12 +369,12 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
 
     let is_timed_out = timer.verdict.load() != 0 && is_set(&timer.newly_unreachable, node);
     // After a late round, heartbeats may still wait in the receive queue.
-    let is_unvouched = timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node);
+    let is_suspected_by_peers = timer.now.load() >= timer.hold_until.load() && is_suspect_for_peers(timer, node);
     // A peer that replies is not latched, so that it gets packets again once it is active.
-    if is_unvouched && is_heard(tables, tracked, node)? {
+    if is_suspected_by_peers && is_heard(tables, tracked, node)? {
         return Some(());
     }
-    if is_timed_out || is_unvouched {
+    if is_timed_out || is_suspected_by_peers {
         latch.at.store(timer.now.load());
         // The agent reads the time after it has seen the epoch.
         latch.alive_epoch.fence();
@@ -393,7 +393,7 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
     collect_headless_request(tables, node)
 }
 
-/// Lets the timer run at its full rate from half an interval before a peer's timeout. So pauses delay no detection.
+/// Cancels the timer's idle pause from half an interval before a peer's timeout, so that it delays no detection.
 #[inline(always)]
 fn skip_pause_if_overdue<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
     let config = tables.heartbeat_config()?;
@@ -429,8 +429,8 @@ fn add_report(timer: &TimerState, word: u64) {
 
 /// Returns whether this node has no agent, and has heard no peer for so long that it may be the last node.
 ///
-/// The peer's agent may only have stopped too. But the last node must serve, and it can with its own replicas. The peer is
-/// not latched as suspect, so its next heartbeat brings it back.
+/// The peer may be alive, with only its agent stopped. But a last node must serve, and its replicas allow that. The
+/// peer is not latched as suspect, so its next heartbeat brings it back.
 #[inline(always)]
 fn is_unheard_without_agent<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<bool> {
     let timer = tables.timer_state()?;
@@ -440,7 +440,8 @@ fn is_unheard_without_agent<W: PeerLivenessTables>(tables: &W, node: u8) -> Opti
 
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
     let timeout_began = timer.now.load().saturating_sub(AGENT_RESTART_NS);
-    // Agents that stop together were stopped by an operator, or this whole host has been paused.
+    // The peer must have been heard after this node's agent stopped. If both stopped together, an operator has stopped
+    // them, or this whole host was paused.
     let has_outlived_own_agent = is_overdue(tables.heartbeat_config()?, &tables.local_status()?.sender, rx.at.load());
     Some(has_outlived_own_agent && is_overdue(tables.heartbeat_config()?, &rx.at, timeout_began))
 }

@@ -1,9 +1,9 @@
 //! Hints for the kernel's verifier and the compiler. Each costs one or two instructions; on the host they do nothing.
 
-/// Returns the same reference, but its content counts as unknown: it is written to memory and read again.
+/// Returns the same reference, but makes the compiler store the content before this point and reload it afterwards.
 ///
-/// The verifier follows each combination of known values separately. It treats values from a map's memory as unknown.
-/// So paths that differ only in such values are checked once.
+/// The verifier explores each combination of known register values separately, but treats values loaded from a map as
+/// unknown. So after a reload, it checks the following code once for all earlier branches.
 #[inline(always)]
 pub fn barrier_ref<T>(target: &mut T) -> &mut T {
     #[cfg(target_arch = "bpf")]
@@ -50,8 +50,8 @@ pub(crate) fn store_volatile<T>(target: &mut T, value: T) {
     unsafe { target.write_volatile(value) }
 }
 
-/// Returns the same index, but unknown to the compiler, which then neither unrolls a loop over it nor computes with it earlier.
-/// The verifier still knows it.
+/// Returns the same index, but hides it from the compiler, which then neither unrolls a loop over it nor hoists
+/// computations with it. The verifier still knows its value.
 #[inline(always)]
 pub fn barrier_index(index: usize) -> usize {
     #[cfg(target_arch = "bpf")]
@@ -65,7 +65,7 @@ pub fn barrier_index(index: usize) -> usize {
     index
 }
 
-/// Returns the same value, and makes the compiler compute it at this point. It would otherwise keep all operands on the stack
+/// Returns the same value, but forces the compiler to compute it here. Otherwise all operands would stay on the stack
 /// until the first use.
 #[inline(always)]
 pub(crate) fn computed_here(value: u64) -> u64 {

@@ -7,7 +7,7 @@ use redirector_ebpf::tables::flow_event::FlowEvent;
 use super::maps;
 
 /// Sends the event of the flow at this index. A wake-up costs more than the event, so the kernel sends one only if the
-/// ring was empty. Under load, the agent lets events gather.
+/// ring was empty. Under load, the agent reads events in batches.
 #[inline(never)]
 pub(crate) fn emit(v6: bool, index: u32, entry: FlowEntry, now: u64) -> bool {
     let Some(mut event) = maps::FLOW_EVENTS.reserve(0) else {

@@ -64,7 +64,7 @@ fn records_of<'a, R>(segment: *mut FlowSegment<R>, bucket: u32) -> &'a [R; WAYS]
     &unsafe { &(*segment).records }.as_chunks().0[remainder::<SEGMENT_BUCKETS>(bucket)]
 }
 
-/// Returns `index % N`. The compiler must not compute it earlier: older verifiers forget the bounds of a spilled number.
+/// Returns `index % N`. The compiler must not hoist it: older verifiers forget the bounds of a spilled number.
 #[inline(always)]
 fn remainder<const N: usize>(index: u32) -> usize {
     barrier_index(index as usize) % N

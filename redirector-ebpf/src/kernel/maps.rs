@@ -1,4 +1,4 @@
-//! The maps. Sizes are defaults; the loader sets the real ones.
+//! Declares all BPF maps, each with its writer. Sizes are defaults; the loader sets the real ones.
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::{bpf_fib_lookup, bpf_timer};
@@ -139,8 +139,8 @@ pub(crate) static SERVICES: HashMap<ServiceKey, Service, 16384, NO_PREALLOC> = H
 #[btf_map]
 pub(crate) static PORT_RANGES: LpmTrie<[u32; 2], Service, 65536> = LpmTrie::new();
 
-/// Clients of services and canaries, and the backends of source NAT: the list's number, followed by a prefix. The value is
-/// 1 for IPv6. Written by the agent.
+/// Prefix lists: clients of services and canaries, and backends of source NAT. The key is the list's number and a
+/// prefix. The value is 1 for IPv6. Written by the agent.
 #[btf_map]
 pub(crate) static CLIENTS: LpmTrie<[u32; 5], u8, CLIENT_PREFIXES> = LpmTrie::new();
 

@@ -40,7 +40,7 @@ pub(crate) fn redirector(ctx: XdpContext) -> u32 {
     }
 }
 
-/// The fast path that opens and closes tracked flows, or forwards to their owner, after `redirector`.
+/// The fast path that opens and closes tracked flows, or forwards packets to their owner, after `redirector`.
 #[xdp(frags)]
 #[inline(always)]
 pub(crate) fn redirector_owner(ctx: XdpContext) -> u32 {
@@ -177,7 +177,7 @@ pub(crate) fn redirector_nat_reply(ctx: XdpContext) -> u32 {
         Some(Verdict { reason: Reason::NatReplyUnresolved, .. }) => {
             unsent_reply::hand_over(&ctx, context.reply_service)
         }
-        // Read again: for the reasons that it knows here, LLVM emits a jump out of the program that the verifier rejects.
+        // Reloaded: if LLVM knows the reason here, it emits a jump out of the program, which the verifier rejects.
         Some(verdict) => {
             context.verdict = verdict;
             xdp_action(barrier_ref(context).verdict)

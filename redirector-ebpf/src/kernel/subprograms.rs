@@ -1,6 +1,7 @@
-//! BPF subprograms: functions that are rarely needed, or whose stack must not be part of the whole program's.
+//! Implements [`Subprograms`] for XDP, with tail calls and BPF-to-BPF calls. A function is kept out of line if it is
+//! rarely needed, if the caller has no stack for it, or if its branches would multiply the verifier's paths.
 //!
-//! The large ones are global (`no_mangle`), so that the verifier checks them once and not for each state of their caller.
+//! The large ones are global (`no_mangle`), so that the verifier checks them once, not for each state of their caller.
 
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
@@ -141,7 +142,7 @@ extern "C" fn backend_by_hash(v6: u32, index: u32) -> u32 {
     hash_fallback::backend_by_hash(&tables, || tables.record(v6 != 0, index), v6 != 0).unwrap_or(0).into()
 }
 
-/// Returns the index of the current packet's flow record, plus 1; 0: none. Not inlined, so that it is verified only once.
+/// Returns the index of the current packet's flow record, plus 1; 0: none. Not inlined, so it is verified only once.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn find_flow_index() -> u32 {
@@ -149,7 +150,7 @@ extern "C" fn find_flow_index() -> u32 {
     reroute::find_flow_index(&MapTables::new(&NO_PACKET), context).map_or(0, |index| index.wrapping_add(1))
 }
 
-/// Marks the replica of the current packet's flow. Not inlined, so that its branches end here.
+/// Stops serving the current packet's flow from its replica. Not inlined, so that its branches end here.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn distrust_replica() -> u32 {
@@ -214,7 +215,7 @@ extern "C" fn try_next_backend() -> u32 {
     (!backend_search::try_next_backend(&MapTables::new(&NO_PACKET), unsafe { &mut *context })).into()
 }
 
-/// Runs one of these steps at most `steps` times, and lends it the context.
+/// Runs `step` at most `steps` times. It changes the context through the map, hence the barriers.
 #[inline(always)]
 fn search(context: &mut PacketContext, steps: u32, step: impl Fn() -> u32) {
     barrier_ref(context);
@@ -222,7 +223,7 @@ fn search(context: &mut PacketContext, steps: u32, step: impl Fn() -> u32) {
     barrier_ref(context);
 }
 
-/// Returns the packet context for the shared programs, which learn the packet's interface from it.
+/// Returns the packet context, after writing the ingress interface to it for the programs that are tail-called.
 #[inline(always)]
 pub(super) fn begin_context<'a>() -> Option<&'a mut PacketContext> {
     // SAFETY: a per-CPU value that no other program uses.

@@ -1,4 +1,4 @@
-//! The tables that the stages read, implemented with maps.
+//! Implements [`Tables`], through which the pipeline reads its state, and [`DecapTables`] with BPF maps.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::helpers::bpf_ktime_get_ns;
@@ -87,7 +87,7 @@ extern "C" fn find_fragment(key: u64) -> u64 {
     maps::FRAGMENTS.get(key.set()).map_or(0, |set| set.get(key))
 }
 
-/// Writes to that table, likewise. A global function must return a number.
+/// Writes to the fragment table. It is a global function too, and so must return a number.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn store_fragment(key: u64, word: u64, owner: u32) -> u32 {

@@ -1,4 +1,4 @@
-//! The timer that writes the alive bits. It runs until its map is removed, with or without the agent.
+//! The BPF timer that detects failed peers and paths. It runs until its map is removed, with or without the agent.
 
 use core::ffi::c_void;
 

@@ -1,7 +1,7 @@
-//! Gives the agent the replies for which XDP has no next hop.
+//! Hands replies to the agent, through a ring buffer, if XDP has no next hop for them.
 //!
-//! The kernel would treat them as packets of another host. It drops those if forwarding is off, if `rp_filter` is strict, or
-//! if the firewall's forward policy says so. The agent sends them as packets of this host.
+//! After `XDP_PASS`, the kernel would treat them as transit traffic, and drop them if forwarding is off, `rp_filter` is
+//! strict, or the firewall's forward policy says so. The agent sends them as local traffic.
 
 use aya_ebpf::bindings::BPF_RB_AVAIL_DATA;
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};

@@ -329,7 +329,7 @@ impl Packet {
         u32::from_be(segment.seq).wrapping_add(data + controls)
     }
 
-    /// Whether it is an echo request, or the first fragment of one. The parser refuses other ICMP in fragments.
+    /// Whether it is an echo request, or the first fragment of one. The parser drops other ICMP in fragments.
     #[inline(always)]
     pub fn is_echo(&self) -> bool {
         let icmp = if self.v6 { protocol::ICMPV6 } else { protocol::ICMP };

@@ -38,7 +38,7 @@ pub mod class {
 pub const LEVEL_MAX: u8 = 3;
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// A rate limit lets the events of this much time pass at once.
+/// The burst of a rate limit: the events of this much time may pass at once.
 const BURST_NS: u64 = SECOND_NS / 10;
 
 /// Whether new flows of this priority are denied at this shed level.
@@ -47,8 +47,8 @@ pub fn is_shed(class: u8, level: u8) -> bool {
     class != class::CRITICAL && class + level > class::LOW
 }
 
-/// Returns the packet's priority: the service's, or that of the DSCP's class selector (RFC 2474) if the service uses it.
-/// Class selector 0 keeps the service's priority, except for DSCP 1, "lower effort" (RFC 8622).
+/// Returns the packet's priority: the service's, or with the DSCP option that of the class selector (RFC 2474). Class
+/// selector 0 keeps the service's priority, except for DSCP 1, "lower effort" (RFC 8622).
 #[inline(always)]
 pub fn class(service: &Service, packet: &Packet) -> u8 {
     if !service.has(option::DSCP) {
@@ -110,7 +110,7 @@ pub fn any<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &
     }
 }
 
-/// Counts one event against a service's limit of `rate` per second; 0: no limit. Returns whether it is within the limit.
+/// Counts one event against a service's limit of `rate` per second; 0: no limit. Returns whether it is allowed.
 #[inline(always)]
 pub fn is_within_limit<T: Tables>(tables: &T, service: u16, limit: RateLimit, rate: u32) -> bool {
     rate == 0 || tables.try_acquire(service, limit, rate)
@@ -125,8 +125,8 @@ fn source_prefix(packet: &Packet) -> u64 {
 
 /// Counts a new flow against the limit of its source prefix at its service. Returns whether it is within the limit.
 ///
-/// Prefixes share cells. Each prefix adds its hash to the clock, so the time that another prefix has stored looks expired.
-/// A flood from forged sources thus only restarts the counts, and cannot use up the limit of another prefix.
+/// Prefixes share cells. Each prefix offsets the clock by its hash, so a time stored by another prefix looks expired. A
+/// flood from forged sources thus only restarts the counts, and cannot use up the limit of another prefix.
 #[inline(always)]
 pub fn try_acquire_for_source<'a>(
     node: &LocalNode,

@@ -1,7 +1,7 @@
-//! Searches a pool for the backend that gets a new flow: for a [scheduler](super::schedule), or after a refusal.
+//! Searches a pool for a new flow's backend: for a [scheduler](super::schedule), or after a backend has refused a SYN.
 //!
-//! The search follows the ring of the pool's backends, from the one that the hash has chosen. Candidates are the backends
-//! that get new flows and are not full. Among them it prefers:
+//! A pool's backends form a circular list. The search walks it, starting at the backend that the hash has chosen.
+//! Candidates are the backends that get new flows and are not full. Among them it prefers:
 //!
 //! 1. one that stays below its limit when its pending handshakes end;
 //! 2. for `least-connections`, one that does not [fail fast](BackendLoad), and then the least load for its weight;
@@ -17,15 +17,15 @@ use crate::verifier::barrier_ref;
 
 /// A search that has a candidate ends after this many backends.
 const STEPS_WITH_CANDIDATE: u32 = 256;
-/// Any search ends after this many. While the agent changes a ring, it may not lead back to its start.
+/// Any search ends after this many backends. While the agent changes the list, it may not lead back to its start.
 pub const STEPS_MAX: u32 = 4096;
 
-/// Bits of a rank that outweigh any number of connections.
+/// Penalties in a rank, above any connection count: the backend is about to be full, or it fails fast.
 const CROWDED: u64 = 1 << 63;
 const IN_DEBT: u64 = 1 << 62;
 
-/// Returns the best backend in the pool of `first`, and records its turn. The context names the service, and the backends
-/// to leave out.
+/// Returns the best backend in the pool of `first`, and records its turn. The context names the service and the
+/// excluded backends.
 #[inline(always)]
 pub(super) fn choose<T: Subprograms>(tables: &T, context: &mut PacketContext, first: u16) -> Option<u16> {
     let search = &mut context.schedule;

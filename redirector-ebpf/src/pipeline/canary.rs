@@ -1,7 +1,7 @@
 //! Canaries: some new flows of a service with a pool override go to another pool.
 //!
-//! Other bits of the hash that selects the Maglev entry select the pool. So all nodes agree, a sticky client stays in one
-//! pool, and raising the canary's share only adds flows to it.
+//! The pool is chosen by other bits of the hash that selects the Maglev entry. So all nodes agree, a sticky client
+//! stays in one pool, and raising the canary's share only adds flows to it.
 
 use super::context::PacketContext;
 use super::maglev;
@@ -22,7 +22,7 @@ pub fn find_pool<T: Tables>(tables: &T, context: &PacketContext) -> u16 {
     canary_pool(tables, service, hash, &packet.tuple.src).unwrap_or(service.pool)
 }
 
-/// Returns the canary's pool if that gets a new flow of a service with a pool override. `hash` comes from
+/// Returns the canary's pool if a new flow goes there. The service must have a pool override. `hash` comes from
 /// [`maglev::entry_hash`].
 #[inline(always)]
 pub(super) fn canary_pool<T: Tables>(tables: &T, service: &Service, hash: FlowHash, client: &Address) -> Option<u16> {

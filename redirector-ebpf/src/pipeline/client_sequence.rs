@@ -1,6 +1,6 @@
-//! Follows the [sequence numbers](crate::tables::client_sequence) of connections whose backend drains or has failed.
+//! Tracks the [sequence numbers](crate::tables::client_sequence) of connections whose backend drains or has failed.
 //!
-//! Only segments in order count, as in RFC 5961. So a sender that cannot see a connection in use cannot end it.
+//! Only in-order segments count, as in RFC 5961. So an off-path attacker cannot end a connection that is in use.
 
 use super::context::PacketContext;
 use super::destination::Destination;
@@ -50,7 +50,7 @@ pub(super) fn record_backend_fin<T: Tables>(tables: &T, flow_bits: u64) {
     }
 }
 
-/// Returns whether the packet is a SYN, and the last connection of its tuple has certainly ended, on a backend that is no
+/// Returns whether the packet is a SYN whose tuple's last connection has certainly ended, on a backend that is no
 /// longer active.
 #[inline(always)]
 pub fn follows_ended_connection<T: Tables>(tables: &T, packet: &Packet) -> Option<bool> {
@@ -62,7 +62,7 @@ pub fn follows_ended_connection<T: Tables>(tables: &T, packet: &Packet) -> Optio
     if !known.has_ended || !is_recent(known, tables.timestamp().seconds as u32) {
         return Some(false);
     }
-    // An active backend may only lack a path from here. A peer that gets the rerouted SYN would keep that backend.
+    // An active backend may just be unreachable from here. A peer that gets the rerouted SYN would keep that backend.
     let found = flow::find(tables, &flow::locate(tables, packet, hash).ok()?, packet)?;
     Some(tables.backend(found.entry.backend())?.state != BackendState::Active as u32)
 }

@@ -1,4 +1,4 @@
-//! What the stages know about a packet.
+//! The packet context: the state that the stages pass on. In XDP it is in a per-CPU map, so it survives tail calls.
 
 use super::schedule_context::ScheduleContext;
 use super::snat_context::SnatContext;
@@ -70,9 +70,9 @@ pub struct PacketContext {
     pub destination: u64,
     /// The state of a checksum that is being finished.
     pub summation: Summation,
-    /// The binding of its flow, if source NAT translates it.
+    /// The source address and port of its flow, if source NAT translates it.
     pub binding: Binding,
-    /// With a binding: the tuple that it gets.
+    /// With a binding: the tuple after translation.
     pub translated: Tuple,
     /// The state of the source NAT stage.
     pub snat: SnatContext,
@@ -92,7 +92,7 @@ pub struct Summation {
 }
 
 impl Summation {
-    /// Starts the sum of `len` bytes at offset `at`. Their checksum at offset `field` holds the sum of the pseudo-header.
+    /// Starts the sum of `len` bytes at offset `at`. The checksum at offset `field` holds the pseudo-header's sum.
     #[inline(always)]
     pub(super) fn new(at: usize, len: usize, field: usize) -> Self {
         Self { at: at as u32, end: (at + len) as u32, sum: 0, field: field as u32 }

@@ -53,7 +53,7 @@ pub(super) fn decide<'a, T: Tables>(
     let slot = tables.slot(hash.slot(node.slot_mask))?;
     let owners = Owners::of(slot, tables.alive()?, me);
     let is_owner = owners.is_own();
-    // Hidden from the verifier, which would check all following code once for each of both cases.
+    // Hidden from the verifier, which would otherwise check all following code twice.
     let version = barrier_var(hash.position_bits(), if owners.owner == 0 { 0 } else { slot.version });
     let route = if is_owner {
         OwnerDecision::Serve
@@ -90,7 +90,7 @@ pub(super) fn decide<'a, T: Tables>(
         return Some(forward);
     }
     if !packet.is_syn() && (!is_owner || slot.previous != 0) {
-        // Looked up again, since this is rare and the stack has no room to keep them.
+        // The owners are looked up again: this case is rare, and the stack has no room to keep them.
         let owners = Owners::of(tables.slot(hash.slot(node.slot_mask))?, tables.alive()?, me);
         if let Some(forward) = forward(choose_node(Cause::UnknownFlow, &owners, forwarded_by()?)) {
             return Some(forward);
@@ -100,8 +100,8 @@ pub(super) fn decide<'a, T: Tables>(
     Some(Decision::New(location, lookup.maglev_entry.backend_for(is_new, version), version))
 }
 
-/// Whether a SYN follows the FIN of its flow so closely that it may overtake the FIN's replica. At the owner, that replica
-/// would close the new connection.
+/// Whether a SYN follows its flow's FIN so closely that it may reach the owner before the replica of that FIN, which
+/// would then close the new connection.
 #[inline(always)]
 fn reopens_at_once<T: Tables>(tables: &T, found: FoundFlow, packet: &Packet) -> bool {
     found.is_reopened_by(packet) && found.entry.idle_s(tables.timestamp()) < old_flow::MIN_IDLE_S
@@ -116,8 +116,8 @@ fn forward<'a>(route: OwnerDecision) -> Option<Decision<'a>> {
     }
 }
 
-/// Applies the state of the flow's backend to a decision, see [`old_flow`]. Also returns whether the flow is new, so that
-/// it may still get another backend. The fast path needs none of this: see [`old_flow::may_leave`].
+/// Adjusts a decision to the state of the flow's backend, see [`old_flow`]. Also returns whether the flow is new, and
+/// so may still get another backend. The fast path needs none of this: see [`old_flow::may_leave`].
 #[inline(always)]
 pub(super) fn follow_backend_state<'a, T: Tables>(
     tables: &T,
@@ -132,9 +132,10 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
     let is_new = || lookup.opens_flow(tables, packet) || !is_tcp && !lookup.maglev_entry.is_migrating();
     let (backend, idle_s) = match decision {
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => {
-            // A busy proxy reuses its ports at once, so an ended connection counts as idle. A branch would cost the verifier more.
-            let credit_s = u64::from(context.follows_ended_connection) * old_flow::MIN_IDLE_S;
-            (found.entry.backend(), Some(found.entry.idle_s(tables.timestamp()) + credit_s))
+            // A busy proxy reuses its ports at once, so an ended connection counts as idle. This is a product, since a
+            // branch would cost the verifier more.
+            let extra_idle_s = u64::from(context.follows_ended_connection) * old_flow::MIN_IDLE_S;
+            (found.entry.backend(), Some(found.entry.idle_s(tables.timestamp()) + extra_idle_s))
         }
         Decision::New(..) if is_new() => return (decision, true),
         Decision::New(_, backend, _) => (backend, None),
@@ -153,8 +154,8 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
         // A fenced database keeps its locks until it learns that the client has gone.
         (OldFlow::Reset, Decision::Known(..)) if state == BackendState::Fenced && packet.is_rst() => (decision, false),
         (OldFlow::Reset, Decision::Known(location, found)) => (Decision::Reset(Some((location, found))), false),
-        // The connection may have begun on the current backend, and have no entry only because its bucket is full.
-        // Otherwise that backend resets it.
+        // The connection may have begun on the current backend, and lack an entry only because its bucket is full. If
+        // it began elsewhere, the current backend resets it.
         (OldFlow::Reset, Decision::New(location, _, version)) if location.is_full() && current != backend => {
             (Decision::New(location, current, version), false)
         }
@@ -163,7 +164,7 @@ pub(super) fn follow_backend_state<'a, T: Tables>(
         (OldFlow::Moves, Decision::Known(location, found) | Decision::Reopened(location, found, _)) => {
             (Decision::Reopened(location, found, current), true)
         }
-        // The flow is closed, so its new connection need not stay. But a FIN or RST may be forged, too.
+        // A closed flow could move, but its FIN or RST may be forged. So it keeps its backend until it has been idle.
         (OldFlow::Stays, Decision::Reopened(location, found, _)) if idle_s < Some(old_flow::MIN_IDLE_S) => {
             (Decision::Reopened(location, found, backend), true)
         }
@@ -186,7 +187,7 @@ pub(super) fn commit<T: Tables>(
     is_forwarded: impl Fn() -> bool,
     yields_to: impl Fn(u32) -> bool,
 ) -> Result<bool, DenyReason> {
-    // A known flow stays known while its packets are denied.
+    // Refreshed before admission, so that a flow does not time out while its packets are denied.
     if let Decision::Known(location, found) = *decision {
         flow::refresh_entry(tables, &location, found, node, packet);
     }

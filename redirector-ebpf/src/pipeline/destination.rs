@@ -11,7 +11,7 @@ use crate::tables::{BackendState, ForwardedBy, Service};
 
 /// Where a packet goes.
 ///
-/// Stages return it as one word. In an enum, the compiler may leave a pointer in place of the fields that a variant lacks, and
+/// It is packed into one word. With an enum, the compiler may leave a pointer in the fields that a variant lacks, and
 /// the verifier then rejects the arithmetic on it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Destination(u64);
@@ -118,7 +118,8 @@ pub(super) fn select_path<T: Subprograms>(
     context.rank = choice.rank;
     if !choice.alive || backend.is_closed_for(id, service, tables) {
         let replacement = Redispatch::from_word(tables.find_redispatch(context));
-        // The new backend must be recorded: in the flow's own entry, else in place of a redundant flow or a handshake.
+        // Later packets must find the new backend. So it is stored in the flow's own entry, or else in one that is
+        // taken from a redundant flow or a handshake (see `hash_fallback`).
         let is_moved = replacement != Redispatch::NONE
             && (tables.reassign_flow(context, replacement.backend())
                 || hash_fallback::force_entry(tables, context, replacement.backend()));

@@ -1,4 +1,4 @@
-//! Drills: the node acts as if it were dead, until a deadline that the timer enforces.
+//! Failover drills: the node acts as if it were dead, until a deadline that the timer enforces.
 //!
 //! It drops what it would respond to or serve: heartbeats of nodes, BFD, ARP and neighbour discovery for VIPs, packets
 //! to VIPs, and replies to translate. All other packets reach the kernel, so the operator's session and the health
@@ -18,7 +18,7 @@ pub fn is_in_drill<T: Tables>(tables: &T) -> bool {
     tables.node().is_some_and(|node| node.is_in_drill != 0)
 }
 
-/// Drops a client's packet, and records when. The last one marks the end of the gap.
+/// Drops a client's packet, and records the time. The last drop marks the end of the outage for clients.
 #[inline(always)]
 pub fn lose_packet<T: Tables>(tables: &T) -> Reason {
     if let Some(status) = tables.local_status() {

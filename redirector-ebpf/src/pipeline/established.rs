@@ -1,7 +1,8 @@
-//! The short rule: a packet of an established flow goes to the backend in its entry, from the node where it arrives.
+//! The *short rule* for established flows: the node where a packet arrives sends it straight to the backend in its flow
+//! entry, and saves the hop through the flow's owner.
 //!
 //! The owner still opens and closes each flow, and gets all packets for a backend that drains, has failed or is in
-//! another pool. Another node serves from its replica, unless that could do harm:
+//! another pool. Any other node serves from its replica of the entry, except in these cases:
 //!
 //! | risk | the packet goes to the owner |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | that SYN has overtaken the replica | while the replica is younger than [`REPLICA_DELAY_NS`] |
 //! | the owner matches requests with replies | if it is a datagram with NAT, or may respond to a tickle ACK |
 //!
-//! The serving node stamps its own entry, and its agent refreshes the other copies. A stamp of the current second thus
-//! shows that these checks have just passed, so most packets skip them.
+//! The serving node updates the timestamp of its own entry, and its agent refreshes the other replicas. A stamp of the
+//! current second thus shows that these checks have just passed, so most packets skip them.
 
 use super::connection_count::entry_word;
 use super::context::PacketContext;
@@ -26,8 +27,8 @@ use crate::tables::flow::{FlowEntry, Timestamp};
 use crate::tables::path::{REPLICA_DELAY_NS, kind};
 use crate::tables::{BackendState, LocalNode, Path, Service, Tables};
 
-/// With source NAT, the owner may send a tickle ACK after this many idle seconds. It resets the connection unless it sees
-/// the client's response.
+/// With source NAT, the owner may probe a client with a *tickle ACK* after this many idle seconds. The owner resets the
+/// connection unless it sees the client's response.
 pub const TICKLE_IDLE_MIN_S: u64 = 120;
 
 /// The entry of an established flow.
@@ -93,7 +94,7 @@ impl EstablishedFlow {
         Some(has_rank && self.now.now >= since + REPLICA_DELAY_NS)
     }
 
-    /// Whether the owner must see this packet, or it would take the flow for idle or its backend for unresponsive.
+    /// Whether the owner must see this packet. Without it, the flow would look idle there, or its backend unresponsive.
     #[inline(always)]
     fn is_needed_by_owner<T: Tables>(
         &self,
@@ -146,11 +147,11 @@ pub(super) fn is_owner<T: Tables>(tables: &T, node: &LocalNode, slot_hash: FlowH
 /// Whether the short rule lets this node serve a packet of the slow path.
 #[inline(always)]
 pub(super) fn applies<T: Tables>(tables: &T, context: &PacketContext) -> bool {
-    find_link(tables, context).is_some()
+    find_link_to_backend(tables, context).is_some()
 }
 
 #[inline(always)]
-fn find_link<T: Tables>(tables: &T, context: &PacketContext) -> Option<Link> {
+fn find_link_to_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<Link> {
     let packet = &context.packet;
     if !matches!(packet.kind, PacketKind::Unfragmented) {
         return None;

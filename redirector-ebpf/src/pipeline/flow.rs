@@ -1,8 +1,9 @@
-//! The flow table. Known flows keep their backend. New flows get the Maglev entry's backend and are inserted.
+//! The flow stage: looks up, refreshes and inserts entries in the [flow table](crate::tables::flow). Known flows keep
+//! their backend. New flows get the backend of their Maglev entry.
 //!
-//! A new entry is *unassured* and the first to be evicted. The end of the TCP handshake makes it assured, or another
-//! datagram at least 1 ms later. So floods of SYN, ACK or UDP evict only each other. Inserts have a rate limit of their
-//! own. A bucket without room [evicts](crate::tables::eviction) an entry of the service that crowds it.
+//! As in conntrack, a new entry is *unassured* and the first to be evicted. It becomes assured when the TCP handshake
+//! ends, or by another datagram at least 1 ms later. So floods of SYN, ACK or UDP evict only each other. Inserts have
+//! their own rate limit. A full bucket [evicts](crate::tables::eviction) an entry of the service that crowds it.
 //!
 //! Midstream pickup: a TCP packet of an unknown flow that is not a SYN. It belongs to a connection older than the last
 //! ownership or pool change, or to an ACK flood. This node sees one direction only and cannot tell. It serves the
@@ -10,7 +11,7 @@
 //! than half of its bucket is assured. The other half is reserved for flows whose SYN was seen.
 //!
 //! Unassured flows are not replicated. A connection without an entry is on the previous backend of its Maglev entry, so
-//! a midstream pickup loses nothing by that or by an eviction.
+//! a midstream pickup keeps its backend after a failover or an eviction.
 
 use super::admission;
 use super::context::PacketContext;
@@ -90,7 +91,7 @@ impl FlowLocation<'_> {
         self.bucket.has_empty_way()
     }
 
-    /// Whether a new flow has room here at most in place of an entry that is [no part of a flood](Bucket::overflows).
+    /// Whether the bucket [overflows](Bucket::overflows): no way is empty, and too few are unassured to be a flood.
     #[inline(always)]
     pub(super) fn overflows(&self) -> bool {
         self.bucket.overflows()
@@ -107,8 +108,7 @@ pub fn locate<'a, T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> 
     let index = layout.newest().main_bucket(hash.flow_bits());
     let tag = hash.tag();
     if packet.is_syn() {
-        // Buckets and record are far apart in memory, and rarely cached. Requested together, they are waited for only
-        // once.
+        // Buckets and record are far apart in memory, and rarely cached. Prefetching overlaps their cache misses.
         let spare = layout.newest().spare_bucket(hash.flow_bits());
         tables.prefetch_record(packet.v6, tuple_index(index, preferred(tag)));
         prefetch_bucket(tables, packet.v6, spare);
@@ -142,7 +142,7 @@ fn prefetch_bucket<T: Tables>(tables: &T, v6: bool, index: u32) {
     tables.bucket(v6, index).map(|bucket| bucket.word(0).load());
 }
 
-/// Loads the likely record of a known flow into the CPU cache, so that it is waited for together with its bucket.
+/// Prefetches the likely record of a known flow, so that its cache miss overlaps with that of the bucket.
 #[inline(always)]
 pub(super) fn prefetch_record<T: Tables>(tables: &T, v6: bool, hash: FlowHash) {
     let index = tables.flow_layout(v6).newest().main_bucket(hash.flow_bits());
@@ -177,7 +177,7 @@ pub(super) fn find_exactly<T: Tables>(tables: &T, location: &FlowLocation<'_>, p
     if tables.is_tuple(packet.v6, index, &packet.tuple) {
         return Some(index);
     }
-    // The flow's next packet then gets an entry of its own.
+    // Another flow has this tag. Once its entry is marked, the packet's flow can get an entry of its own.
     location.bucket.word(way).compare_exchange(entry.0, entry.marked_ambiguous().0);
     None
 }
@@ -236,17 +236,17 @@ pub fn reopen<T: Tables>(
     update_entry(tables, location, found, node, packet, entry, false);
 }
 
-/// Gives a reopened flow the current version of its slot, if this node serves it. The entry still has the version of the
-/// port's previous connection, so the new one could lose a conflict against an old replica.
+/// Gives a reopened flow the current version of its slot, if this node serves it. With the version of the port's
+/// previous connection, the new connection could lose a conflict against an old replica.
 #[inline(always)]
 pub fn renew_record<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
     if !context.has_new_entry || !context.has_flow_entry || Destination::from_word(context.destination).is_node() {
         return None;
     }
     let record = tables.shared_record(context.packet.v6, context.flow_index)?;
-    // The replica of a reopened flow has a higher version than its slot. A peer may still have that one.
+    // Never lower it: a reopened flow's replica has a higher version than its slot, and a peer may still have that.
     record.set_version(record.version().max(context.version as u32));
-    // Its replicas name another backend, so it must count as young. Source NAT sets that time itself.
+    // The replicas still name the old backend, so the flow's age restarts. Source NAT sets that time itself.
     if FlowEntry(context.entry_before).backend() != context.backend && !record.binding().is_bound() {
         record.since.store(tables.timestamp().now);
     }
@@ -381,8 +381,8 @@ pub(super) fn has_room<T: Tables>(tables: &T, node: &LocalNode, service: u16, lo
     !location.is_full() && (rate == 0 || tables.rate_limit(service, RateLimit::Inserts).is_none_or(allows))
 }
 
-/// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did. `yields_to`
-/// returns whether the entry at an index must not be evicted.
+/// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did.
+/// `yields_to` returns whether the entry at an index must not be evicted.
 #[inline(always)]
 pub fn insert<T: Tables>(
     tables: &T,
@@ -422,9 +422,11 @@ pub fn insert<T: Tables>(
     true
 }
 
-/// Gives a flow that [`insert`] had no room for a way that has become empty, or else that of the oldest SYN of its service or
-/// of the oldest handshake without a request, however young. `None` if there is none. Without this, a flood would leave new
-/// connections with a backend that has failed.
+/// Forces an entry for a flow that [`insert`] had no room for. Otherwise a SYN flood would keep new connections on a
+/// failed backend.
+///
+/// It takes an empty way, or else evicts the service's own oldest SYN or the oldest handshake without a request,
+/// however young. `None` if the bucket has none of these.
 #[inline(always)]
 pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> Option<()> {
     let location = locate(tables, &context.packet, context.hash).ok()?;

@@ -1,5 +1,5 @@
-//! Fragments, handled before the Maglev stage. All fragments of a packet, the first too, go to the owner of the slot of
-//! (source, destination, protocol). There the decision for the first fragment applies to the later ones.
+//! IP fragments. Only the first has ports, so all fragments of a packet go to one node: the owner of their *fragment
+//! slot*, by a hash of source, destination and protocol. It applies its decision for the first one to the later ones.
 //!
 //! If the flow of the first fragment has another owner, all fragments are forwarded there as final: their second and
 //! last forward. If they came from that owner, they are served here instead.
@@ -17,7 +17,7 @@ use crate::reason::{Reason, StageResult};
 use crate::tables::service::{option, unmatched};
 use crate::tables::{ForwardedBy, LocalNode, Service, Tables, Vip};
 
-/// Values in the fragment table for packets without a service. The lowest 16 bits beside `ECHO_REPLY` are the offset of
+/// Values in the fragment table for packets without a service. With `ECHO_REPLY`, the lowest 16 bits are the offset of
 /// the last fragment that got a reply.
 const ECHO_REPLY: u64 = 1 << 62;
 const ECHO_PASS: u64 = 1 << 61;
@@ -105,7 +105,7 @@ fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u
     if word & ECHO_REPLY == 0 {
         return Err(if word & ECHO_PASS != 0 { Reason::IcmpEchoPass } else { Reason::NoServicePass });
     }
-    // A later fragment looks like its reply. With a forged source, two VIPs would return it to each other for ever.
+    // A later fragment looks like its own reply, so a forged one could bounce between two VIPs. Offsets must grow.
     let offset = context.packet.fragment_offset;
     if offset <= word as u16 {
         return Err(Reason::FragmentWithoutFirst);

@@ -1,10 +1,12 @@
-//! Most tracked TCP connections are on the backend that their hash selects, so they work without their entry and without
-//! their owner. These rules use that where tracking would otherwise fail a client whom a stateless service serves.
+//! Falls back on the Maglev hash when the flow table is full or a flow's owner is unreachable. Most tracked TCP
+//! connections are on the backend that their hash selects, so they work without their entry and their owner. Tracking
+//! must not fail a client that a stateless service would serve.
 //!
-//! The entry of such a connection is *redundant*. A connection on another backend is *diverted*, and a stateless service
-//! records only those. So in a full table a diverted connection evicts a redundant one. So does a flow that has no hash to
-//! fall back on, such as one with source NAT. A redundant connection evicts a diverted one only if that looks forged: it has
-//! sent nothing since its handshake. The agent applies the same rules to replicas.
+//! The entry of such a connection is *redundant*. A connection on another backend is *diverted*. In a full table:
+//! - A diverted connection evicts a redundant one. So does a flow without a hash to fall back on, as with source NAT.
+//! - A redundant connection evicts a diverted one only if that looks forged: it has sent nothing since its handshake.
+//!
+//! The agent applies the same rules to replicas.
 
 use super::context::PacketContext;
 use super::flow::{BucketKind, tuple_index};
@@ -20,8 +22,8 @@ use crate::tables::service::{option, tracking};
 use crate::tables::{BackendState, Path, Service, Tables, service_cache};
 use crate::verifier::barrier_index;
 
-/// Whether this node serves a segment itself, since it cannot send it to the owner: it is too long for the forward header,
-/// or the owner's MAC address is unknown. The flow's replica applies, or else its Maglev entry.
+/// Whether this node serves a segment itself, by the flow's replica or Maglev entry, since it cannot reach the owner:
+/// the segment is too long for the forward header, or the owner's MAC address is unknown.
 #[inline(always)]
 pub(super) fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext, path_to_owner: &Path) -> bool {
     Link::of(tables, &context.packet, path_to_owner).is_err() && stateless_backend(tables, context).is_some()
@@ -55,7 +57,7 @@ pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &Packet
         return current;
     }
     let state = || tables.backend(previous).map(|backend| BackendState::from_number(backend.state));
-    // An active backend is as good as the new one. Otherwise forged handshakes would evict real flows after each change.
+    // An active backend is as good as the new one. Forcing entries would let forged handshakes evict real flows.
     if state() == Some(BackendState::Active) {
         return previous;
     }
@@ -74,8 +76,7 @@ pub(super) fn force_entry<T: Subprograms>(tables: &T, context: &PacketContext, b
     tables.replace_handshake(context, backend)
 }
 
-/// Evicts a redundant flow from either bucket of the packet's flow, since a stateless service would leave both free.
-/// Returns whether it did.
+/// Evicts a redundant flow from either bucket of the packet's flow. Returns whether it did.
 #[inline(always)]
 fn make_room<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
     tables.evict_redundant_flow(context, BucketKind::Main) || tables.evict_redundant_flow(context, BucketKind::Spare)
@@ -88,24 +89,24 @@ pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext,
     if opens_no_flow || !flow::locate_newest(tables, &context.packet, context.hash, BucketKind::Main)?.overflows() {
         return None;
     }
-    // Unassured entries are no room in the spare bucket: those of other services stay unless they look like a flood.
+    // Only an empty way counts as room in the spare bucket: other services' unassured entries stay, except in a flood.
     if flow::locate_newest(tables, &context.packet, context.hash, BucketKind::Spare)?.has_empty_way() {
         return None;
     }
     let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;
     location.evict_redundant(|index| tables.backend_by_hash(context, index))?;
-    // This counter shows drains and migrations that the table lacks an open connection.
+    // From this counter, drains and migrations learn that an open connection has no entry.
     tables.count(Reason::FlowBucketFull);
     Some(())
 }
 
-/// Whether the packet's new flow must leave the entry at `index` in place, since that flow is diverted. If the new flow
-/// needs an entry too, it gets that of a redundant flow from [`backend_without_entry`].
+/// Whether the entry at `index` belongs to a diverted flow, and the packet's new flow must not evict it. If the new
+/// flow needs an entry too, [`backend_without_entry`] takes that of a redundant flow.
 #[inline(always)]
 pub fn yields_to_diverted_flow<T: Subprograms>(tables: &T, context: &PacketContext, index: u32) -> Option<bool> {
     let packet = &context.packet;
     let bucket = tables.bucket(packet.v6, index / WAYS as u32)?;
-    // A bucket that does not overflow has a flood, whose entries must stay evictable.
+    // A full bucket that does not overflow has many unassured entries: a flood, which must stay evictable.
     if !bucket.overflows() {
         return Some(false);
     }
@@ -152,7 +153,7 @@ pub fn backend_by_hash<T: Tables>(tables: &T, record: impl Fn() -> Option<FlowRe
         return None;
     }
 
-    // Looked up again, since the stack has no room to keep them.
+    // Key and tuple are looked up again, since the stack has no room to keep them.
     let key = &tables.node()?.hash_key;
     let tuple = &record()?.tuple;
     let hash = maglev::entry_hash(service, key, tuple, v6, FlowHash::of(key, tuple, v6));

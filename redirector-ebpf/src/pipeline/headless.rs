@@ -1,22 +1,22 @@
 //! Headless forwarding: a *headless* node, which has no agent, lets its peers choose backends.
 //!
-//! Its tables are frozen, so it would keep using a backend that has failed or drains. Its peers ask for headless forwarding
-//! in their heartbeats when it has missed such a change. Until then the node serves as usual, and an agent's restart
-//! does not redirect any packet.
+//! Its tables are frozen, so it would keep using a backend that has failed or drains. Once it has missed such a change,
+//! its peers request headless forwarding in their heartbeats. Until then it serves as usual, so a mere restart of the
+//! agent redirects no packet.
 //!
 //! | the packet | goes to |
 //! |---|---|
-//! | belongs to a TCP connection in the flow table | its backend: no peer may have a copy |
+//! | belongs to a TCP connection in the flow table | its backend, since the peers may have no replica |
 //! | comes from a client | the next owner of its slot |
 //! | comes from another node | the same owner, as final |
 //! | is final | back to its sender |
 //!
-//! The entry of a closed connection or of an unfinished handshake counts only if the hash would not find its backend, and
-//! only until the client reconnects. A reconnect also ends the entry of an open connection, if the hash finds its backend.
+//! An entry is obsolete once its client reconnects, unless it is open and the hash would not find its backend. An entry
+//! that is not open is obsolete at once if the hash would find its backend.
 //!
-//! A packet cannot circle, since [only one node forwards this way](crate::peer_liveness::update_headless).
+//! A packet cannot loop, since [only one node forwards this way](crate::peer_liveness::update_headless).
 //!
-//! When headless forwarding ends, the node lacks the newest forwarded flows: their copies are on the way, or their
+//! When headless forwarding ends, the node lacks the newest forwarded flows: their replicas are in flight, or their
 //! handshakes have not ended. So for a while, the owner forwards packets of unknown TCP connections as it did while
 //! headless, but always as final.
 
@@ -67,8 +67,8 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<u32> {
     }
 }
 
-/// Whether an entry must go, since it may be that of the port's previous connection. Entries do not expire without an
-/// agent, so it would keep leading to a backend that has failed.
+/// Whether an entry must be removed, since it may belong to the port's previous connection. Entries do not expire
+/// without an agent, so it would keep pointing to a failed backend.
 #[inline(always)]
 fn is_obsolete<T: Tables>(tables: &T, context: &PacketContext, entry: FlowEntry) -> bool {
     // Source NAT ends its flows by stricter rules, since the entry also reserves a source port.
@@ -78,13 +78,13 @@ fn is_obsolete<T: Tables>(tables: &T, context: &PacketContext, entry: FlowEntry)
     let is_reconnect = context.packet.is_syn() && has_been_idle(tables, entry);
     // If the entry is still in use, the peer finds the same backend by the hash.
     if hash_fallback::stateless_backend(tables, context) == Some(entry.backend()) {
-        // An open entry may be a copy of a connection that has closed through a peer.
+        // An open entry may be a replica of a connection that has closed through a peer.
         return is_reconnect || !entry.is_open();
     }
     is_reconnect && (entry.is_closed() || entry.state_bits() == FlowState::SynSent as u8)
 }
 
-/// Whether a SYN may replace an entry. An earlier one may be forged, or a duplicate.
+/// Whether an entry has been idle long enough for a SYN to replace it. An earlier SYN may be forged or a duplicate.
 #[inline(always)]
 fn has_been_idle<T: Tables>(tables: &T, entry: FlowEntry) -> bool {
     if entry.state_bits() == FlowState::SynSent as u8 {
@@ -94,11 +94,11 @@ fn has_been_idle<T: Tables>(tables: &T, entry: FlowEntry) -> bool {
     }
 }
 
-/// Returns the node that may have got a connection from this node while it was headless. The packet's flow is unknown
-/// here. Only TCP needs this: for other protocols, this node chooses the same backend as the peer did.
+/// For an unknown flow, returns the peer that may have served it while this node was headless. Only TCP needs this: for
+/// other protocols, this node chooses the same backend as the peer did.
 ///
-/// A scheduled connection goes there even if this node was not headless. The peer may have served the slot while this node
-/// was suspect, and the hash does not show which backend it chose.
+/// A scheduled connection goes there even if this node was not headless. The peer may have served the slot while this
+/// node was suspect, and the hash does not show which backend it chose.
 #[inline(always)]
 pub(super) fn find_former_target<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<u8> {
     let is_scheduled = context.service.as_ref().is_some_and(|service| service.has(option::SCHEDULED));

@@ -1,7 +1,7 @@
 //! Replies to link echoes, with which a peer measures its own link. Unlike a ping, an echo is subject to neither this
 //! host's firewall nor its ICMP rate limit.
 //!
-//! An echo is a UDP datagram to the heartbeat port, of another length and without a checksum. It begins with a [`header`].
+//! An echo is a UDP datagram to the heartbeat port, with another length and no checksum. It begins with a [`header`].
 
 use crate::heartbeat::{HeartbeatKind, VERSION};
 use crate::packet::headers::{Ethernet, Ipv4, Ipv6, Mac, Ports};

@@ -1,5 +1,5 @@
-//! Maglev: looks up the flow's Maglev entry. It has the current and the previous backend, and shows whether the flow's
-//! owner must decide.
+//! The Maglev stage (consistent hashing): looks up the flow's entry in its pool's table. The entry has the current and
+//! the previous backend, and shows whether the flow's owner must decide.
 
 use crate::flow_hash::{FlowHash, HashKey, hash_by};
 use crate::packet::{Packet, Tuple, protocol};
@@ -18,8 +18,8 @@ pub struct MaglevLookup {
 }
 
 impl MaglevLookup {
-    /// Whether the packet of an unknown flow opens it. Otherwise the flow may predate the pool's last change.
-    /// Only TCP marks the start of a flow, so for a while after a change the unknown flows of other protocols count as old.
+    /// Whether this packet starts its unknown flow. Otherwise the flow may predate the pool's last change. Only TCP
+    /// shows the start of a flow, so other unknown flows count as old for a while after a change.
     #[inline(always)]
     pub fn opens_flow<T: Tables>(&self, tables: &T, packet: &Packet) -> bool {
         packet.is_syn() || packet.tuple.protocol != protocol::TCP && tables.now() >= self.migrating_until

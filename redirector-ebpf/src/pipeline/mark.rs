@@ -1,4 +1,4 @@
-//! Marks tell another node of the segment what to do with a packet. They take the place of the IP packet's ethertype.
+//! Marks: private ethertypes that replace that of IP, and so instruct another node in the same network segment.
 //!
 //! | ethertype | the receiver |
 //! |---|---|

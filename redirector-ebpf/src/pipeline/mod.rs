@@ -1,7 +1,10 @@
 //! The pipeline: one file per stage. [`slow_path`] shows their order. A packet leaves at the first stage that decides.
 //!
-//! Two paths run the stages. [`fast_path`] handles most packets, and [`slow_path`] all others. They differ in how they
-//! read a packet, and share everything behind that.
+//! Two paths run the stages: [`fast_path`] handles most packets, and [`slow_path`] all others. They differ in how they
+//! parse a packet, and share all later stages.
+//!
+//! The `barrier_*` calls in the stages do not change the logic. They keep the BPF programs within the limits of the
+//! [verifier](crate::verifier).
 
 pub mod admission;
 pub mod backend_search;

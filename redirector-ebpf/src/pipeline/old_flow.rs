@@ -1,5 +1,5 @@
-//! What happens to a flow whose backend gets no new flows. Both packet paths, `why` and the simulation follow
-//! [`rule`].
+//! Decides whether an existing flow stays, moves or is reset when its backend drains or is down. Both packet paths,
+//! `why` and the simulation follow [`rule`].
 //!
 //! | state of the backend | SYN | other TCP packet | UDP and others: tracked | not tracked |
 //! |---|---|---|---|---|
@@ -96,7 +96,7 @@ pub(super) fn stays_in_pool<T: Tables>(tables: &T, service: &Service, packet: &P
     pool != 0 && (packet.tuple.protocol == protocol::TCP || service.has_override() && is_no_backup())
 }
 
-/// Whether [`rule`] may move or reset the flow of a packet, now or at its next SYN. The fast path leaves these packets to
+/// Whether [`rule`] may move or reset a packet's flow, now or at its next SYN. The fast path leaves these packets to
 /// the slow path.
 #[inline(always)]
 pub const fn may_leave(state: u32, is_tcp: bool) -> bool {

@@ -1,5 +1,6 @@
-//! Owner: chooses the node for a packet. Every stage that hands a packet to another owner of its slot asks
-//! [`choose_node`].
+//! Chooses the node that serves a packet. Each flow hashes to a *slot*, which lists up to four nodes; the first live
+//! one is the *owner*. A packet forwarded as *final* must be served by its receiver, with the exceptions below. Every
+//! stage that hands a packet to another node of its slot calls [`choose_node`].
 //!
 //! | [`Cause`] | a client's packet goes to | a forwarded packet goes to | a final packet goes to |
 //! |---|---|---|---|
@@ -15,10 +16,11 @@
 //!
 //! In an empty cell, or if no such node is alive, this node serves the packet.
 //!
-//! By the first three rows a packet is forwarded twice at most. The second forward never goes to the sender of the first
-//! one, nor to the node itself. So no node gets a packet twice, even if the nodes' tables differ. The other rows may return
-//! a packet to its sender, but as final. A final packet moves only by the last four rows, and none can repeat: a node
-//! records and returns a flow once, and only one node [forwards headless](super::headless).
+//! No packet can loop, even if the nodes' tables differ:
+//! - The first three rows forward a packet twice at most, and never back to its first sender or to the node itself.
+//! - The other rows may return a packet to its sender, but as final.
+//! - Only the last four rows move a final packet, and none can repeat: a node records and returns a flow once, and only
+//!   one node [forwards headless](super::headless).
 
 use crate::abi::RANKS;
 use crate::tables::{ForwardedBy, NodeSet, Slot};
@@ -30,8 +32,8 @@ pub enum Cause {
     Tracked,
     /// The same for a first fragment, which is at the owner of its [fragment slot](super::fragment).
     FirstFragment,
-    /// The flow is unknown, and this packet does not open one. The owner differs from this node if the sender has a newer
-    /// slot table, or suspects another node.
+    /// The flow is unknown, and this packet does not open one. The owner may be another node, if the sender has a newer
+    /// slot table or suspects a node.
     UnknownFlow,
     /// The flow has no source port here, and this node cannot give it one.
     NoBinding,
@@ -48,7 +50,7 @@ pub enum Cause {
     NoPath {
         /// Whether this packet has made the flow's entry, or that entry is a midstream pickup.
         has_new_entry: bool,
-        /// Whether the sender may have asked this node about the flow, although it is not the slot's previous owner.
+        /// Whether the sender may have forwarded an unknown flow here, although this node is not the previous owner.
         may_be_asked: bool,
     },
     /// This node has lost its quorum, and has paused the flow's backend. Its slot table may be outdated.
@@ -108,7 +110,7 @@ impl<'a> Owners<'a> {
         node != 0 && node != self.me && node != sender && self.alive.is_alive(node)
     }
 
-    /// Returns the first candidate in the slot's list. With two nodes, only `sender` is left.
+    /// Returns the first candidate in the slot's list, or else `sender`, as in a cluster of two nodes.
     #[inline(always)]
     fn other_owner(&self, sender: u8) -> u8 {
         let mut rank = 0;
@@ -122,8 +124,8 @@ impl<'a> Owners<'a> {
         sender
     }
 
-    /// Returns the first other live node in the slot's list, or else `sender`. It may be the sender: if the choice depended
-    /// on it, a connection that the router moves before it has replicas would reach a node that does not know it.
+    /// Returns the first other live node in the slot's list, or else `sender`. The choice must not skip the sender: if
+    /// the router moved a connection that has no replicas yet, it would then reach a node that does not know it.
     #[inline(always)]
     fn next_owner(&self, sender: u8) -> u8 {
         match self.other_owner(0) {
@@ -153,7 +155,7 @@ pub fn first_alive(slot: &Slot, alive: &NodeSet) -> u8 {
     0
 }
 
-/// Chooses the node for a packet, by the [table](self) above. Callers pass a constant `cause`, so each compiles to one row.
+/// Chooses the node for a packet by the [table](self) above. `cause` is a constant, so each call compiles to one row.
 #[inline(always)]
 pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy) -> OwnerDecision {
     use OwnerDecision::{Forward, ForwardFinal, Serve};
@@ -174,7 +176,7 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
 
         // A peer has returned the packet, since it is headless or has no path either.
         Cause::NoPath { .. } if is_final && owner == me => Serve,
-        // The owner has asked this node about a flow that was new to both, and may reach its backend.
+        // The flow is new to both nodes, and the owner that has sent it here may be able to reach its backend.
         Cause::NoPath { has_new_entry: true, may_be_asked } if is_final && (may_be_asked || slot.previous == me) => {
             forward_final(sender)
         }

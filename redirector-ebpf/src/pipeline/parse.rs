@@ -42,8 +42,8 @@ pub fn network<F: Frame>(frame: &F, interface: &XdpInterface) -> StageResult<Pac
     }
 }
 
-/// Returns the reason for a frame that [`network`] has refused. Some drivers put all of a frame into fragments, such as
-/// mlx5 with a large MTU. Such a frame is not malformed, and may be for this host.
+/// Corrects the reason for a frame that [`network`] could not parse. Some drivers put a whole frame into XDP fragments
+/// (multi-buffer), such as mlx5 with a large MTU. Such a frame is not malformed, and may be for this host.
 #[inline(always)]
 pub(super) fn unless_fragmented<F: Frame>(frame: &F, reason: Reason) -> Reason {
     /// Ethernet, two tags and IPv6.
@@ -345,7 +345,7 @@ fn quoted6<F: Frame>(frame: &F, packet: &mut Packet, at: usize) -> StageResult<(
     let client = Address { words: ip.dst };
     let mut quoted = Tuple { src: client, dst: packet.tuple.dst, sport: 0, dport: 0, protocol: ip.next };
     let mut ports_at = at + 40;
-    // The sender of a long datagram fragments it, and learns a smaller MTU only from the error about its first fragment.
+    // The quote may be a first fragment. Its sender learns a smaller MTU only from this error, so it must get through.
     if ip.next == protocol::FRAGMENT {
         let fragment: Extension = frame.read(ports_at).ok_or(Reason::IcmpBadQuote)?;
         if u16::from_be(fragment.detail) >> 3 != 0 {

@@ -1,4 +1,4 @@
-//! Follows [sampled flows](crate::tables::passive_check) until their server has responded.
+//! The passive health check: tracks [sampled flows](crate::tables::passive_check) until their server has responded.
 //!
 //! ```text
 //! SYN ─► OPENED ─ data ─► REQUESTED ─ acknowledges more ─► ANSWERED ◄─ reply ─ DATAGRAM ◄─ datagram
@@ -29,7 +29,7 @@ pub(super) fn is_relevant(packet: &Packet, path: &Path) -> bool {
 
 /// Records a packet of the slow path, if it goes to a backend and is [relevant](is_relevant).
 ///
-/// Neither path samples a flow with the source address of a peer. That peer gets its replies, so it would look unanswered.
+/// Flows with a peer's source NAT address are not sampled: that peer gets their replies, so they would look unanswered.
 #[inline(always)]
 pub(super) fn record_packet<F: Frame, T: Subprograms>(frame: &F, tables: &T, context: &PacketContext) {
     if context.destination == Destination::BACKEND.word()

@@ -114,8 +114,8 @@ pub fn fallback_path<T: Tables>(tables: &T, paths: u64) -> u8 {
     0
 }
 
-/// Whether the packet counts as a new connection: a SYN, or the first packet of a [counted flow](counts_flows). Only the
-/// node that sends it to the backend counts it, so a forwarded packet counts once.
+/// Whether the packet counts as a new connection: a SYN, or the first packet of a [counted flow](counts_flows). Only
+/// the node that sends it to the backend counts it, so a forwarded packet counts once.
 ///
 /// A repeated SYN counts again, since a stateless service cannot tell it from the first one.
 #[inline(always)]

@@ -1,7 +1,7 @@
-//! Lets TCP clients wait for a server that restarts. XDP cannot keep a packet, so it drops the SYN or its refusal, and the
-//! client's retransmission is the queue.
+//! Lets TCP clients wait for a server that restarts. XDP cannot hold a packet, so it drops the SYN or the backend's
+//! *refusal* (its RST), and the client's retransmission acts as the queue.
 //!
-//! | the checks | with NAT or source NAT | with DSR |
+//! | the health checks | with NAT or source NAT | with DSR |
 //! |---|---|---|
 //! | have noticed nothing | the refusal is dropped | the client is refused: no node sees that |
 //! | have just found the port closed on all backends | the refusal is dropped | the SYN is dropped |
@@ -15,8 +15,8 @@ use super::reply::Reply;
 use crate::tables::outage::{REFUSAL_CELLS, cause};
 use crate::tables::{Path, Tables};
 
-/// The refusals of one connection are dropped for this long, since no check may watch its port. The client's
-/// retransmission after 3 s is then its last try, as with the three retries of HAProxy.
+/// How long the refusals of one connection are dropped. The limit is needed since its port may have no health check.
+/// The client's retransmission after 3 s is then its last try, as with the three retries of HAProxy.
 const REFUSAL_WAIT_MS: u32 = 2_500;
 
 /// Whether a packet of the slow path is a SYN that must wait.
@@ -42,8 +42,8 @@ pub(super) fn holds_syn<T: Tables>(tables: &T, service: u16, path: &Path) -> boo
     would_fail && tables.now() < outage.queue_until
 }
 
-/// Whether a backend's refusal is dropped. `connection` is a hash of the flow, with the SYN's sequence number mixed into its
-/// upper half.
+/// Whether a backend's refusal is dropped. `connection` is a hash of the flow, with the SYN's sequence number mixed
+/// into its upper half.
 #[inline(always)]
 pub(super) fn holds_refusal<T: Tables>(tables: &T, service: u16, connection: u64) -> bool {
     if let Some(outage) = tables.outage(service)

@@ -3,8 +3,8 @@
 //! The same holds for a backend that is closed for the flow's service.
 //!
 //! Only the flow's owner redispatches, since it records the new backend. An untracked flow stays with its Maglev entry,
-//! on which all nodes must agree. In panic mode suspect backends keep their flows, since too few others are left. Closed
-//! ones do not.
+//! on which all nodes must agree. In panic mode suspect backends keep their flows, since too few others are left.
+//! Closed ones do not.
 
 use super::context::PacketContext;
 use super::{flow, maglev, path};
@@ -13,9 +13,9 @@ use crate::tables::service::SUBSTITUTES;
 use crate::tables::{Backend, BackendState, Pool, Service, Tables};
 use crate::verifier::barrier_index;
 
-/// Maglev entries that are tried, including the flow's own: it may name another backend by now. If one of two backends has
-/// failed, one of its new flows in 128 finds no other. They are spread over the table, since neighbours in a large one
-/// mostly name one backend.
+/// Number of Maglev entries that are tried, including the flow's own, which may name another backend by now. If one of
+/// two backends has failed, one in 128 of its new flows finds no other. The tries are spread over the table, since
+/// adjacent entries of a large table mostly name the same backend.
 const TRIES: u32 = 8;
 
 /// The new backend of a flow and the path to it. In one word, so that a BPF subprogram can return it.

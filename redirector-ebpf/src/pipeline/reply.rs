@@ -1,8 +1,8 @@
 //! Replies to echo requests, and to packets that have no service, are too long, or whose TTL ends here.
 //!
-//! A reply follows the kernel's route: a router with HSRP or VRRP may accept only its virtual MAC address, and send from
-//! another one. If XDP cannot send on that route, the reply goes back to the frame's source. If that is another node,
-//! the agent sends the reply. XDP gets no routes while forwarding is off, so that is the usual case.
+//! A reply follows the kernel's route: a router with HSRP or VRRP may accept only its virtual MAC address, and send
+//! from another one. If XDP cannot send on that route, the reply goes back to the frame's source. If that is another
+//! node, the agent sends the reply. XDP gets no routes while forwarding is off, so that is the usual case.
 //!
 //! Replies are rate limited, except those that a backend would send too.
 
@@ -36,7 +36,7 @@ pub enum Reply {
 /// TTL of replies.
 pub(super) const TTL: u8 = 64;
 
-/// Maximum length of an ICMPv6 error, so that its packet fits the least MTU (RFC 4443, section 2.4).
+/// Maximum length of an ICMPv6 error, so that its packet fits the minimum MTU (RFC 4443, section 2.4).
 const ERROR_MAX: u32 = 1280 - 40;
 
 /// The codes for "port unreachable" (RFC 792; RFC 4443, section 3.1).

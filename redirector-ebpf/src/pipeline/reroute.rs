@@ -1,13 +1,12 @@
 //! Rerouting, after the choice of a path. A node that cannot reach a backend forwards its packets to another node.
 //!
-//! The cluster marks a backend down only if a majority of the nodes cannot reach it. Until then, the fault may be this
-//! node's own.
-//! The same holds for a backend that this node has paused.
-//! The packet goes to another owner of its slot, which has a copy of the flow. It is final, so it cannot circle.
+//! The cluster marks a backend down only if a majority of the nodes cannot reach it. Until then, the fault may be
+//! local. So the packet goes to another owner of its slot, which has a replica of the flow. It goes as final, so it
+//! cannot loop. The same holds for a backend that this node has [paused](BackendState::Paused).
 //!
-//! A final packet is rerouted in one case: the owner has asked this node about a flow that it has only just recorded or
-//! picked up, or whose backend it has paused. The packet returns to the owner. That cannot circle either, since a node
-//! returns each flow once.
+//! A final packet is rerouted in one case: the owner has sent it here as part of an unknown flow, and this node has
+//! only just recorded that flow, or has paused its backend. The packet returns to the owner. That cannot loop either,
+//! since a node returns each flow once.
 
 use super::context::PacketContext;
 use super::flow;
@@ -27,8 +26,8 @@ pub fn find_reroute_target<T: Subprograms>(tables: &T, context: &PacketContext) 
     }
     let version = if is_return { 0 } else { (context.version as u32).saturating_sub(1) };
     let had_yielded = yield_to_target(tables, context, version) != Some(true);
-    // The owner keeps asking about a flow without a replica. One returned packet gives it an entry of its own, and a second
-    // one could circle.
+    // The owner keeps forwarding a flow for which it has no entry. One returned packet gives it an entry, and a second
+    // one could loop.
     let opens_flow = context.is_new_flow && context.has_new_entry;
     if is_return && had_yielded && !opens_flow { 0 } else { target }
 }
@@ -40,9 +39,11 @@ pub fn find_flow_index<T: Tables>(tables: &T, context: &PacketContext) -> Option
     flow::find_exactly(tables, &flow::locate(tables, packet, context.hash).ok()?, packet)
 }
 
-/// Gives the entry of a new, rerouted flow an earlier `version`, so that it loses a conflict, also at a retransmitted SYN. It
-/// only guesses the backend: the target may know that this one has failed, and choose another. If the guess replaced that
-/// choice, the connection would break. Returns whether the version has changed.
+/// Lowers the `version` of a new, rerouted flow, so that its entry loses a conflict with the target's, also after a
+/// retransmitted SYN. Returns whether the version has changed.
+///
+/// This entry only guesses the backend: the target may know that it has failed, and choose another. If the guess
+/// replaced that choice, the connection would break.
 #[inline(always)]
 fn yield_to_target<T: Subprograms>(tables: &T, context: &PacketContext, version: u32) -> Option<bool> {
     Some(tables.shared_record(context.packet.v6, tables.find_flow_index(context)?)?.set_version(version))
@@ -80,12 +81,12 @@ fn find<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<u8> {
     }
     let is_pickup = !context.is_new_flow && FlowEntry(context.entry_before).needs_minimum_age();
     let has_new_entry = context.has_new_entry || is_pickup;
-    // An owner that was headless asks the next owner about unknown connections.
+    // An owner that was headless forwards unknown connections to the next owner, hence `may_be_asked`.
     choose_node(Cause::NoPath { has_new_entry, may_be_asked: !context.is_new_flow }, &owners, forwarded_by).target()
 }
 
-/// Whether the packet's flow needs a replica that may still be on its way. The other node would then send it to another
-/// backend, although a path that only fails a probe may still carry it.
+/// Whether the packet could reach the other node before its flow's replica does. That node would then choose another
+/// backend, although a path that only fails a probe may still carry the flow.
 #[inline(always)]
 fn may_overtake_replica<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<bool> {
     // That includes a SYN from a reused port, which may keep its backend here.

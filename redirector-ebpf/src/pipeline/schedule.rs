@@ -1,7 +1,8 @@
-//! Schedule: replaces the backend that the hash has chosen for a new flow, and enforces `max_connections`.
+//! The schedule stage: chooses a new flow's backend by round robin or least connections, in place of the hash, and
+//! enforces `max_connections`.
 //!
-//! All flows of a VIP's scheduled services share one slot. So its owner sees each connection begin and end, and its counts
-//! are exact. The next owner has counted the replicas.
+//! All flows of a VIP's scheduled services share one slot. So its owner sees each connection begin and end, and has
+//! exact counts. After a failover, the next owner has the counts from its replicas.
 //!
 //! Only established connections count against a limit, or a SYN flood would fill all backends. So the limit is checked
 //! again when a handshake ends, before the backend accepts the connection. In both cases, a TCP client
@@ -72,8 +73,8 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
     if snat::is_needed(tables, context) { tables.snat(frame, context) } else { tables.transmit(frame, context) }
 }
 
-/// Sends a SYN that got no entry to the node that will get the later segments of its unknown flow. That node may have an
-/// outdated copy of the port's last connection, and would send them to another backend. `None`: this node serves it.
+/// Forwards a SYN that got no flow entry to the node that will get the later segments of that unknown flow. That node
+/// may have a stale replica of the port's last connection, and send them to another backend. `None`: served here.
 #[inline(always)]
 fn forward_unrecorded_syn<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
     let is_whole_syn = context.packet.is_syn() && matches!(context.packet.kind, PacketKind::Unfragmented);
@@ -108,8 +109,8 @@ fn queue_or_reject<T: Tables>(tables: &T, context: &PacketContext) -> StageResul
 /// Writes the packet's backend and path to its context.
 ///
 /// # Errors
-/// [`Reason::BackendsFull`] if no backend has room for the flow, and [`Reason::FlowBucketFull`] if the flow table has none
-/// for a new one. With any error but the first, the packet keeps its backend.
+/// [`Reason::BackendsFull`] if no backend has room for the flow, and [`Reason::FlowBucketFull`] if the flow table has
+/// no room for a new flow. With any error but the first, the packet keeps its backend.
 #[inline(always)]
 fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
     context.schedule.service = context.service.ok_or(Reason::TablesMissing)?;
@@ -177,7 +178,7 @@ fn open_flow<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageRe
     let context = barrier_ref(context);
     if context.packet.is_syn() {
         connection_count::begin_handshake(tables, context.backend);
-        // A reused port has the record of its last connection.
+        // A reused port still has the record of its last connection, so its start time is reset.
         let record = tables.shared_record(context.packet.v6, context.schedule.flow_index);
         record.ok_or(Reason::TablesMissing)?.since.store(tables.timestamp().now);
     }
@@ -196,7 +197,7 @@ fn keeps_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool>
     if before.backend() == id && before.idle_s(tables.timestamp()) < MIN_IDLE_S {
         return Some(true);
     }
-    // A datagram does not show whether its flow is one that had no room so far.
+    // This may be an old UDP flow for which the table had no room so far. It must stay where the hash has sent it.
     if context.packet.tuple.protocol != protocol::TCP
         && tables.backend_load(id)?.may_have_unrecorded_flows(tables.timestamp().seconds)
     {
@@ -206,8 +207,8 @@ fn keeps_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool>
     Some(!has_scheduler || !is_scheduling_node(tables, context)?)
 }
 
-/// Whether this node schedules the packet's flow. A rerouted SYN is not scheduled: its owner has recorded the backend of
-/// its Maglev entry.
+/// Whether this node schedules the packet's flow. A rerouted SYN is not scheduled: its owner has recorded the backend
+/// of its Maglev entry.
 #[inline(always)]
 fn is_scheduling_node<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
     let me = tables.node()?.id;
@@ -251,7 +252,7 @@ fn move_flow<T: Subprograms>(tables: &T, context: &mut PacketContext, backend: u
     Ok(())
 }
 
-/// Keeps a handshake from ending if its backend has become full since the SYN.
+/// Holds back the last ACK of a handshake if its backend has become full since the SYN.
 #[inline(always)]
 fn admit_handshake<T: Tables>(tables: &T, context: &PacketContext) -> StageResult<()> {
     let is_in_handshake = FlowEntry(context.entry_before).state_bits() == FlowState::SynSent as u8;

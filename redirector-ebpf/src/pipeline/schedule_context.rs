@@ -2,7 +2,7 @@
 
 use crate::tables::Service;
 
-/// What the steps of this stage pass on. It is in a map, so all iterations of a search look the same to the verifier.
+/// The state of this stage. It is in a map, so that all iterations of a search look the same to the verifier.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScheduleContext {
     /// Index of the flow's entry.

@@ -1,4 +1,4 @@
-//! Finds the service. The VIP by address, exact before prefix; the service by port, exact before range.
+//! The service stage: finds the VIP by address (exact before prefix), then its service by port (exact before range).
 
 use super::context::PacketContext;
 use crate::packet::{Packet, PacketKind, protocol};

@@ -1,5 +1,5 @@
-//! The slow path, for packets that the fast path leaves: with two VLAN tags, IP options or extension headers, fragments,
-//! ICMP errors, packets with a forward header or a mark, and packets that get a reply.
+//! The slow path, for all that the fast path does not handle: two VLAN tags, IP options or extension headers,
+//! fragments, ICMP errors, packets with a forward header or a mark, and packets that get a reply.
 //!
 //! It normalises them, and then takes the same steps as the fast path: [`decide`](super::decide) and
 //! [`transmit`]. In the kernel it is two programs, since both together need too much stack.
@@ -227,7 +227,7 @@ fn serve<T: Subprograms>(
         }
         is_valid
     };
-    // A final packet stays on this node.
+    // A packet that this node must serve itself is presented as final, so that `decide` does not forward it.
     let sender = || {
         Some(if context.is_served_here != 0 {
             ForwardedBy::forwarded_final(node.id)
@@ -243,7 +243,8 @@ fn serve<T: Subprograms>(
         context.owner = to;
         return Ok(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
     }
-    // A flow that only leaves its backend does not count: it may do so with each packet, and would bounce between nodes.
+    // Set before `follow_backend_state`: a flow may leave its backend with each packet, and would then bounce between
+    // nodes if that counted as a new entry.
     context.has_new_entry = matches!(decision, Decision::New(..) | Decision::Reopened(..));
     context.entry_before = match decision {
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => found.entry.0,
@@ -293,8 +294,8 @@ fn serve<T: Subprograms>(
     if via == 0 {
         return unless_paused(tables, context, destination);
     }
-    // The other node chooses by the Maglev entry. An earlier SYN may have been redispatched while paths failed. But if
-    // this SYN has made the entry, the other node makes the same one: a reused port may keep its backend on both.
+    // The other node will choose by the Maglev entry, so undo the redispatch of an earlier SYN. That is not needed if
+    // this SYN has made the entry, since the other node makes the same one: a reused port may keep its backend on both.
     if context.is_new_flow && !context.has_new_entry && context.backend != lookup.maglev_entry.backend() {
         tables.reassign_flow(context, lookup.maglev_entry.backend());
     }
@@ -422,7 +423,7 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
 }
 
 /// Whether the packet opens a tracked connection whose next segment [would be reset](old_flow). A backend that has just
-/// returned would accept it. Without the SYN, the client tries again.
+/// recovered would accept the SYN. If the SYN is dropped instead, the client retransmits it.
 #[inline(always)]
 fn is_futile_syn<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
     context.packet.is_syn()
@@ -441,7 +442,7 @@ fn send_on_path<F: Frame, T: Subprograms>(
     (forwarded_by, reason): (ForwardedBy, Reason),
 ) -> StageResult<Verdict> {
     let packet = &context.packet;
-    // The fragments of a packet take the same way, and have one tag.
+    // All fragments of a packet need the same hash, for the tunnel's entropy and for the forward header's tag.
     let hash = match packet.kind {
         PacketKind::FirstFragment => FlowHash::of_fragment(&node.hash_key, &packet.tuple, packet.v6),
         // The receiver checks the tag before it knows the service.

@@ -2,14 +2,14 @@
 
 use crate::tables::snat::{Binding, ClaimState, Phase, Places, PortRange, PortShare, SequenceNumbers};
 
-/// What the steps of this stage pass on. It is in a map, so the verifier checks each step once for all earlier branches.
+/// The state of this stage. It is in a map, so that the verifier checks each step once for all earlier branches.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SnatContext {
     /// Index of the flow's record.
     pub(super) flow_index: u32,
     /// The flow's hash, as in its claim.
     pub(super) fingerprint: u64,
-    /// The place of the flow's port in the port table.
+    /// The index of the flow's source port in the port table.
     pub(super) place: u32,
     /// The member whose port it is.
     pub(super) member: u8,

@@ -1,5 +1,5 @@
-//! Steps that need a stack of their own. In XDP each is a BPF subprogram, or a *tail call*, which returns only if its
-//! program is missing. On the host they are plain calls.
+//! The pipeline's steps that do not fit into their caller's BPF stack or verifier budget. In XDP each is a BPF
+//! subprogram, or a tail call, which returns only if its program is missing. On the host they are plain calls.
 
 use super::context::PacketContext;
 use super::flow::BucketKind;

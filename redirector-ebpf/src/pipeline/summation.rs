@@ -1,4 +1,4 @@
-//! Computes the checksum of a message of any length.
+//! Computes the Internet checksum over a variable part of a packet, in a loop that the verifier accepts.
 
 use super::context::{PacketContext, Summation};
 use crate::packet::Frame;

@@ -1,7 +1,7 @@
 //! The sequence numbers of clients whose backend drains or has failed. Flow entries have no room for them.
 //!
-//! They distinguish a connection's real end from a forged one, and let the agent reset a fenced backend exactly. Connections
-//! may share a cell. The last one wins, and the others only lack these two benefits.
+//! They distinguish a connection's real end from a forged one, and let the agent reset a fenced backend with the exact
+//! number. If connections share a cell, the last one wins, and the others only lose these two benefits.
 
 use crate::atomic::SharedU64;
 use crate::flow_hash::FlowHash;

@@ -1,4 +1,4 @@
-//! Chooses the entry that a new flow evicts from a bucket without an empty way.
+//! The eviction policy of the [flow table](super::flow): chooses the entry that a new flow replaces in a full bucket.
 //!
 //! All services share the flow table, so each entry is charged to its service. A flow evicts, in this order:
 //!
@@ -6,9 +6,9 @@
 //! 2. An unassured entry, of the service that has most of them in the bucket. So a flood evicts its own entries.
 //! 3. A handshake without a request, or an expired entry that may be half-closed.
 //!
-//! A spare bucket is a flow's last resort. There, it evicts another service's entry only if that looks like part of a flood, or
-//! if that service dominates the table. Then even an established flow yields. The flow hash is keyed, so the neighbouring
-//! buckets are a random sample of the table. That needs no counters, and works without the agent.
+//! A spare bucket is a flow's last resort. There, it evicts another service's entry only if that looks like part of a
+//! flood, or if that service dominates the table. A dominant service loses even established flows. Its share is
+//! estimated from the neighbouring buckets, a random sample since the hash is keyed. That needs no counters or agent.
 
 use super::flow::{Bucket, FEW_UNASSURED, FlowEntry, FlowRecord, FlowState, REQUEST_DELAY_S, Timestamp, WAYS};
 use crate::verifier::{barrier_index, barrier_ref, barrier_var, store_volatile};
@@ -59,8 +59,8 @@ impl Victim {
     }
 }
 
-/// Empties the entry of a [redundant](crate::pipeline::hash_fallback) flow, an established one last. `backend_by_hash`
-/// returns the backend that the flow in a way would reach without its entry. Returns the way; `None` if nothing was evicted.
+/// Evicts a [redundant](crate::pipeline::hash_fallback) flow, an established one last, and returns its way.
+/// `backend_by_hash` returns the backend that the flow in a way would reach without its entry.
 #[inline(always)]
 pub fn evict_redundant(bucket: &Bucket, backend_by_hash: impl Fn(usize) -> Option<u16>) -> Option<usize> {
     // Priority and victim of the best candidate are one number, so that one comparison is enough.
@@ -105,7 +105,7 @@ impl Candidate {
     }
 }
 
-/// The state of a choice. In the kernel it is in a map, since the callers have no stack to spare.
+/// Scratch space for choosing a victim. In the kernel it is in a map, since the callers have no stack to spare.
 #[derive(Default)]
 pub struct Eviction {
     /// Index of the bucket.
@@ -119,9 +119,9 @@ pub struct Eviction {
     own_entries: u64,
     /// Entries of the largest service in the sample.
     largest_entries: u64,
-    /// The best candidate by its priority, and then by twice the number of such entries that its service has.
+    /// The best candidate by its priority, then by how many entries of that priority its service has.
     evictable: Candidate,
-    /// The best candidate by the entries that its service has in the bucket, then by its priority, and then a handshake.
+    /// The best candidate by its service's entries in the bucket, then by its priority. A bare handshake wins a tie.
     of_largest: Candidate,
 }
 
@@ -169,8 +169,8 @@ impl Eviction {
         (self.evictable != Candidate(0)).then_some(Victim(self.ways[way].version * WAYS as u32 + way as u32))
     }
 
-    /// Runs `step` for each number below `count`. The steps pass the state on through barriers. Otherwise the compiler would
-    /// unroll the loop, or keep the addresses of fields on the stack.
+    /// Runs `step` for each number below `count`. The state passes through barriers, or the compiler would unroll the
+    /// loop, or keep the addresses of fields on the stack.
     #[inline(always)]
     fn repeat(
         &mut self,
@@ -206,7 +206,7 @@ impl Eviction {
     #[inline(always)]
     fn rank(&mut self, way: usize) -> Option<&mut Self> {
         let Way { service, priority, .. } = self.ways[way];
-        // The entries of its service, and those among them that have its priority. A flood's own buckets skip the count.
+        // Counts its service's entries, and those with its priority, unless the new flow's service fills the bucket.
         let mut entries = self.own_entries;
         let mut same_priority = 0;
         let mut this = self;
@@ -241,8 +241,8 @@ impl Eviction {
         store_volatile(&mut self.largest_entries, 0);
         let this = self.repeat(SAMPLE_BUCKETS as usize, |this, offset| this.sample(table, offset as u32))?;
 
-        // An eviction breaks an established flow unless its hash selects its backend, which is not so with source NAT, with
-        // a scheduler, or after a change. So services of a similar size must not evict each other.
+        // An eviction breaks an established flow if its hash does not select its backend: with source NAT, with a
+        // scheduler, or after a pool change. So services of a similar size must not evict each other.
         let is_established = this.of_largest.minor_key() / 2 == 0;
         let limit = if is_established { 2 * this.own_entries + GUARANTEED_ENTRIES } else { this.own_entries };
         if this.largest_entries > limit {

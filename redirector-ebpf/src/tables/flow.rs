@@ -5,8 +5,8 @@
 //! cache miss, and one write per second and flow. Bucket and tag identify an entry. The record is read only when a flow
 //! is opened, listed or replicated, not for packets of a known flow.
 //!
-//! Each flow has a main bucket and a spare one. It uses the spare one if the main one [overflows](Bucket::overflows). There
-//! are half as many spare buckets as main ones. Without them, a table that is 80 % full misses 7 % of its flows.
+//! Each flow has a main bucket, and a spare one for when the main one [overflows](Bucket::overflows). There are half as
+//! many spare buckets as main ones. Without them, a table that is 80 % full has no room for 7 % of its flows.
 
 use super::no_padding;
 use super::snat::Binding;
@@ -14,7 +14,7 @@ use crate::atomic::SharedU64;
 use crate::packet::{Address, Tuple};
 use crate::verifier::barrier_var;
 
-/// Entries per bucket.
+/// Entries per bucket. As in a set-associative cache, a position in a bucket is a *way*.
 pub const WAYS: usize = 8;
 
 /// A real client sends its request within this time after its handshake, in seconds.
@@ -79,7 +79,7 @@ impl Bucket {
         self.entries.iter().any(|word| word.load() == 0)
     }
 
-    /// Whether a new flow must use its spare bucket: no entry is empty, and the unassured ones are [few](FEW_UNASSURED).
+    /// Whether a new flow must use its spare bucket: no entry is empty, and only a [few](FEW_UNASSURED) are unassured.
     #[inline(always)]
     pub fn overflows(&self) -> bool {
         !self.has_empty_way() && self.has_assured(WAYS as u64 - FEW_UNASSURED)
@@ -109,8 +109,8 @@ impl Bucket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FlowState {
-    /// TCP: the client has sent a RST. It may be forged: then the client's next packet makes the flow established again.
-    /// [`FlowEntry::state`] reports it as [`FlowState::Closing`].
+    /// TCP: the client has sent a RST. It may be forged: then the client's next packet makes the flow established
+    /// again. [`FlowEntry::state`] reports it as [`FlowState::Closing`].
     Reset = 0,
     /// TCP: only the SYN was seen.
     SynSent = 1,
@@ -250,7 +250,7 @@ impl FlowEntry {
     }
 
     /// Whether the tag may stand for another connection: a second flow in the bucket has it, or the client may have
-    /// [reused its port](crate::pipeline::established). The full tuple is compared then, and only the owner serves the flow.
+    /// [reused its port](crate::pipeline::established). Lookups then compare the full tuple, and only the owner serves.
     #[inline(always)]
     pub const fn ambiguous(self) -> bool {
         self.0 >> Self::AMBIGUOUS & 1 == 1
@@ -333,8 +333,8 @@ impl FlowEntry {
         (STAMP_MASK + 1) << self.stamp_shift()
     }
 
-    /// The same assured entry with a coarse stamp, for a flow that has been idle for `idle_s` seconds. The agent writes it
-    /// before the stamp wraps. It rounds towards the past, or replicas would keep each other alive.
+    /// The same assured entry with a coarse stamp, for a flow that has been idle for `idle_s` seconds. The agent writes
+    /// it before the stamp wraps. It rounds towards the past, or replicas would keep each other alive.
     #[must_use]
     pub fn coarsened(self, idle_s: u64, now: impl Into<Timestamp>) -> Self {
         let stamp = now.into().seconds.wrapping_sub(idle_s) >> COARSE_SHIFT;
@@ -378,7 +378,7 @@ impl FlowEntry {
     #[inline(always)]
     pub const fn ends_long_pause(self, before: Self, idle: &[u32; 8]) -> bool {
         let pause = (self.0 >> Self::STAMP).wrapping_sub(before.0 >> Self::STAMP) & STAMP_MASK;
-        // The bit of a coarse stamp exceeds any timeout.
+        // A coarse stamp always counts as a long pause: its flag, read as a number, exceeds any timeout.
         let pause = pause | before.0 & 1 << Self::COARSE;
         self.is_assured() && 2 * pause > idle[before.state_bits() as usize] as u64
     }
@@ -597,7 +597,7 @@ impl SharedRecord {
         (self.version_and_binding.load() >> (32 - Self::BINDING)) as u32
     }
 
-    /// Sets the version, by which the later choice of a backend wins a conflict. Returns whether this has changed it.
+    /// Sets the version. Of two conflicting entries, the one with the higher version wins. Returns whether it changed.
     #[inline(always)]
     pub fn set_version(&self, version: u32) -> bool {
         let old = self.version_and_binding.load();

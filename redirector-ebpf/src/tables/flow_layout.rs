@@ -6,9 +6,9 @@
 //!          │ segment 0     │ segment 1     │ segment 2     │ 3 …     memory
 //! ```
 //!
-//! A table grows by a larger *generation*, which gets all new flows. Older flows stay where they are, so growth needs no
-//! lock, and the indices in claims and events stay valid. The memory consists of *segments* of one size, since the kernel
-//! inlines a lookup in an inner map only if it knows the size.
+//! A table grows by adding a larger *generation* of buckets, which gets all new flows. Older flows stay where they are,
+//! so growth needs no lock, and their indices stay valid. The memory consists of *segments* of one size, since the
+//! kernel inlines a lookup in an inner map only if it knows the size.
 
 use super::flow::{Bucket, FlowEntry, TAG_MAX, WAYS};
 use super::load::ENTRIES_PER_WORD;
@@ -139,8 +139,8 @@ impl FlowLayout {
         (self.newest().end() as usize).div_ceil(SEGMENT_BUCKETS)
     }
 
-    /// Returns the layout with another generation of `size` main buckets. `None` unless that is a larger power of two, and
-    /// fits into [`GENERATIONS`] and [`SEGMENTS`].
+    /// Returns the layout with another generation of `size` main buckets. `None` unless that is a larger power of two,
+    /// and fits into [`GENERATIONS`] and [`SEGMENTS`].
     pub fn grown(self, size: u32) -> Option<Self> {
         let grown = Self(u64::from(self.sizes()) << 32 | u64::from(size));
         let is_larger = size.is_power_of_two() && size > self.newest().size;
@@ -180,7 +180,7 @@ impl SharedLayout {
     /// 2. The newest spare bucket, if it has the tag or the newest main bucket [overflows](Bucket::overflows).
     /// 3. The newest main bucket, for a new entry.
     ///
-    /// The BPF stack has no room for intermediate values. So each step calls `shared` again instead of keeping the layout.
+    /// The BPF stack has no room to keep the layout, so each step calls `shared` again.
     #[inline(always)]
     pub fn search<'a>(
         shared: impl Fn() -> Option<&'a Self>,

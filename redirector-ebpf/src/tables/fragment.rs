@@ -1,7 +1,7 @@
 //! The table of fragmented packets: what the later fragments of a packet must know about its first one.
 //!
-//! It is a set-associative cache whose cells are charged to services. In an LRU table, a flood of first fragments at one
-//! service would evict the packets of all others.
+//! It is a set-associative cache whose cells are charged to services. In an LRU table, a flood of first fragments at
+//! one service would evict the packets of all others.
 
 use crate::atomic::SharedU64;
 use crate::flow_hash::{FlowHash, mix};
@@ -13,7 +13,7 @@ pub const FRAGMENT_SETS: usize = 1 << 13;
 /// Cells of a set.
 const CELLS: usize = 8;
 
-/// One owner has at most this many cells of a set. So floods at two services leave cells to the others.
+/// One service has at most this many cells of a set. So even floods at two services leave cells to the others.
 const CELLS_PER_OWNER: u64 = 3;
 
 /// Identifies a value that is stored for the fragments of one packet (RFC 791, RFC 8200 section 4.5), by a keyed hash.

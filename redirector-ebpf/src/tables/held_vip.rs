@@ -1,7 +1,7 @@
 //! The VIPs for which this node answers ARP and neighbour discovery.
 //!
-//! Without its agent, the holder of a floating VIP runs no local check. So a peer that passes its own check *evicts* it,
-//! by a probe with a mark. XDP stops answering first, and then the peer takes the VIP as after any other failure.
+//! Without its agent, the holder of a floating VIP runs no local check. So a peer that passes its own check *evicts*
+//! the holder, by an ARP or ND probe with a mark. XDP stops replying, and the peer takes over as after any failure.
 
 use super::liveness::AGENT_TIMEOUT;
 

@@ -75,10 +75,10 @@ pub struct LocalStatus {
     pub drill_until: SharedU64,
     /// When the drill last dropped a client's packet, monotonic nanoseconds. XDP writes it.
     pub last_loss: SharedU64,
-    /// 1: the maps are new, and a reachable peer has not sent its flows yet. Source NAT leaves new flows to a peer then.
+    /// 1: the maps are new, and a reachable peer has not sent its flows yet. Source NAT then forwards new flows.
     pub lacks_flows: SharedU64,
-    /// 1: this node serves, so the next agent goes on with it. `node_status` cannot tell: a node also reports `syncing` while
-    /// it serves and catches up with a peer that suspects it.
+    /// 1: this node serves, so a restarted agent keeps serving. `node_status` does not show that: a node also reports
+    /// `syncing` while it serves and catches up with a peer that suspects it.
     pub serves: SharedU64,
     /// Until when this node may [serve flows from their replicas](crate::pipeline::established), monotonic nanoseconds.
     /// The agent renews it while replication is in sync in both directions.
@@ -171,7 +171,7 @@ pub mod state {
     pub const DRAINING: u8 = 3;
 }
 
-/// Of this many requests on a link, one gets a reply at once. It measures the round trip.
+/// One in this many requests on a link always gets an immediate reply, which measures the round-trip time.
 pub const ROUND_TRIP_EVERY: u64 = 8;
 
 /// Whether the request with this number measures the round trip.

@@ -1,8 +1,8 @@
 //! What schedulers know about backends: open connections, handshakes, and whose turn it is.
 //!
-//! Beside each flow entry is the backend for which it is counted. If the two differ, [`recount`] corrects the counts.
-//! XDP calls it after a packet, the agent after a replica and in each scan. So a change that XDP does not count, such as
-//! an eviction, is never lost or counted twice.
+//! Each flow entry has a companion field: the backend whose count of open connections includes it. If the entry no
+//! longer matches that field, [`recount`] corrects the counts. XDP calls it after a packet, the agent after a replica
+//! and in each scan. So even a change that XDP does not count, such as an eviction, is counted exactly once.
 
 use super::flow::{FlowEntry, Timestamp};
 use crate::atomic::SharedU64;
@@ -16,11 +16,11 @@ const LONGEST_TURN: u64 = 1 << 32;
 const DEBT_UNIT: u64 = 256;
 /// A backend is avoided while its debt exceeds this many connections.
 const TOLERATED_DEBT: u64 = 2;
-/// A backend may save up for this many failures, since they often come in bursts.
+/// A backend may build up credit for this many failures, since they often come in bursts.
 const CREDIT_MAX: u64 = 8;
 /// A debt does not grow beyond this many connections, so that a repaired backend is soon used again.
 const DEBT_MAX: u64 = 16;
-/// A backend is stalled if none of its handshakes ends for this long. Until then, they may be a burst of distant clients.
+/// A backend is stalled if no handshake completes for this long. A shorter gap may be a burst of distant clients.
 const STALL_NS: u64 = 100_000_000;
 
 /// The virtual clocks of a pool. Connections advance them, and time does not.
@@ -35,9 +35,11 @@ pub struct PoolClocks {
 
 /// The load of a backend, in one cache line. Only `open` is exact if several CPUs write at once.
 ///
-/// A backend that fails fast has the fewest connections, and would get all new ones. So each failure adds to its *debt*,
-/// which it repays at its fair share of the pool's connections. A failure is an early reset, or a SYN while no handshake ends:
-/// that is all that a node sees of a refusal with DSR. A brief connection is no failure, since the emptiest backend gets them all.
+/// A backend that fails fast has the fewest connections, and would get all new ones. So each failure adds to its
+/// *debt*, which it repays at its fair share of the pool's connections.
+///
+/// A failure is an early reset, or a SYN while no handshake completes, which is how a refusal looks with DSR. A brief
+/// connection is no failure, since the least loaded backend gets all of those.
 #[repr(C, align(64))]
 #[derive(Default)]
 pub struct BackendLoad {
@@ -151,8 +153,8 @@ impl BackendLoad {
     }
 }
 
-/// Makes the counts agree with the flow entry at `index`. `counted` is the word with the backend for which that entry is
-/// counted. If another writer changes that word first, the next scan counts the entry.
+/// Makes the counts agree with the flow entry at `index`. `counted` is the word with the backend for which that entry
+/// is counted. If another writer changes that word first, the next scan counts the entry.
 #[inline(always)]
 pub fn recount<'a>(entry: &SharedU64, counted: &SharedU64, index: u32, load: impl Fn(u16) -> Option<&'a BackendLoad>) {
     let shift = index % ENTRIES_PER_WORD * u16::BITS;

@@ -2,7 +2,7 @@
 //!
 //! Who writes:
 //! - The agent writes everything here that is not listed below.
-//! - XDP and the agent both write flow entries, their counts, claims on source ports and rate limits, one word at a time.
+//! - XDP and the agent both write flow entries, their counts, source port claims and rate limits, one word at a time.
 //! - XDP writes fragment decisions and counters.
 //!
 //! Values that are read without a lock are one word, or immutable data that a word points to. So a reader never sees
@@ -156,7 +156,7 @@ pub trait Tables {
     fn store_fragment(&self, key: FragmentKey, word: u64, owner: u16);
     /// A rate limit of a service on this CPU. Packets without a service share those of id 0.
     fn rate_limit(&self, service: u16, limit: RateLimit) -> Option<&SharedU64>;
-    /// How many of the highest shed levels do not apply on this CPU, since only others are that overloaded.
+    /// How many of the highest shed levels do not apply on this CPU, since it is less loaded than the busiest one.
     fn shed_relief(&self) -> u8;
     /// The result of [`try_acquire`](crate::pipeline::admission::try_acquire) for a [rate limit](Self::rate_limit).
     fn try_acquire(&self, service: u16, limit: RateLimit, rate: u32) -> bool;
@@ -164,7 +164,7 @@ pub trait Tables {
     fn try_acquire_for_source(&self, service: u16, prefix: u64) -> bool;
     /// Monotonic time in nanoseconds, with the resolution of the kernel's tick.
     fn now(&self) -> u64;
-    /// The time with which flow entries are stamped. It is that of the timer's last [round](crate::peer_liveness::IDLE_ROUND).
+    /// The time for stamping flow entries: that of the timer's last [round](crate::peer_liveness::IDLE_ROUND).
     fn timestamp(&self) -> flow::Timestamp {
         flow::Timestamp::at(self.now())
     }

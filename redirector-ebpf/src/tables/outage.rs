@@ -1,4 +1,4 @@
-//! Services that have no backend for new connections. The stage `queue` lets their clients wait.
+//! Services that have no backend for new connections. The pipeline's `queue` stage lets their clients wait.
 
 use super::no_padding;
 

@@ -2,7 +2,7 @@
 //!
 //! A backend's port has a few cells, and a sample keeps its cell for some seconds. So all flows of a quiet service are
 //! sampled, and a busy service cannot displace them. The words of a cell are written one by one: a race spoils one
-//! sample, and no decision rests on one.
+//! sample, and no decision rests on a single sample.
 
 use crate::atomic::SharedU64;
 use crate::flow_hash::mix;
@@ -11,7 +11,7 @@ use crate::packet::Tuple;
 /// Number of cells; a power of two.
 pub const SAMPLE_CELLS: usize = 1 << 15;
 
-/// Clients form this many groups, by their IPv4 address or their /64. A client can only hide the flows of its own group.
+/// Clients form this many groups, by IPv4 address or /64. A client can only hide the flows of its own group.
 const CLIENT_GROUPS: u64 = 4;
 
 /// Cells for one group at one port of a backend.
@@ -23,7 +23,7 @@ const HOLD_MS: u64 = 4000;
 /// The same while a request waits. Most clients give up within 30 s.
 const REQUEST_HOLD_MS: u64 = 32_000;
 
-/// Each further cell of a group is held this much longer. Otherwise all samples of a busy backend would be from one moment.
+/// Each further cell of a group is held this much longer, or a busy backend's samples would all be from one moment.
 const HOLD_STEP_MS: u64 = 128;
 
 /// Identifies a flow to a backend: hash of the client's address (32 bits), its port (16), and the cell (16).
@@ -53,8 +53,8 @@ impl SampleKey {
     }
 }
 
-/// Returns the interface id of an IPv6 client in the VIP's own /48, and 0 for others. A remote host may own a whole /64,
-/// and could pose as many clients. The site's own hosts often share one, and would count as a single client.
+/// Returns the interface id of an IPv6 client in the VIP's own /48, and 0 for others. A remote host may own a whole
+/// /64, and could pose as many clients. The site's own hosts often share a /64, and would count as a single client.
 #[inline(always)]
 fn host_in_site(tuple: &Tuple) -> u64 {
     const SITE_PREFIX: u64 = u64::from_le_bytes([0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0, 0]);

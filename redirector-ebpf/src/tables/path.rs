@@ -74,11 +74,11 @@ pub struct Backend {
     pub state: u32,
     /// The services that it does not serve while others work, each as [`Backend::service_bit`].
     pub closed_services: u32,
-    /// Most open connections; 0: no limit.
+    /// Maximum number of open connections; 0: no limit.
     pub max_connections: u32,
     /// Its configured weight.
     pub weight: u32,
-    /// How many of the [`WEIGHT_STEPS`] of its weight it lacks: some during slow start, and all while it is not in rotation.
+    /// The [`WEIGHT_STEPS`] that its weight lacks: some during slow start, and all while it is out of rotation.
     pub withheld_steps: u32,
     /// The next configured backend of its pool. They form a ring.
     pub next: u16,

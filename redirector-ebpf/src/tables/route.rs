@@ -1,4 +1,4 @@
-//! Routes of the kernel, for replies.
+//! Results of the kernel's route lookups, which XDP needs to send replies to clients.
 
 use super::no_padding;
 use crate::abi::INTERFACES_MAX;
@@ -17,7 +17,7 @@ impl Route {
     /// Only the kernel can send there.
     pub const BY_KERNEL: Self = Self(u64::MAX - 1);
 
-    /// Creates a route over an attached interface. `vlan` is 0 for untagged frames, and `mac` for an unresolved next hop.
+    /// Creates a route over an attached interface. `vlan` is 0 if untagged, and `mac` is 0 for an unresolved next hop.
     #[inline(always)]
     pub const fn new(interface: u8, vlan: u16, mac: u64) -> Self {
         Self(mac | (interface as u64) << 48 | (vlan as u64) << 52)

@@ -76,7 +76,7 @@ pub struct Service {
     pub pool: u16,
     /// Priority: 0 critical, 1 high, 2 normal, 3 low.
     pub class: u8,
-    /// Why the owner of the slot tracks each flow: bits of [`tracking`]. 0: any node serves a packet by its Maglev entry.
+    /// Why the slot's owner tracks each flow: bits of [`tracking`]. 0: any node serves a packet by its Maglev entry.
     pub tracking: u8,
     /// Bits of [`option`].
     pub options: u8,
@@ -104,7 +104,7 @@ pub mod option {
     pub const ONE_REPLY: u8 = 4;
     /// With source NAT: the client's address selects the slot, so all its flows get the same node's source address.
     pub const PAIRED: u8 = 8;
-    /// Its new flows pass the [schedule stage](crate::pipeline::schedule). The VIP selects the slot, so one node counts them.
+    /// Its new flows pass the [scheduler](crate::pipeline::schedule). The VIP selects the slot, so one node counts all.
     pub const SCHEDULED: u8 = 16;
     /// The schedule stage lets the backends take turns. Without this bit or the next one, it only enforces their
     /// limits.
@@ -113,7 +113,7 @@ pub mod option {
     pub const LEAST_CONNECTIONS: u8 = 64;
     /// Each datagram passes the schedule stage on the node where it arrives. No flow is tracked.
     pub const PER_DATAGRAM: u8 = 128;
-    /// The bits with which the flow's own hash does not select its slot.
+    /// The options with which flows share a slot, instead of each using its own hash.
     pub const SHARED_SLOT: u8 = PAIRED | SCHEDULED;
 }
 
@@ -167,8 +167,8 @@ pub const CANARY_CLIENTS: u32 = 1 << 16;
 /// The list that has the addresses of all backends in mode `snat`, beside the lists of clients.
 pub const SNAT_BACKENDS: u32 = 1 << 17;
 
-/// A service whose flows are not all where its pool's Maglev table puts them. It has moved to another pool, has a canary,
-/// its backup serves, or it avoids backends that the table still has. All its flows are tracked then.
+/// Extra state of a service whose flows do not all follow its pool's Maglev table: it has moved to another pool, has a
+/// canary, is served by its backup, or avoids backends that the table still has. All its flows are tracked then.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolOverride {
@@ -208,7 +208,7 @@ pub struct MaglevEntry {
     /// The backend for new flows (16 bits), and the one for old flows (16). The entry is migrating if they differ. The
     /// latter is [`u16::MAX`] if it is migrating although both are the same.
     pub backends: u32,
-    /// How long before the pool's last change its migration began on this node, in ms.
+    /// How long before the pool's last change this entry began to migrate on this node, in ms.
     pub head_start_ms: u32,
 }
 
@@ -246,8 +246,8 @@ impl MaglevEntry {
         if previous == Self::SAME { self.backend() } else { previous }
     }
 
-    /// The backend for new flows or for old ones. A shift takes less stack than a branch. `noise` is any number that the
-    /// verifier does not know: it would check all following code once for each case.
+    /// The backend for new flows or for old ones. A shift takes less stack than a branch. `noise` is any number that
+    /// the verifier does not know: it would check all following code once for each case.
     #[inline(always)]
     pub fn backend_for(self, is_new: bool, noise: u64) -> u16 {
         let chosen = (self.backends >> barrier_var(noise, if is_new { 0 } else { 16 })) as u16;

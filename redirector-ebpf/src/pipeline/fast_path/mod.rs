@@ -2,9 +2,9 @@
 //! headers. They go to a service on one address, over a path that is alive, without `trace`, headless forwarding or a
 //! drill.
 //!
-//! Decides and sends as the [slow path](super::slow_path). It needs no [`super::PacketContext`], and reads the
-//! [`crate::tables::service_cache`] instead of several tables. If it cannot handle a packet, it returns `None` before
-//! it changes the packet, a table or a counter.
+//! It makes the same decisions as the [slow path](super::slow_path), but needs no [`super::PacketContext`], and reads
+//! the [`crate::tables::service_cache`] instead of several tables. If it cannot handle a packet, it returns `None`
+//! before it changes the packet, a table or a counter.
 //!
 //! In the kernel, one short program serves stateless packets and [established](super::established) flows. It tail-calls
 //! [`snat`] for source NAT, [`tracking`] for other packets of tracked flows, and the slow path for the rest.
@@ -155,7 +155,7 @@ fn untracked_backend<T: Tables>(
 #[inline(always)]
 fn link_to<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet, path: &Path) -> Option<Link> {
     match path.kind {
-        // The sender has left the checksum to offloading.
+        // The sender has left the checksum to offloading, and only the slow path can compute it.
         kind::NAT if nat::unfinished::is_unfinished(frame, &parse::with_offsets(frame, packet)) => None,
         kind::L2 | kind::NAT | kind::IPIP | kind::GUE | kind::NODE => Link::of(tables, packet, path).ok(),
         // The kernel gets the frame as it is.

@@ -1,7 +1,7 @@
 //! Reads headers on the fast path: one length check, then fixed offsets.
 //!
-//! A packet gets the offsets of an untagged frame at first. [`with_offsets`] corrects them before the frame is written. So
-//! the stages in between need no stack for the tag, and the verifier checks them once.
+//! A packet first gets the offsets of an untagged frame. [`with_offsets`] adds the VLAN tag before the frame is
+//! written. So the stages in between need no stack for the tag, and the verifier checks them once.
 
 use crate::packet::headers::{Ipv4, Ipv6, Tcp, Udp, Vlan, ethertype};
 use crate::packet::{Address, Frame, Head, Packet, protocol};

@@ -1,5 +1,5 @@
-//! The [short rule](crate::pipeline::established) with source NAT: one program for requests, and one for replies. Both
-//! return `None` for any other packet, before they change anything.
+//! The fast path for [established](crate::pipeline::established) flows with source NAT: one program for requests, and
+//! one for replies. Both return `None` for any other packet, before they change anything.
 
 use super::{finish, parse};
 use crate::flow_hash::FlowHash;
@@ -65,7 +65,7 @@ fn serve_request<F: Frame, T: Subprograms>(
         // Only the slow path binds and releases source ports. Other nodes just forward the packet to the owner.
         return None;
     } else if packet.is_rst() {
-        // This node may have the source port, and then verifies the RST itself.
+        // The flow's source port may be this node's. Then the slow path verifies the RST here.
         return None;
     } else {
         return tables.track(frame, service);

@@ -1,5 +1,5 @@
-//! The fast path for tracked packets outside the [short rule](crate::pipeline::established). The owner opens and closes
-//! their flows, and the other nodes forward them to it.
+//! The fast path for packets of tracked flows that the [short rule](crate::pipeline::established) for established flows
+//! does not cover. A flow's owner opens and closes it, and the other nodes forward these packets to the owner.
 
 use super::{deliver, deny, link_to, parse};
 use crate::flow_hash::FlowHash;
@@ -40,7 +40,7 @@ fn serve<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, service: &Service,
     // Any flow entry is accepted here. `select_target` checks below whether its backend is in the right pool.
     let mut decision = decide(tables, node, &lookup, hash, packet, from_client, |_, _| true)?;
     if let Decision::New(location, backend, version) = &mut decision {
-        // Headless forwarding may have sent its flow to a peer.
+        // While this node was headless, a peer may have served the flow.
         if node.was_headless != 0 && !packet.is_syn() {
             return None;
         }
@@ -48,7 +48,7 @@ fn serve<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, service: &Service,
         if service.has(option::SCHEDULED) || service.tracking & tracking::SNAT != 0 {
             return None;
         }
-        // The slow path decides which flow yields in a full table, and where a connection goes that lacks its entry.
+        // Only the slow path handles a bucket that overflows, or finds a backend for a connection that gets no entry.
         if location.overflows()
             || needs_entry(service, &lookup, packet) && !flow::has_room(tables, node, service.id, location)
         {

@@ -1,7 +1,7 @@
 //! Translates the replies of backends, and routes them to their clients.
 //!
-//! A node is the backends' gateway, so it also gets their other packets. These go to the kernel unchanged. So do replies
-//! to the node's own checks, and those that need an ICMP error.
+//! A node is the backends' gateway, so it also gets their other packets. These go to the kernel unchanged. So do
+//! replies to the node's own checks, and those that need an ICMP error.
 
 use super::rewrite::{self, Side};
 use super::unfinished;
@@ -60,7 +60,7 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
     Some(verdict)
 }
 
-/// Whether the packet goes to a member's address for source NAT. A site without one is spared the lookup.
+/// Whether the packet goes to a member's address for source NAT. If this node has no such address, it skips the lookup.
 #[inline(always)]
 fn is_for_source_address<T: Tables>(tables: &T, packet: &Packet) -> Option<bool> {
     let [v4, v6] = &tables.node()?.first_sources;
@@ -68,8 +68,8 @@ fn is_for_source_address<T: Tables>(tables: &T, packet: &Packet) -> Option<bool>
     Some(has_source && tables.vip(&packet.tuple.dst, packet.v6).is_some_and(|vip| vip.unmatched == unmatched::SNAT))
 }
 
-/// Returns a hash of the connection whose SYN the packet refuses. Such a reset has the sequence number 0 (RFC 9293, section
-/// 3.10.7.1).
+/// If the packet is a RST that refuses a SYN, returns a hash of that connection. Such a RST has the sequence number 0
+/// (RFC 9293, section 3.10.7.1).
 #[inline(always)]
 fn refused_connection<F: Frame, T: Tables>(frame: &F, tables: &T, packet: &Packet) -> Option<u64> {
     if !packet.is_rst() || packet.tcp_flags & ACK == 0 || packet.sequence != 0 {

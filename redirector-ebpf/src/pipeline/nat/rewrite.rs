@@ -102,8 +102,8 @@ pub(super) fn checksum_offset(protocol: u8) -> usize {
     if protocol == protocol::TCP { 16 } else { 6 }
 }
 
-/// Replaces a port of the TCP or UDP header at `l4`. `addresses` is the [`difference`] of the pseudo-header. A quoted
-/// header may `end` before its checksum. Returns the difference of the header.
+/// Replaces a port of the TCP or UDP header at `l4`, and returns the [`difference`] of that header. `address_change` is
+/// that of the pseudo-header. A header quoted in an ICMP error may `end` before its checksum.
 #[inline(always)]
 pub(super) fn port<F: Frame>(
     frame: &mut F,

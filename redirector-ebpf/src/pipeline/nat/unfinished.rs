@@ -1,4 +1,4 @@
-//! Checksums that the sender has left to its NIC.
+//! *Unfinished* checksums: those that the sender has left to its NIC's offloading (`CHECKSUM_PARTIAL`).
 //!
 //! Between containers or virtual machines of one host, packets pass no NIC. The kernel notes the unfinished checksum
 //! beside the packet, and forgets it when XDP sends the packet. XDP cannot read that mark, but the field then holds the

@@ -189,7 +189,7 @@ pub(super) fn advertise<F: Frame, T: Tables>(frame: &mut F, tables: &T, own: Mac
     frame.write(l3 + MESSAGE + 2, checksum(frame, l3, ADVERTISEMENT_LEN)?)
 }
 
-/// Whether the solicitation is for duplicate address detection (DAD): its source is unspecified (RFC 4862, section 5.4).
+/// Whether the solicitation is for duplicate address detection (DAD): its source is `::` (RFC 4862, section 5.4).
 #[inline(always)]
 fn is_dad_probe<F: Frame>(frame: &F, l3: usize) -> Option<bool> {
     Some(read_address(frame, l3 + SOURCE)?.same(&Address::default()))

@@ -1,4 +1,5 @@
-//! A flow that has its port, and the change that a packet makes to its claim, record and entry.
+//! Applies a packet to a flow with source NAT: to its flow entry and record, and to the [`Claim`] that reserves its
+//! source port. [`start_update`] reads the state, the rules of TCP or UDP change it, and [`commit`] writes it back.
 //!
 //! Other CPUs and the agent may evict the flow or take its port at any time. So each step reads them again, and each
 //! write is a compare-and-swap.
@@ -72,8 +73,8 @@ impl<'a> BoundFlow<'a> {
         self.word.compare_exchange(self.entry.without_assured_bit().0, self.entry.with_backend(backend).0).then_some(())
     }
 
-    /// Records the packet as the first one of its flow, whose binding changes from `old` to `new`. The entry may be that
-    /// of an earlier connection.
+    /// Records the packet as the first one of its flow, whose binding changes from `old` to `new`. The entry may be
+    /// that of an earlier connection.
     #[inline(always)]
     pub(super) fn begin(&self, context: &PacketContext, old: Binding, new: Binding, now: Timestamp) -> StageResult<()> {
         let state = flow::first_state(&context.packet);
@@ -169,7 +170,7 @@ fn hold_port<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &P
         return Ok(());
     }
 
-    // The other direction or the agent was faster. The count of UDP replies is unknown now.
+    // Lost a race with the other direction or the agent: retry once. The count of UDP replies is unknown now.
     let current = claim.state();
     let phase = if is_tcp { update.phase } else { Phase::OPEN };
     let phase = if is_tcp && phase.answered() == old.phase().answered() { current.phase().answered() } else { phase };

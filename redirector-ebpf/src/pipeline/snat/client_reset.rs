@@ -1,8 +1,8 @@
 //! Gets a client's RST to the node that can verify it.
 //!
-//! Only the member that has the flow's source address sees the backend's segments, and so knows the sequence numbers. After a
-//! slot has moved, that need not be the owner. Nothing follows a RST, so a flow whose RST goes unverified would keep its port
-//! for hours, and hold up drains.
+//! Only the member with the flow's source address sees the backend's segments, and so knows the sequence numbers. After
+//! a slot has moved, that need not be the owner. No packet follows a RST, so after an unverified RST the flow would
+//! keep its port for hours, and delay drains.
 
 use super::reply::is_serving;
 use crate::packet::{Packet, PacketKind};
@@ -26,8 +26,8 @@ pub fn is_reset_of_own_port<T: Tables>(tables: &T, context: &PacketContext) -> O
     Some(found.entry.is_established() && binding.is_bound() && binding.member() == tables.node()?.id)
 }
 
-/// Leaves a RST that this node could not verify to the member of its source port. `None` for any other packet, or if that
-/// member has sent it here or does not serve.
+/// Forwards a RST that this node could not verify to the member with its source port. `None` for any other packet, or
+/// if that member has sent it here or does not serve.
 #[inline(always)]
 pub(super) fn leave_to_member<T: Tables>(
     tables: &T,

@@ -1,8 +1,8 @@
 //! Gives later fragments the protocol and the ports of the first one, so that they find the same flow.
 //!
 //! All clients share a source address, so a backend's next packet with the same identification is for another client.
-//! If that packet's first fragment is late or lost, the others must not follow the old ports. So the ports are valid only
-//! for fragments that complete the packet's own length, and only for a moment.
+//! If that packet's first fragment is late or lost, the others must not get the old ports. So the ports are valid only
+//! briefly, and only for fragments that fit the packet's own length.
 
 use crate::packet::headers::{Extension, Icmp, Ipv6, Udp, icmp, icmpv6};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
@@ -109,8 +109,8 @@ fn payload_length(packet: &Packet) -> u16 {
     packet.l3_len.saturating_sub(packet.l4.wrapping_sub(packet.l3))
 }
 
-/// Whether the packet reports that a backend has given up a reassembly. That comes up to a minute after the fragment that it
-/// quotes, when the source port may have another client.
+/// Whether the packet is an ICMP "reassembly time exceeded". It comes up to a minute after the fragment that it quotes,
+/// when the source port may have another client.
 #[inline(always)]
 pub(super) fn is_reassembly_timeout<F: Frame>(frame: &F, packet: &Packet) -> bool {
     const IN_REASSEMBLY: u8 = 1;

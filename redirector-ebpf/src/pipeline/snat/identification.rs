@@ -1,12 +1,12 @@
-//! Gives fragmented packets their identification (RFC 7857, section 10).
+//! Rewrites the IP identification of fragmented packets with source NAT (RFC 7857, section 10).
 //!
-//! A backend joins all fragments with the same addresses and identification, and all clients share a source address. So an
-//! identification belongs to one client address for as long as the backend may keep a fragment with it. That holds for
-//! complete packets too, since a client can make the backend drop a fragment that this node has passed.
+//! A backend reassembles all fragments with the same addresses and identification, and all clients share a source
+//! address. So an identification belongs to one client address for as long as the backend may keep a fragment with it.
+//! That holds for complete packets too, since a client can make the backend drop a fragment that this node has passed.
 //!
-//! An identification is allocated like a source port, as a claim without a flow. So it has the same share for each service,
-//! the same reserve for each client, and a boot range after a restart. Any node may translate a flow, so the lowest bits
-//! are the position of the node.
+//! An identification is allocated like a [source port](super::ports), as a claim without a flow: with a share for each
+//! service, a reserve for each client, and a boot range after a restart. Any node may translate a flow, so the lowest
+//! bits identify the node.
 
 use super::fragments;
 use super::ports::{self, GOLDEN_RATIO, TRIES};
@@ -32,8 +32,8 @@ const COMPLETE: Phase = Phase::CLIENT_FIN;
 /// would corrupt all following packets (RFC 4963).
 const ROTATION: u32 = 64;
 
-/// This many tries start at the rotating position, and use half of the range. The later tries are the same for all packets
-/// of a client, so that a busy client needs only one identification when that half is full.
+/// This many tries start at the rotating position, and use half of the range. The later tries are the same for all
+/// packets of a client, so that a busy client needs only one identification when that half is full.
 const ROTATING_TRIES: u32 = 16;
 
 /// Writes the new identification of a fragment to its context, which has its destination and its new tuple.

@@ -1,12 +1,13 @@
-//! Source NAT. A backend gets a flow's packets from a member's source address, so its replies return without a route.
+//! Source NAT. Requests get a source address of a cluster member, so backends need no route back through the nodes.
+//! That address and its port are the flow's *binding*. The port is reserved by a [*claim*](crate::tables::snat).
 //!
 //! ```text
 //! client:40000 ─► VIP:80 ─► node ─► source:2048 ─► backend:8080        [`request`]
 //! client:40000 ◄─ VIP:80 ◄─ node ◄─ source:2048 ◄─ backend:8080        [`reply`]
 //! ```
 //!
-//! A node allocates [`ports`] only on its own address, so no partition makes two nodes choose the same one. It translates
-//! every binding that it knows, so a replicated flow outlives the node that has bound it.
+//! A node allocates [`ports`] only on its own address, so even in a partition no two nodes choose the same one. It
+//! translates every binding that it knows, so a replicated flow outlives the node that has bound it.
 //!
 //! **A backend's packet reaches only the client whose flow it belongs to.** A backend may keep its side of a flow that
 //! the nodes have lost, so each protocol needs a rule for the port's next client:
@@ -105,7 +106,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
         Destination::CLIENT => reply::choose_destination(frame, tables, node, context),
         _ => request::choose_destination(frame, tables, node, context),
     };
-    // Also for a dropped fragment, or the next ones would follow an earlier packet with its identification.
+    // Stored even for a dropped fragment, or the next ones would follow an earlier packet with the same identification.
     if barrier_ref(context).packet.is_fragment() {
         fragments::store_ports(tables, context);
     }

@@ -8,7 +8,7 @@ use crate::packet::checksum::update;
 use crate::packet::headers::{DONT_FRAGMENT, Icmp, Ipv4, icmp, icmpv6};
 use crate::packet::{Frame, Packet, PacketKind};
 
-/// The least MTU of IPv6, which QUIC needs too.
+/// The minimum MTU of IPv6, which QUIC needs too.
 const MIN_MTU: u16 = 1280;
 
 /// Raises the MTU in a client's ICMP error to [`MIN_MTU`].
@@ -36,13 +36,13 @@ pub(in crate::pipeline) fn allow_fragmentation<F: Frame>(frame: &mut F, packet: 
     if packet.v6 || packet.l3_len > MIN_MTU || !matches!(packet.kind, PacketKind::Unfragmented) {
         return;
     }
-    // The checksum of UDP, or half of the sequence number of TCP.
+    // A value that varies by packet: the UDP checksum, or half of the TCP sequence number.
     let varying: u16 = frame.read(usize::from(packet.l4) + 6).unwrap_or(0);
     frame.update(packet.l3.into(), |header: &mut Ipv4| {
         if header.fragment != DONT_FRAGMENT {
             return;
         }
-        // A sender may leave the identification at 0 if it forbids fragments (RFC 6864). Reassembly would mix its packets.
+        // With DF set, a sender may leave the identification at 0 (RFC 6864). Reassembly would then mix its packets.
         let id = if header.id == 0 { varying } else { header.id };
         header.checksum = update(update(header.checksum, DONT_FRAGMENT, 0), header.id, id);
         header.fragment = 0;

@@ -1,5 +1,6 @@
-//! Source NAT in the [short rule](crate::pipeline::established). It checks that claim, record and tuple belong to
-//! one flow, as the [full stage](super) does. But it handles only claims that are open, and stay open.
+//! Source NAT on the fast path, for [established](crate::pipeline::established) flows. Like the [full stage](super), it
+//! checks that the tuple, the flow record and the [`Claim`] on the source port belong to one flow. But it handles only
+//! connections that are open and stay open.
 
 use super::{reply, tcp};
 use crate::flow_hash::FlowHash;

@@ -1,10 +1,10 @@
 //! Allocates source ports on this node's addresses.
 //!
-//! Ports are used round-robin, so that each rests as long as possible. If the next port is not free, the search tries
-//! random ones, and then the reserve. Each client may use only its own small part of the reserve. So when ports run out,
-//! the clients that have most of them are refused first, and the others are still served.
+//! Ports are used round-robin, so that each stays unused as long as possible. If the next port is busy, the search
+//! tries random ones, and then the [reserve](PortRange::reserve), of which each client may use only a small part. So
+//! when ports run out, the heaviest clients are rejected first, and the others are still served.
 //!
-//! The tries alternate between the service's own [share](crate::tables::snat::PortShare) and the ports that all services use.
+//! The tries alternate between the service's own [share](crate::tables::snat::PortShare) and the ports of all services.
 
 use crate::flow_hash::{FlowHash, hash_by};
 use crate::packet::{Address, Tuple, protocol};
@@ -23,7 +23,7 @@ const COMMON_TRIES: u32 = 32;
 /// Ports that are tried in all, with those of the reserve.
 pub const TRIES: u32 = COMMON_TRIES + 24;
 
-/// The first tries look for a free port. After them a resting one is enough, since each try costs a cache miss.
+/// The first tries look for a free port. After them a recently closed one is enough, since each try costs a cache miss.
 const TRIES_FOR_FREE: u32 = 4;
 
 /// A client's network, /24 or /48, may use a quarter of the reserve. Each of its addresses may use a quarter of that.
@@ -35,8 +35,8 @@ const HANDSHAKE_S: u64 = 2;
 /// 2^32 divided by the golden ratio. Its multiples spread consecutive numbers evenly (Fibonacci hashing).
 pub(super) const GOLDEN_RATIO: u32 = 0x9e37_79b9;
 
-/// Claims a port for the packet's flow, in this phase. Returns the port, and writes its place to the context. `None`: all
-/// that were tried are busy.
+/// Claims a port for the packet's flow, in this phase. Returns the port, and writes its index in the port table to the
+/// context. `None`: all ports that were tried are busy.
 ///
 /// # Errors
 /// [`Reason::SnatContention`] if another CPU takes the port first.

@@ -1,6 +1,7 @@
-//! Packets of backends to a source address: finds their flow, and routes them to its client.
+//! Source NAT for replies: finds the flow of a backend's packet to a source address, and routes it to the client.
 //!
-//! The address's member knows its ports best. Another node gets replies while it holds that address:
+//! Each source address belongs to a member, which allocates its ports. A node that has taken the address over gets its
+//! replies, and handles them like this:
 //!
 //! | the member | this node has | the reply |
 //! |---|---|---|
@@ -9,8 +10,8 @@
 //! | is dead, syncs or drains | no flow, or a finished one | goes to the member: it may answer a new flow or a check |
 //! | is dead | a finished flow | is translated here if it has no data, as the last ACK |
 //!
-//! A SYN-ACK goes to the member, which needs it to assure the flow. If the member is dead, that of an open flow is translated
-//! here: its client has connected again from the same port, after a reset that no node could verify.
+//! A SYN-ACK goes to the member, which needs it to assure the flow. If the member is dead, the SYN-ACK of an open flow
+//! is translated here: its client has reconnected from the same port, after a RST that no node could verify.
 
 use super::bound_flow::{self, BoundFlow};
 use super::{fragments, has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
@@ -68,7 +69,7 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
         return Ok(Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
     }
     if !has_flow {
-        return refuse_unknown_reply(tables, node, context);
+        return reject_unknown_reply(tables, node, context);
     }
 
     track(tables, &BoundFlow::read(tables, barrier_ref(context))?, context);
@@ -110,15 +111,15 @@ fn commit<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &mut 
     Ok(())
 }
 
-/// Gives the frame a foreign MAC address. The checks' packet sockets still get it, but a host that forwards does not
-/// route it back to the source address.
+/// Passes the response to a health check, with a foreign destination MAC address. The checks' packet sockets still get
+/// it, but a host that forwards does not route it back to the source address.
 #[inline(always)]
 fn pass_to_checks<F: Frame>(frame: &mut F) -> Reason {
     frame.update(0, |prefix: &mut u32| *prefix = u32::from_ne_bytes(CHECK_MAC_PREFIX));
     Reason::SnatCheckReply
 }
 
-/// Returns the place of the source port that replies with this tuple go to.
+/// Returns the index in the port table of the source port that replies with this tuple go to.
 #[inline(always)]
 pub(super) fn place_of(node: &LocalNode, tuple: &Tuple) -> u32 {
     let key = ReplyKey { source: tuple.dst, backend: tuple.src, backend_port: tuple.sport, protocol: tuple.protocol };
@@ -149,7 +150,7 @@ fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContex
     has_reply_tuple(tables, node, packet, translated, snat.update.binding, snat.backend)?.then_some(())
 }
 
-/// Whether the flow that was found has the packet's tuple. Ports of other backends and addresses share its place.
+/// Whether the flow that was found has the packet's tuple. Other backends and addresses may map to the same claim.
 #[inline(always)]
 pub(super) fn has_reply_tuple<T: Tables>(
     tables: &T,
@@ -198,9 +199,9 @@ fn reset_backend<T: Tables>(tables: &T, packet: &Packet) -> StageResult<Destinat
     Ok(Destination::reply(Reply::BackendReset))
 }
 
-/// Refuses a reply without a flow. Its backend has kept a flow that this node has lost, and should close it.
+/// Rejects a reply without a flow. Its backend has kept a flow that this node has lost, and should close it.
 #[inline(always)]
-fn refuse_unknown_reply<T: Tables>(
+fn reject_unknown_reply<T: Tables>(
     tables: &T,
     node: &LocalNode,
     context: &mut PacketContext,
@@ -248,7 +249,7 @@ fn quarantine_port<T: Tables>(tables: &T, node: &LocalNode, context: &PacketCont
     claim.replace_state(old, kept.with_phase(Phase::OPEN).extended(timeout_s, now_s)).then_some(())
 }
 
-/// Whether a peer may have the flow of an unknown reply. The backend must keep it then, until that peer sends its replica.
+/// Whether a peer may have the flow of an unknown reply. The backend must then keep the flow until the replica arrives.
 #[inline(always)]
 fn may_peer_have_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
     let status = tables.local_status()?;

@@ -1,4 +1,4 @@
-//! Packets of clients: finds the binding of their flow, or makes one.
+//! Source NAT for requests: finds the *binding* (source address and port) of a client's flow, or allocates one.
 
 use super::bound_flow::{self, BoundFlow};
 use super::{client_reset, forward_for, has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
@@ -17,7 +17,7 @@ use crate::tables::snat::{Binding, ONE_WAY_PORTS, Phase, ReplyKey, address_index
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::{barrier_ref, store_volatile};
 
-/// How long an unknown connection may wait for its replica. Then it is reset, or its client would retransmit for minutes.
+/// How long an unknown connection may wait for its replica. Then it is reset, or its client would retry for minutes.
 const REPLICA_TIMEOUT_NS: u64 = 2_000_000_000;
 
 /// Writes the new tuple of a client's packet to its context, unless the packet gets another destination.
@@ -115,7 +115,7 @@ fn opens_flow(packet: &Packet) -> bool {
     has_transport_header(packet) && (packet.is_syn() || packet.tuple.protocol == protocol::UDP)
 }
 
-/// Starts the flow's update. `None` if the flow has no port for its present backend: it is new, has moved, or has expired.
+/// Starts the flow's update. `None` if the flow has no port for its current backend: it is new, moved or expired.
 #[inline(always)]
 fn use_binding<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
     let flow = BoundFlow::read(tables, context).ok()?;
@@ -138,8 +138,8 @@ fn keeps_port(node: &LocalNode, flow: &BoundFlow<'_>, binding: Binding) -> bool 
     flow.entry.is_assured() || binding.member() == node.id
 }
 
-/// Writes the new tuple without its source port to the context, and the places of its ports. The binding in the context
-/// selects the source address.
+/// Writes the new tuple, except its source port, to the context, and where its ports are in the port table. The binding
+/// in the context selects the source address.
 #[inline(always)]
 fn set_addresses<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
     let Packet { tuple, v6, .. } = &context.packet;
@@ -178,7 +178,7 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
         || context.snat.cannot_reply)
         && let Some(destination) = leave_to_peer(tables, node, context)
     {
-        // An assured entry may be a replica whose claim the agent is about to write. Its sender would not send it again.
+        // An assured entry may be a replica whose claim the agent is about to write. Its sender would not resend it.
         BoundFlow::read(tables, context)?.remove_unless_assured();
         return Ok(Some(destination));
     }
@@ -209,8 +209,8 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
     Ok(None)
 }
 
-/// Returns the number of one of this node's source addresses. Flows that get the same backend by the service's hash also
-/// get the same address (RFC 4787, REQ-2). `None` if no address may be used now.
+/// Returns the number of one of this node's source addresses. Flows that get the same backend by the service's hash
+/// also get the same address (RFC 4787, REQ-2). `None` if no address may be used now.
 #[inline(always)]
 fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext, addresses: u8) -> Option<u8> {
     let Packet { tuple, v6, .. } = &context.packet;
@@ -233,8 +233,8 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
     (quarantine_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
 }
 
-/// Leaves a new flow to a peer although its slot has no other owner to take it. Peers that drain or are in poor health own no
-/// slots, but may have a source port. The entry stays, so that the packet cannot circle.
+/// Forwards a new flow to any peer with a source address, even if its slot has no other owner: peers that drain or are
+/// unhealthy own no slots, but may have a free port. The entry stays, so that the packet cannot loop.
 #[inline(always)]
 fn leave_to_any_member<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
     let alive = tables.alive()?;

@@ -1,7 +1,7 @@
 //! Gives a connection another backend if its first one refuses the SYN, as `option redispatch` of HAProxy does.
 //!
-//! XDP cannot keep a packet, so it saves the SYN's header. It turns the refusal into that SYN, which passes the pipeline
-//! like a retransmission. If the header is lost or the SYN had data, the client's own retransmission takes its place.
+//! XDP cannot hold a packet, so it saves the SYN's header. It turns the backend's refusal into that SYN, which passes
+//! the pipeline again. If the header is lost or the SYN had data, the client's own retransmission takes its place.
 
 use super::bound_flow::BoundFlow;
 use crate::packet::headers::{Icmp, Tcp, icmp, icmpv6};
@@ -68,8 +68,8 @@ pub(super) fn is_refusal<F: Frame>(frame: &F, context: &PacketContext) -> bool {
     }
 }
 
-/// Gives a refused connection another backend, or lets it [wait](queue). Returns why the refusal is dropped. `None`: the
-/// client gets it.
+/// Gives a refused connection another backend, or lets it [wait](queue). Returns why the refusal is dropped. `None`:
+/// the client gets it.
 #[inline(always)]
 pub(super) fn handle_refusal<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option<Reason> {
     passive_check::record_refusal(tables, &context.translated.reversed(), context.snat.backend);
@@ -137,7 +137,7 @@ pub(super) fn rebuild_syn<F: Frame, T: Tables>(frame: &mut F, tables: &T, contex
     }
     let packet = &mut context.packet;
     packet.l4 = packet.l3 + if packet.v6 { 40 } else { 20 };
-    // The SYN has the addresses of a response to the translated refusal.
+    // `write_ip` swaps the addresses, so it gets those of the translated refusal: VIP to client.
     store_volatile(&mut packet.tuple.src, context.translated.src);
     store_volatile(&mut packet.tuple.dst, context.translated.dst);
     reply::insert_room(frame, packet.l3.into(), ROOM)?;

@@ -1,4 +1,4 @@
-//! Follows a TCP connection with source NAT.
+//! TCP connection tracking for source NAT. Its phase decides when the source port may be reused.
 //!
 //! ```text
 //!  SYN ─► SYN_SENT ─ its SYN-ACK ─► SYN_RECEIVED ─ its ACK ─► OPEN ─ client's FIN ─► CLIENT_FIN
@@ -6,19 +6,19 @@
 //!                                                              └────► CLOSED ◄──────────┴──► TIME_WAIT
 //! ```
 //!
-//! In `SYN_SENT`, the backend may still have the connection of the port's previous client. So nothing passes but the SYN
-//! and the response to it. Any other segment of the backend gets a RST, which ends that connection.
+//! In `SYN_SENT`, the backend may still have the connection of the port's previous client. So nothing passes but the
+//! SYN and the response to it. Any other segment of the backend gets a RST, which ends that connection.
 //!
-//! Later, all segments pass, and the ends check them. But a FIN or RST changes the phase only with the sequence number
-//! that the other end expects (RFC 5961, section 3.2). A node learns the numbers from the backend. One that has only a
-//! replica ignores a client's FIN or RST until the backend has sent.
+//! Later, all segments pass, and the endpoints validate them. But a FIN or RST changes the phase only with the sequence
+//! number that the other end expects (RFC 5961, section 3.2). A node learns the numbers from the backend's segments.
+//! With only a replica, it ignores a client's FIN or RST until it has seen such a segment.
 //!
-//! A peer that serves from its replica forwards only the client's FIN or RST, which may be ahead of what the backend has
-//! acknowledged. Such a FIN counts if its acknowledgement number is exact, which is as hard to guess. Such a RST counts as
-//! a retransmission does below.
+//! A peer that serves from its replica forwards only the client's FIN or RST, which may be ahead of what the backend
+//! has acknowledged. Such a FIN counts if its acknowledgement number is exact, which is as hard to guess. Such a RST
+//! only marks the connection as unanswered.
 //!
-//! A backend that gives up on a vanished client may send neither: its FIN waits behind the unacknowledged data. So the phase
-//! shows whether a retransmission is [unanswered](Phase::is_unanswered), and the agent ends a connection that stays so.
+//! A backend that gives up on a vanished client may send no FIN or RST: its FIN waits behind unacknowledged data. So
+//! its retransmissions mark the connection as [unanswered](Phase::is_unanswered), and the agent ends one that stays so.
 
 use crate::packet::headers::Tcp;
 use crate::packet::tcp::{ACK, FIN, RST, SYN};
@@ -47,7 +47,7 @@ impl Segment {
         self.end.wrapping_sub(self.seq) == u32::from(self.has(FIN))
     }
 
-    /// Whether only data that a peer has served can lie between the known numbers and this segment.
+    /// Whether the gap between the known numbers and this segment may be data that a peer has served.
     #[inline(always)]
     fn follows_unseen_data(&self, known: SequenceNumbers) -> bool {
         self.may_follow_unseen_data && self.seq.wrapping_sub(known.client) < WINDOW
@@ -111,7 +111,7 @@ fn read_timestamp<F: Frame>(frame: &F, options: usize) -> Option<u32> {
         let is_there = frame.read::<u16>(options + offset)? == TIMESTAMPS;
         if is_there { frame.read(options + offset + 2).map(u32::from_be) } else { None }
     };
-    // Any segment without a SYN; the SYN of Linux; that of Windows, macOS and the BSDs.
+    // Its offset in any segment but a SYN; in a SYN of Linux; in a SYN of Windows, macOS or the BSDs.
     at(2).or_else(|| at(6)).or_else(|| at(10))
 }
 
@@ -309,8 +309,8 @@ pub(super) fn is_retransmission(known: SequenceNumbers, segment: &Segment) -> bo
     is_after(known.backend, segment.seq) && known.are_known()
 }
 
-/// Whether a backend's segment fits the known numbers. A FIN may follow lost data, but the client ignores one before the
-/// data that it has.
+/// Whether a backend's segment fits the known numbers. A FIN may follow lost data, but the client ignores a FIN that
+/// lies before data it has received.
 #[inline(always)]
 fn is_plausible(segment: &Segment, known: SequenceNumbers) -> bool {
     let gap = segment.seq.wrapping_sub(known.backend) as i32;

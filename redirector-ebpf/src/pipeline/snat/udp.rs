@@ -1,4 +1,4 @@
-//! Follows a UDP flow with source NAT.
+//! UDP flow tracking for source NAT. It decides when the source port may be reused.
 //!
 //! A datagram does not show which client it is for. So a flow keeps its port for the whole timeout after its last
 //! packet in either direction, unless its service has declared one reply for each request and all have come.
@@ -8,7 +8,7 @@ use crate::pipeline::snat_context::{Action, Update};
 use crate::tables::flow::Timestamp;
 use crate::tables::snat::Phase;
 
-/// An earlier reply does not assure a flow. Otherwise each query would be replicated, and keep its port for minutes.
+/// A reply assures a flow only from this age on. Otherwise each query would be replicated, and hold a port for minutes.
 const STREAM_AGE_NS: u64 = 1_000_000_000;
 
 /// Returns the phase in which a flow gets its port.

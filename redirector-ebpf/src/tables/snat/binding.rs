@@ -1,12 +1,12 @@
-//! The source that a flow's packets get, and how far its connection has ended. Peers get it with the flow's replica.
+//! Bindings: the source address and port that source NAT gives a flow. They are replicated with the flow.
 
 /// Greatest number of source addresses of a member in one family.
 pub const ADDRESSES: usize = 4;
 
 /// The source that a flow's packets get: one of a member's addresses, and a port.
 ///
-/// From the lowest bit: port (16 bits), number of the address (2), [`Self::BACKEND_FIN`], [`Self::ABORTED`], member (8),
-/// generation (3), [`Self::ENDED`]. The three *end flags* are never cleared during a connection.
+/// From the lowest bit: port (16 bits), number of the address (2), [`Self::BACKEND_FIN`], [`Self::ABORTED`], member
+/// (8), generation (3), [`Self::ENDED`]. The three *end flags* are never cleared during a connection.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Binding(pub u32);

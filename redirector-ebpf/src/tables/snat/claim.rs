@@ -1,4 +1,4 @@
-//! Claims: which flow has a source port, and until when.
+//! Claims: the reservations of source NAT ports. A claim names the flow that has a port, its phase and its deadline.
 
 use super::sources::{SOURCES, SnatSources, find};
 use crate::atomic::SharedU64;
@@ -18,7 +18,7 @@ const REPLICA_SKEW_S: u64 = 4;
 /// No claim is held for longer, in seconds. A later deadline is an old one that has wrapped.
 const HOLD_MAX_S: u64 = TIMEOUT_MAX_S + REST_S;
 
-/// The claims on one place of the port table: one for each member, in any order.
+/// The claims at one index of the port table: one for each member, in any order.
 #[repr(C)]
 #[derive(Default)]
 pub struct PortClaims {
@@ -220,9 +220,9 @@ impl Phase {
 
 /// The state of a [`Claim`], in one word.
 ///
-/// From the lowest bit: index of the flow's record (27 bits), IPv6 (1), member (8), replicas (4), [`Phase`] (4), deadline
-/// in seconds (20). *Replicas* has a bit for the [position](SnatSources) of each peer that may have an open replica of
-/// the flow. Only the port's member sets them.
+/// From the lowest bit: index of the flow's record (27 bits), IPv6 (1), member (8), replicas (4), [`Phase`] (4),
+/// deadline in seconds (20). *Replicas* has a bit for the [position](SnatSources) of each peer that may have an open
+/// replica of the flow. Only the port's member sets them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClaimState(u64);
 

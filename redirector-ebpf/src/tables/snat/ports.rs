@@ -1,4 +1,4 @@
-//! The ranges of source ports, and the *place* of each port: the index of its claims in the port table.
+//! The port ranges of source NAT, and the layout of the port table. A port's *place* is the index of its claims there.
 //!
 //! | ports | used by |
 //! |---|---|
@@ -23,7 +23,7 @@ pub const ONE_WAY_PORTS: Range<u16> = 1024..1280;
 /// Source ports of health checks. No flow gets one.
 pub const CHECK_PORTS: Range<u16> = 1280..2048;
 
-/// XDP passes the responses to those checks with a destination MAC address that begins so.
+/// XDP passes the responses to those checks with this prefix in their destination MAC address.
 pub const CHECK_MAC_PREFIX: [u8; 4] = *b"\x02RDC";
 
 /// Number of boot ranges. A node's incarnations use them in turn.
@@ -155,10 +155,10 @@ impl PortRange {
     }
 }
 
-/// The ports of each block that only one service may use. The default is the whole block, for a protocol's only service.
+/// The ports of each block that only one service may use. The default, for a protocol's only service, is all of them.
 ///
-/// The first half of a block is for all services, and the second half is divided among them. A port has the same offset in
-/// its block as its place, for any backend. So a service cannot fill the places of another one's share.
+/// The first half of a block is for all services, and the second half is divided among them. A port has the same offset
+/// in its block as its place, for any backend. So a service cannot fill the places of another one's share.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortShare {
@@ -169,7 +169,7 @@ pub struct PortShare {
 }
 
 impl PortShare {
-    /// Greatest number of shares. Each has ports for all members, which divide the identifications of fragments that way.
+    /// Greatest number of shares. Each needs a port per member, since members divide fragment identifications that way.
     const MAX: usize = BLOCK as usize / 2 / SOURCES;
 
     /// Returns the share of service number `rank` among `services`. Beyond 64 services, several have the same share.
@@ -195,7 +195,7 @@ impl PortShare {
         BLOCK.wrapping_sub(self.before as u32 + self.behind as u32)
     }
 
-    /// Maps any `position` to one of its ports in `blocks` blocks, wrapping around. Returns the distance from the first block.
+    /// Maps any `position` to one of its ports in `blocks` blocks. Returns the port's offset from the first block.
     #[inline(always)]
     pub fn offset(self, position: u32, blocks: u32) -> u32 {
         let block = position.checked_div(self.count()).and_then(|block| block.checked_rem(blocks)).unwrap_or(0);
@@ -236,8 +236,8 @@ impl ReplyKey {
 
 /// The places of the ports of one [`ReplyKey`].
 ///
-/// They are scattered over the table. So a backend that uses all its ports occupies a seventh of the places of any other
-/// one, and never all of them.
+/// They are scattered over the table. So a backend that uses all its ports occupies a seventh of the places of any
+/// other one, and never all of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Places {
     region: u32,

@@ -1,4 +1,4 @@
-//! The latest SYNs, from which a refused one is sent again.
+//! The headers of recent SYNs with source NAT. If a backend refuses one, XDP rebuilds it for another backend.
 
 use crate::atomic::SharedU64;
 

@@ -1,4 +1,4 @@
-//! The members' source addresses.
+//! The addresses that the cluster's members use for source NAT.
 
 use super::binding::{ADDRESSES, Binding};
 use crate::packet::Address;
