@@ -1,10 +1,11 @@
-//! Adapts advice to a pod of the Helm chart, where `kubectl` does the work of systemd's commands.
+//! Rewrites the `systemctl` and `journalctl` commands that messages suggest as `kubectl` commands, if this program runs
+//! in a pod of the Helm chart.
 //!
-//! Messages are written for the package. They pass through here where they leave the program.
+//! All messages are written for a systemd installation. They pass through here just before they are shown.
 
 use std::env;
 
-/// The commands that start a new agent, or end one. Kubernetes replaces a deleted pod.
+/// Commands that start or stop an agent. Each becomes `kubectl delete pod`, since Kubernetes then starts a new pod.
 const UNIT_COMMANDS: [&str; 5] = [
     "systemctl stop redirector; redirector unload",
     "systemctl stop redirector",

@@ -1,7 +1,7 @@
 //! Who may use the control socket. The kernel lets only the agent's user and the group `redirector` connect. Root and
 //! the agent's user may do everything. All others may read what has no secrets.
 //!
-//! A controller gets a second socket, which serves only its managed objects and the status.
+//! A controller, such as that for Kubernetes, gets a second socket. It serves only `/v1/managed` and `/v1/status`.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -69,9 +69,9 @@ pub(super) fn group() -> Option<u32> {
 pub(super) fn grant_group_access(group: u32, directory: &Path, socket: &Path) -> io::Result<()> {
     chown(socket, None, Some(group))?;
     fs::set_permissions(socket, Permissions::from_mode(0o660))?;
-    if fs::metadata(directory)?.mode() & 0o777 == 0o700
-        && fs::read_dir(directory)?.all(|file| file.is_ok_and(|file| is_harmless(&file)))
-    {
+
+    let has_default_mode = fs::metadata(directory)?.mode() & 0o777 == 0o700;
+    if has_default_mode && fs::read_dir(directory)?.all(|file| file.is_ok_and(|file| is_harmless(&file))) {
         chown(directory, None, Some(group))?;
         fs::set_permissions(directory, Permissions::from_mode(0o750))?;
     }

@@ -42,7 +42,7 @@ pub enum ClientError {
     /// The connection has failed, or the time limit is over.
     #[error("the agent does not respond; the request may have been done")]
     NoResponse(#[from] io::Error),
-    /// The agent has only an earlier state, and the client [needs the current one](Client::current_only).
+    /// The agent has only a cached state, and the client [needs the current one](Client::current_only).
     #[error("the agent is busy")]
     Busy,
     /// The response is not the expected JSON.
@@ -72,7 +72,7 @@ impl Client {
         Self { timeout, ..self }
     }
 
-    /// Returns a client that rejects the earlier state with which a busy agent responds.
+    /// Returns a client that fails with [`ClientError::Busy`] instead of accepting the cached state of a busy agent.
     #[must_use]
     pub fn current_only(self) -> Self {
         Self { needs_current_state: true, ..self }

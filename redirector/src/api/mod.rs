@@ -6,8 +6,8 @@
 //!               commands as root ───────► view, why ─┴─► maps
 //! ```
 //!
-//! `GET /v1/openapi.json` describes all routes. The read-only listener in `web` serves most views too, the metrics and the
-//! console.
+//! A [`view`] is a read-only report, such as the list of backends. `GET /v1/openapi.json` describes all routes. The
+//! read-only TCP listener in `web` serves most views too, the metrics and the console.
 
 mod access;
 mod client;
@@ -33,7 +33,7 @@ pub(crate) use types::{
     duration_text, time_within,
 };
 
-/// Header of a response that is the last known one of a busy agent. It has the age in milliseconds.
+/// Marks a cached response, served because the agent is busy. The value is its age in milliseconds.
 const AGE_HEADER: &str = "redirector-age-ms";
 
 /// Returns the socket path of a node.

@@ -50,7 +50,7 @@ pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Sock
     let control = path(node);
     let listener = bind(node, &control)?;
     let mut socket = Socket(vec![control.clone()]);
-    // A witness without root cannot give its files to every group.
+    // Only a warning: a witness without root cannot chown its socket to a group that it is not in.
     if let Some(Err(error)) = access::group().map(|group| access::grant_group_access(group, &node.run_dir, &control)) {
         tracing::warn!(%error, "cannot give the group {GROUP} access to {}", control.display());
     }
@@ -59,6 +59,7 @@ pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Sock
     web::start(node, state.clone())?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().thread_name("api").enable_all().build()?;
+    // Tokio sockets belong to the runtime that is current when they are created: the new one, not the agent's.
     let entered = runtime.enter();
     let for_controller = node.run_dir.join(CONTROLLER_DIRECTORY).join(control.file_name().unwrap_or_default());
     match bind(node, &for_controller) {
@@ -76,6 +77,7 @@ pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Sock
     Ok(socket)
 }
 
+/// Binds a socket that only the agent's user may use. Replaces a stale socket file, but fails if an agent listens.
 fn bind(node: &NodeConfig, path: &Path) -> Result<std::os::unix::net::UnixListener> {
     if let Ok(other) = std::os::unix::net::UnixStream::connect(path) {
         other.set_nonblocking(true)?;

@@ -1,4 +1,6 @@
-//! The agent of a node, as commands use it.
+//! The commands' handle to the local agent: reads its state, and changes the configuration through its control socket.
+//!
+//! A change names the version that it is based on. If another change is committed first, the agent rejects it.
 
 use std::time::Duration;
 
@@ -24,12 +26,12 @@ pub(super) struct NodeAgent {
     pub(super) settings: NodeConfig,
 }
 
-/// How a text is applied.
+/// Options for applying a configuration.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ApplyOptions {
-    /// The time limit for a confirmation.
+    /// Revert the change unless the operator confirms it within this time.
     pub(super) confirm: Option<Duration>,
-    /// Whether it may stop what is served.
+    /// Whether the change may interrupt services, or leave them without redundancy.
     pub(super) force: bool,
 }
 
@@ -95,36 +97,36 @@ impl NodeAgent {
         print_changes(self.try_apply(name, text, version, options)?)
     }
 
-    /// Changes objects of the running configuration, and prints the changes. If another change comes first, changes
-    /// that version instead.
+    /// Changes objects of the running configuration, and prints the changes. If a concurrent change is committed
+    /// first, retries on the new version.
     ///
     /// # Errors
     /// As [`NodeAgent::apply`].
     pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
         let edits = Edits { edits, expect: None, force };
-        let mut lost_to = None;
+        let mut last_conflict = None;
         let done = loop {
-            let before = lost_to;
+            let previous_conflict = last_conflict;
             let done = poll(APPLY_TIMEOUT, || match self.client().edit(&edits) {
                 Err(ClientError::Rejected(Problem { present: Some(present), .. })) => {
-                    lost_to = Some(present);
+                    last_conflict = Some(present);
                     Ok(None)
                 }
                 done => Ok(Some(done?)),
             })?;
-            // Each new version is another command's success, so concurrent commands all get their turn.
-            if done.is_some() || lost_to == before {
+            // Keep retrying while the version advances: other commands are succeeding, so this one will get its turn.
+            if done.is_some() || last_conflict == previous_conflict {
                 break done;
             }
         };
         print_changes(done.context("nothing was changed: another change came first each time, so try again")?)
     }
 
-    /// Applies a text to the running version. If another change comes first, it succeeds only if the configuration is
-    /// then what the text says.
+    /// Applies a text on top of the running version. If a concurrent change is committed first, this succeeds only if
+    /// the configuration already equals the text.
     ///
     /// # Errors
-    /// As [`NodeAgent::apply`], and if the text would undo changes that it does not know.
+    /// As [`NodeAgent::apply`], and if the text is based on an older version and would undo later changes.
     pub(super) fn apply_reviewed(&self, name: &str, text: &str, options: ApplyOptions) -> Result<()> {
         let now = self.diff(name, text)?;
         self.check_base(name, text, &now)?;
@@ -152,7 +154,8 @@ impl NodeAgent {
         })
     }
 
-    /// Checks that a copy of an earlier version undoes nothing that was changed since. `now` is what it would change.
+    /// Fails if the text is an edited copy of an earlier version, and would undo changes that were made since. `now` is
+    /// its diff against the running version.
     fn check_base(&self, name: &str, text: &str, now: &Changed) -> Result<()> {
         let Some(base) = text::version_of(text).filter(|base| *base < now.version) else { return Ok(()) };
         let advice = format!(
@@ -166,9 +169,9 @@ impl NodeAgent {
                  `redirector apply {name} --dry-run`; {advice}"
                 )
             })?;
-        let back = self.client().diff(&format!("version {base}"), &old.text)?.changes;
+        let reverts = self.client().diff(&format!("version {base}"), &old.text)?.changes;
         let undone: String =
-            now.changes.iter().filter(|change| back.contains(change)).map(|change| format!("{change}\n")).collect();
+            now.changes.iter().filter(|change| reverts.contains(change)).map(|change| format!("{change}\n")).collect();
         ensure!(
             undone.is_empty(),
             "{name} is a copy of version {base}, and would undo what was changed since:\n{undone}\

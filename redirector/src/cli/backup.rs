@@ -32,8 +32,8 @@ impl Backup {
     }
 }
 
-/// Fails if a file has anything but an earlier backup. After a reinstallation, a timer would otherwise replace the last
-/// good backup by that of an empty cluster.
+/// Fails if the file holds anything but an earlier backup of this cluster. After a reinstallation, a scheduled backup
+/// would otherwise overwrite the last good one with that of an empty cluster.
 fn ensure_replaceable(file: &Path, new: &backup::Backup) -> Result<()> {
     if !fs::metadata(file).is_ok_and(|found| found.len() > 0) {
         return Ok(());

@@ -82,7 +82,7 @@ impl ServiceArgs {
     /// Removes the canary, and sets the fields that `fields_for` returns for its pool.
     fn end(&self, fields_for: impl FnOnce(&NodeAgent, &str) -> Result<Vec<String>>) -> Result<()> {
         let agent = self.node.agent()?;
-        // A canary that the leader aborts in between must not be promoted.
+        // The edit expects this version, so that it cannot promote a canary that the leader has aborted since.
         let Version { version, .. } = agent.client().get("/v1/version")?;
         let mut fields = fields_for(&agent, &self.canary_pool(&agent)?)?;
         // An empty value removes the field.

@@ -80,7 +80,7 @@ impl Check {
             eprintln!("{name}: warning: {warning}");
         }
         if !self.output.is_table() {
-            // Programs get the list of errors.
+            // In JSON and YAML, the result is the list of errors, which is empty here.
             return self.output.print::<[()]>(&[]);
         }
 
@@ -97,7 +97,7 @@ impl Check {
         Ok(())
     }
 
-    /// Reads the file. If it lacks the tables of a single node, those of the node's own file complete it.
+    /// Reads the file. If it lacks per-node tables such as `[node]`, they are taken from this node's own file.
     fn load(&self, file: &Path) -> Result<Result<Config, Diagnostics>> {
         let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
         if redirector_config::text::is_shared(&text)
@@ -184,7 +184,7 @@ impl Apply {
         ApplyOptions { confirm: self.revert_after, force: self.force.force }
     }
 
-    /// Comes before the change, because the time may pass while a node does not respond.
+    /// Says how to confirm. Called before the change, since the time limit may expire while `apply` waits for a node.
     fn announce_revert(&self) {
         if let Some(within) = self.revert_after {
             let within = output::duration(within.as_millis() as u64);

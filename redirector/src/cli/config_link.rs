@@ -1,6 +1,6 @@
-//! A link to the configuration with which this host's data plane was loaded, so that other commands need no `--config`.
+//! A symlink to the configuration file of the loaded data plane, so that other commands need no `--config`.
 //!
-//! `load` and `run` write it, and `unload` removes it. It is in `/run`, so a reboot ends it with the data plane.
+//! `load` and `run` write it, and `unload` removes it. It is in `/run`, so like the data plane it is gone at a reboot.
 
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{self, Path, PathBuf};
@@ -24,7 +24,7 @@ pub(super) fn read() -> Option<PathBuf> {
 
 fn read_in(directory: &Path) -> Option<PathBuf> {
     let link = directory.join(LINK);
-    // A witness without privileges may own the directory. It must not choose the files of root's commands.
+    // An unprivileged witness may own the directory. It must not make root's commands read a file of its choice.
     let owner = fs::symlink_metadata(&link).ok()?.uid();
     let is_trusted = owner == 0 || owner == rustix::process::geteuid().as_raw();
     fs::read_link(link).ok().filter(|file| is_trusted && file.exists())

@@ -1,4 +1,4 @@
-//! `run --decap`: removes tunnel headers on a backend.
+//! `run --decap`: runs on a backend, and attaches an XDP program that removes the tunnel headers that nodes have added.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -38,8 +38,8 @@ struct AddressMaps {
     params: Array<MapData, DecapParams>,
 }
 
-/// Attaches the program, or takes over the one of a killed process, and waits for a signal. Then detaches it: a stopped
-/// backend must get no packets, so it must not respond to heartbeats.
+/// Attaches the program, or takes over the one that a killed process has left, and runs until a stop signal. Then
+/// detaches it: the program would keep answering path heartbeats, and nodes would keep sending to a stopped backend.
 async fn serve(file: &Path, settings: &DecapConfig, mode: XdpMode) -> Result<()> {
     let mut signals = ProcessSignals::listen()?;
     let mut watch = netlink::watch()?;
@@ -66,6 +66,7 @@ async fn serve(file: &Path, settings: &DecapConfig, mode: XdpMode) -> Result<()>
             }
         }
     }
+
     if result.is_ok() {
         systemd::ready();
         follow_changes(file, &mut signals, &mut watch, &mut maps).await;

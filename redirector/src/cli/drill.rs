@@ -1,4 +1,4 @@
-//! `drill`: makes a node unreachable, and reports how the others took over.
+//! `drill`: tests failover. Makes a node unreachable for some seconds, and reports how the others took over.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::output::{Output, cell, duration, print_warnings, text_pairs, yes};
 use super::target::NodeArgs;
 use crate::api::{ClientError, DrillReport};
 
-/// How much longer than the agent the command waits.
+/// Added to the longest time that the agent may take for a drill, so that the client's timeout does not come first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
@@ -57,7 +57,7 @@ impl Drill {
         }
     }
 
-    /// Returns whether `--unless-within` applies, and says so.
+    /// Returns whether the last drill was within `--unless-within`. If so, prints that there is nothing to do.
     fn has_recent_drill(&self, agent: &NodeAgent) -> Result<bool> {
         let Some(within) = self.unless_within else { return Ok(false) };
         let age_ms = agent.consensus()?.last_drill.map(|last| wall_clock_ms().saturating_sub(last.started_at_ms));
@@ -66,6 +66,7 @@ impl Drill {
         Ok(true)
     }
 
+    /// Drills the first candidate that passes the agent's checks. If none does, returns the first rejection.
     fn drill_first_candidate(&self, agent: &NodeAgent) -> Result<DrillReport> {
         let client = agent.client().within(self.duration.saturating_add(DrillReport::RETURN_TIMEOUT + TIMEOUT_MARGIN));
         let options =

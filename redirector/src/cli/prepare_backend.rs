@@ -1,6 +1,6 @@
-//! `prepare-backend`: puts VIPs on a backend's `lo`, now and at each boot.
+//! `prepare-backend`: puts VIPs on a backend's `lo` for direct server return (DSR), now and at each boot.
 //!
-//! A file lists the VIPs, and a unit applies it before the network starts. So no network manager has to know them.
+//! A file lists the VIPs, and a systemd unit applies it before the network starts. No network manager is involved.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -26,7 +26,7 @@ use super::target::{NodeArgs, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output, setup};
 use crate::api;
 
-/// Runs an agent or a witness. During an upgrade, another binary takes this process over.
+/// Runs an agent or a witness. During an upgrade, this process `exec`s the new binary.
 fn run_member(node: &NodeArgs, member: impl Future<Output = Result<Ending>>) -> Result<()> {
     let log = logging::start(node.log_format());
     let ending = runtime()?.block_on(upgrade::launch(node.path(), Box::pin(member)))?;
@@ -137,6 +137,7 @@ fn load_data_plane(file: &Path, mode: Option<XdpMode>, prefer: Prefer) -> Result
 /// Runs `load`, and tells the user what it waits for if that takes over a second.
 fn with_progress<T>(load: impl FnOnce() -> T) -> T {
     // A timer of the runtime would not fire, since the verifier blocks its thread.
+    // Dropping `_loading` on return disconnects the channel, which ends the thread.
     let (_loading, finished) = mpsc::channel::<()>();
     thread::spawn(move || {
         if finished.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
@@ -172,7 +173,7 @@ pub(super) struct Unload {
 impl Unload {
     pub(super) fn run(self) -> Result<()> {
         require_capabilities()?;
-        // This also fails for a misspelt file, in whose place `--forget` would take the default directories.
+        // Read first, to fail for a misspelt `--config`. `--forget` would otherwise act on the default directories.
         let settings = self.target.settings()?;
         if self.forget {
             return setup::forget(&self.target.node);

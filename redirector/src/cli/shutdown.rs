@@ -1,4 +1,5 @@
-//! `at-shutdown`, `at-boot`: `redirector-shutdown.service` drains a node while its host is off.
+//! `at-shutdown`, `at-boot`: `redirector-shutdown.service` drains a node before its host shuts down, and undrains it
+//! after the next boot.
 
 use std::thread;
 use std::time::Duration;
@@ -21,7 +22,7 @@ const MARKER: &str = "shutdown.drains";
 
 pub(super) fn at_shutdown(node: &NodeArgs) -> Result<()> {
     let agent = node.agent()?;
-    // The data plane may have served without its agent until now.
+    // The data plane may have forwarded without its agent until now. Record that, or it would count as downtime.
     if load::directory(&agent.settings.pin_dir).exists() {
         note_data_plane(&agent.settings.data_dir);
     }

@@ -30,7 +30,7 @@ const DOWN: u8 = 5;
 /// Lines of a small terminal, without those for the verdict and the prompt.
 const SCREEN_LINES: usize = 22;
 
-/// After this time, an agent counts as stuck. It waits two seconds for its peers, and one for each of its own parts.
+/// After this time, an agent counts as stuck. The API may wait 2 s for peers, and 1 s for each part of its own state.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Width of the labels of the first lines.
@@ -129,11 +129,11 @@ impl Screen {
             return format!("{text}{extras}\n{}\n", self.paint(GOOD, &verdict.headline));
         }
         let room = SCREEN_LINES - text.lines().count();
-        let each: String = problems.chunks(1).map(|one| self.block(one)).collect();
+        let all_problems: String = problems.chunks(1).map(|one| self.block(one)).collect();
         // Problems need the screen more than canaries and the last drill do.
-        text + &match each.lines().count() {
-            lines if self.is_wide || lines + extras.lines().count() <= room => extras + &each,
-            lines if lines <= room => each,
+        text + &match all_problems.lines().count() {
+            lines if self.is_wide || lines + extras.lines().count() <= room => extras + &all_problems,
+            lines if lines <= room => all_problems,
             _ => self.by_kind(problems, room),
         }
     }
@@ -154,6 +154,7 @@ impl Screen {
             return "-".to_owned();
         }
         let most = counts.iter().map(|count| count.names.len()).max().unwrap_or(0);
+        // Limits on the names per usual and per unusual state, from the most names to the fewest.
         let mut choices =
             (0..=most).rev().map(|usual| (usual, most)).chain((0..most).rev().map(|unusual| (0, unusual)));
         let plain = Self { has_colour: false, ..self };
@@ -179,7 +180,8 @@ impl Screen {
     fn by_kind(self, problems: &[ClusterProblem], room: usize) -> String {
         let kinds: Vec<&[ClusterProblem]> = problems.chunk_by(|one, next| one.kind == next.kind).collect();
         for blocks in (1..=kinds.len()).rev() {
-            let others = kinds[blocks..].iter().map(|kind| format!("{} ({})", kind[0].kind.name(), number(kind)));
+            let others =
+                kinds[blocks..].iter().map(|kind| format!("{} ({})", kind[0].kind.name(), problem_count(kind)));
             let text = self.blocks_and_others(&kinds[..blocks], others.collect());
             if text.lines().count() <= room {
                 return text;
@@ -201,7 +203,7 @@ impl Screen {
         let ClusterProblem { kind, subject, cause, next, seen_by, .. } = &problems[0];
         let mut about = match problems.len() {
             1 => subject.clone(),
-            _ => format!("{subject}, the first of {}", number(problems)),
+            _ => format!("{subject}, the first of {}", problem_count(problems)),
         };
         match &seen_by[..] {
             [] => {}
@@ -257,8 +259,8 @@ fn side_text(CanarySide { pool, share, backends, healthy_backends, .. }: &Canary
     format!("{share}% to {pool} ({healthy_backends}/{backends} healthy)")
 }
 
-/// Returns the number of problems of one kind. The list has only the first ones.
-fn number(problems: &[ClusterProblem]) -> String {
+/// Formats the number of problems of one kind. A `+` means that the list was truncated.
+fn problem_count(problems: &[ClusterProblem]) -> String {
     format!("{}{}", problems.len(), if problems.len() >= PROBLEMS_PER_KIND { "+" } else { "" })
 }
 

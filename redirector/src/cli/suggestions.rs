@@ -1,4 +1,4 @@
-//! Names the right command when a user types that of another program. Each command has only one name.
+//! Suggests the right command when a user types a word from another tool, such as `cordon`. There are no aliases.
 
 use std::env;
 

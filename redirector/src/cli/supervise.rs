@@ -123,7 +123,7 @@ struct GroupOptions {
     storage: Option<PathBuf>,
 }
 
-/// The name becomes that of a directory.
+/// Parses `--group`. The name becomes a directory name, so it must not be `.` or `..`.
 fn group_name(text: &str) -> Result<String, String> {
     match values::name(text) {
         Ok(name) if !name.starts_with('.') => Ok(name),

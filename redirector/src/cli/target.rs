@@ -40,7 +40,7 @@ impl NodeArgs {
         self.config.as_deref().unwrap_or(&FOUND_CONFIG)
     }
 
-    /// Returns what a suggested command needs to find the same file.
+    /// Returns ` --config FILE` for a suggested command, or nothing if the file is the default one.
     pub(super) fn flag(&self) -> String {
         if self.path() == Path::new(CONFIG) { String::new() } else { format!(" --config {}", self.path().display()) }
     }
@@ -50,7 +50,7 @@ impl NodeArgs {
         Some(self.path()).filter(|path| self.is_named() || path.exists())
     }
 
-    /// Returns whether the command names its file.
+    /// Returns whether `--config` was given.
     pub(super) fn is_named(&self) -> bool {
         self.config.is_some()
     }
@@ -70,8 +70,7 @@ impl NodeArgs {
         self.config_if_any()?.with_context(no_config_message)
     }
 
-    /// Reads the node's own settings, which takes no time in a large configuration. `None` if no file is given or
-    /// found.
+    /// Reads only `[node]`, which is fast even with a large configuration. `None` if no file is given or found.
     pub(super) fn settings(&self) -> Result<Option<NodeConfig>> {
         Ok(self.file().map(redirector_config::load_node).transpose()?)
     }

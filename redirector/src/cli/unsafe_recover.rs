@@ -1,4 +1,4 @@
-//! `unsafe-recover`: continues without members that are lost for good, although the others have no quorum.
+//! `unsafe-recover`: if the quorum is lost for good, makes this node the only Raft voter and removes the lost members.
 
 use std::collections::BTreeSet;
 
@@ -34,6 +34,7 @@ impl UnsafeRecover {
         let named = self.lost.iter().filter(|_| !status.members.is_empty());
         let lost = named.map(|name| find_member(&status.members, name)).collect::<Result<Vec<_>>>()?;
         let ids: BTreeSet<NodeId> = lost.iter().map(|member| member.node).collect();
+        // A named member that runs with an empty disk asks to join again, so it stays in the configuration.
         let (staying, gone): (Vec<_>, Vec<_>) =
             lost.into_iter().partition(|member| status.candidates.contains(&member.name));
 

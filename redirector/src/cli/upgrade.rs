@@ -22,7 +22,7 @@ const SHORT_WAIT: Duration = Duration::from_secs(3);
 /// Time limit for one response. If an agent hangs, the next request reaches the one that replaces it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long this node's agent may be away. It restarts twice in its turn.
+/// How long this node's agent may be unreachable. It restarts twice during its own upgrade.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
@@ -92,7 +92,7 @@ fn abort(agent: &NodeAgent) -> Result<()> {
     output::print(format!("the upgrade is aborted: {}\n", count(&last)))
 }
 
-/// Prints each change until the upgrade has ended. `is_current` skips what the agent knew before the request.
+/// Prints each change until the upgrade has ended. `is_current` rejects states from before the request.
 fn follow(agent: &NodeAgent, is_current: impl Fn(&UpgradeStatus) -> bool) -> Result<UpgradeStatus> {
     let started = Time::now();
     let mut answered_at = Time::now();

@@ -28,8 +28,8 @@ pub(super) fn poll<T>(timeout: Duration, mut check: impl FnMut() -> Result<Optio
     }
 }
 
-/// As [`poll`], for a check of what `read` gets from the agent. It outlasts a restart of the agent, and skips
-/// the state of a busy one, which may be older than the change that the command waits for.
+/// As [`poll`], but checks the state that `read` fetches from the agent. Tolerates an agent restart. Ignores the cached
+/// state of a busy agent, since it may be older than the change that the command waits for.
 pub(super) fn poll_agent<S, T>(
     client: Client,
     timeout: Duration,

@@ -1,4 +1,5 @@
-//! The loop of a supervisor without a standby group.
+//! The loop of `supervise` without `--group`: keeps one application running, and takes its node or backend out of
+//! service while the application keeps failing.
 
 use std::io;
 use std::net::SocketAddr;
@@ -48,7 +49,7 @@ impl SupervisedTarget {
         }
     }
 
-    /// Takes it out of service, or puts it back. Logs errors. [`Self::poll`] tries again.
+    /// Takes the target out of service, or puts it back. Errors are only logged, since [`Self::poll`] retries.
     async fn handle(&mut self, name: &str, change: ServiceChange) {
         let why = if let ServiceChange::TakeOut(why) = change { Some(why) } else { None };
         match (self, why) {
@@ -68,7 +69,7 @@ impl SupervisedTarget {
     async fn poll(&mut self, name: &str, is_out_of_service: bool) {
         match self {
             Self::Node(drain) => drain.poll(name).await,
-            // Another process may have used the address before.
+            // An earlier bind may have failed because another process had the address.
             Self::Backend(endpoint) => {
                 if !is_out_of_service && !endpoint.is_open() && endpoint.open().await.is_ok() {
                     tracing::warn!(name, "this backend is in service");

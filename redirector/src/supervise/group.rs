@@ -13,7 +13,7 @@ use redirector_config::{ClusterConfig, Config, IdentityFiles};
 use redirector_transport::quic::{Identity, SupervisorCredentials, member_keys_file};
 use redirector_types::node::NodeId;
 
-/// Time between two reads of the certificate files, which the agent writes. Each step of a new CA waits longer.
+/// Interval for polling the certificate files, which the agent writes. Each step of a CA rotation lasts longer.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Locks the directory of a group's sockets, so that a second supervisor does not replace the sockets of the first.
@@ -25,7 +25,7 @@ pub(crate) fn lock(directory: &Path) -> Result<fs::File> {
     }
 }
 
-/// Returns the agents in the node's files. Its own is at the loopback address, which never changes.
+/// Returns the addresses of all configured agents. The local agent is reached over loopback, which never changes.
 pub(crate) fn agents(config: &Config) -> BTreeMap<NodeId, SocketAddr> {
     let all = config.voters().chain([(config.node.id, Ipv4Addr::LOCALHOST.into())]);
     all.map(|(node, address)| (node, SocketAddr::new(address, config.cluster.agent_port))).collect()
@@ -35,7 +35,7 @@ pub(crate) fn agents(config: &Config) -> BTreeMap<NodeId, SocketAddr> {
 pub(crate) fn credentials(cluster: &ClusterConfig) -> Result<Arc<SupervisorCredentials>> {
     let missing = "this node has no certificate: a group needs a cluster, which `redirector init` and `join` create";
     let identity = Identity::load(cluster)?.context(missing)?;
-    // `init` and `join` write that file. Without it, any certificate of the CA could read the group's data.
+    // `init` and `join` pin the members' keys. Without that file, any certificate of the CA could read group data.
     if let Some(files) = cluster.identity.as_ref().filter(|_| cluster.certificate_lifetime.is_some()) {
         let path = member_keys_file(&files.certificate);
         if !path.exists() {
@@ -45,22 +45,24 @@ pub(crate) fn credentials(cluster: &ClusterConfig) -> Result<Arc<SupervisorCrede
     let credentials = Arc::new(SupervisorCredentials::new(&identity)?);
     let shared = credentials.clone();
     let cluster = cluster.clone();
-    let mut in_use = None;
-    let renew = move || {
-        loop {
-            thread::sleep(RENEW_INTERVAL);
-            let on_disk = cluster.identity.as_ref().map(read_public_files);
-            // The agent reports files that are wrong.
-            if on_disk != in_use
-                && let Ok(Some(identity)) = Identity::load(&cluster)
-                && shared.renew(&identity).is_ok()
-            {
-                in_use = on_disk;
-            }
-        }
-    };
-    worker::spawn("certificate", renew).context("cannot start a thread")?;
+    worker::spawn("certificate", move || reload_on_change(&cluster, &shared)).context("cannot start a thread")?;
     Ok(credentials)
+}
+
+/// Reloads the credentials whenever their files change. Never returns.
+fn reload_on_change(cluster: &ClusterConfig, credentials: &SupervisorCredentials) {
+    let mut in_use = None;
+    loop {
+        thread::sleep(RENEW_INTERVAL);
+        let on_disk = cluster.identity.as_ref().map(read_public_files);
+        // Invalid files are ignored here, since the agent reports them.
+        if on_disk != in_use
+            && let Ok(Some(identity)) = Identity::load(cluster)
+            && credentials.renew(&identity).is_ok()
+        {
+            in_use = on_disk;
+        }
+    }
 }
 
 fn read_public_files(files: &IdentityFiles) -> [Option<Vec<u8>>; 3] {

@@ -1,4 +1,4 @@
-//! What shows that the application is healthy: that it runs, its keepalives, or a probe.
+//! How `supervise` decides that its application is healthy: it runs, it sends keepalives, or a probe succeeds.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl LivenessCheck {
         );
         // Without its files the probe would never pass, and a healthy application would be restarted.
         ProbeFiles::read(&probe.login)?;
-        // Only probes through a path need the maps.
+        // No pin directory is given, since a probe of the local host needs no BPF maps.
         let mut prober = Prober::new(Path::new(""));
         let targets = [(0, Target::local(probe.clone(), false, CHECK_USER))].into();
         let results = prober.configure(targets).context("cannot start the probe")?;
@@ -74,7 +74,7 @@ impl redirector_standby::LivenessCheck for LivenessCheck {
         match self {
             Self::Running => true,
             Self::Keepalives(_) => has_keepalive,
-            // A restart would end the connections that make the application busy.
+            // A busy application counts as healthy, since a restart would break its many connections.
             Self::Probe(probe) if probe.results.is_busy() => true,
             Self::Probe(probe) => {
                 let succeeded = probe.results.status().succeeded;

@@ -18,7 +18,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Creates a directory for sockets beside the run directory, which the application's user may not enter.
+/// Creates `RUN_DIR-KIND/NAME` for an application's sockets. The application's user may not enter `RUN_DIR` itself.
 pub(crate) fn socket_directory(run_dir: &Path, kind: &str, name: &str) -> io::Result<PathBuf> {
     let mut parent = run_dir.components().as_path().as_os_str().to_owned();
     parent.push(format!("-{kind}"));

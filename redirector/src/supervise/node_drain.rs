@@ -21,7 +21,7 @@ use crate::api::{self, Client, ClientError, DrainOptions};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time between two steps towards the same goal.
+/// Time between two attempts to drain or undrain. While the node must drain, the drain is also checked this often.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a successful step has changed.
@@ -40,7 +40,7 @@ pub(crate) struct DrainClient {
     api: Client,
     /// Whether this client, or an earlier one with its marker, may have started the drain.
     may_be_ours: bool,
-    /// A file that exists while that is so, unless the disk fails.
+    /// A file that persists `may_be_ours` across restarts.
     marker: PathBuf,
     /// Whether the last write of the marker failed. Only the first failure is logged.
     has_marker_failed: bool,

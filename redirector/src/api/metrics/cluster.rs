@@ -60,6 +60,7 @@ pub(super) fn heartbeats(out: &mut Encoder, views: &Views) -> fmt::Result {
     rows.counter("peer_false_suspicions", "How often it had not failed.", |(_, measured)| {
         measured.peer.false_suspicions
     })?;
+
     let links = views.nodes.iter().flat_map(|node| node.links.iter().map(move |link| (&node.name, link)));
     let mut rows = out.table(links, ["node", "interface"], |(name, link)| [name.clone(), link.interface.clone()]);
     rows.counter("link_heartbeats", "Heartbeats sent to a peer.", |(_, link)| link.requests)?;
@@ -73,6 +74,7 @@ pub(super) fn heartbeats(out: &mut Encoder, views: &Views) -> fmt::Result {
     rows.gauges("link_gap_seconds", "Time between two replies, since the agent started.", "statistic", |(_, link)| {
         statistics(link.status.gap_us)
     })?;
+
     let mut rows = out.single(views.own().and_then(|own| own.sender.as_ref()));
     rows.gauge("heartbeat_real_time", "Whether the sender has real-time priority.", |sender| sender.real_time)?;
     rows.counter("heartbeat_skipped_rounds", "Rounds that the sender was too late for.", |sender| sender.skipped)?;
@@ -188,6 +190,7 @@ pub(super) fn replication(out: &mut Encoder, views: &Views) -> fmt::Result {
     rows.counter("replication_lost_conflicts", "Those in which this node's choice lost.", |received| {
         received.conflicts_lost
     })?;
+
     let peers = views.nodes.iter().filter_map(|node| Some((&node.name, all.peers.get(&node.id)?)));
     let mut rows = out.table(peers, ["node"], |(name, _)| [name.clone()]);
     rows.state("replication_state", "Whether a peer has the flows that it needs.", |(_, peer)| {

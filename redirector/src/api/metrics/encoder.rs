@@ -1,4 +1,4 @@
-//! Writes the rows of a view as metrics: each row gives the labels, and each column is one metric.
+//! Encodes a list of objects as Prometheus metrics, like a table: each row has its labels, each column is one metric.
 
 use std::fmt;
 
@@ -75,7 +75,7 @@ impl Histogram {
 pub(super) struct Encoder<'e>(pub(super) DescriptorEncoder<'e>);
 
 impl<'e> Encoder<'e> {
-    /// Starts the metrics of some rows. `values` returns the values of the labels `names`.
+    /// Starts a table with one series per row. `names` are the label names, and `values` returns a row's label values.
     pub(super) fn table<R: Copy, const N: usize>(
         &mut self,
         rows: impl IntoIterator<Item = R>,

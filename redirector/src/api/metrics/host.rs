@@ -26,7 +26,7 @@ pub(super) fn health(out: &mut Encoder, health: Option<&HealthStatus>) -> fmt::R
     let mut rows = out.single(health);
     rows.gauge("health_score", "Health score of this node, 0 to 100.", |health| health.score)?;
     rows.gauges("health_points", "Points of each area of the score, 0 to 25.", "area", |health| {
-        health.areas.iter().map(|one| (variant_name(one.area), one.points))
+        health.areas.iter().map(|area| (variant_name(area.area), area.points))
     })?;
     rows.gauge("health_slot_share_ratio", "Part of its slots that this node keeps.", |health| {
         f64::from(health.slot_share) / f64::from(FULL_SHARE)
@@ -47,16 +47,16 @@ pub(super) fn health(out: &mut Encoder, health: Option<&HealthStatus>) -> fmt::R
     })?;
     // The name of a reading ends with its unit. Prometheus has the unit in the metric's name instead.
     let readings = health.iter().flat_map(|health| &health.metrics);
-    let mut rows =
-        out.table(readings, ["reading"], |one| [one.name.trim_end_matches("-%").trim_end_matches("-ms").into()]);
-    rows.state("host_state", "Whether a reading of this host is good, poor or bad.", |one| {
-        Some(variant_name(one.severity))
+    let mut rows = out
+        .table(readings, ["reading"], |reading| [reading.name.trim_end_matches("-%").trim_end_matches("-ms").into()]);
+    rows.state("host_state", "Whether a reading of this host is good, poor or bad.", |reading| {
+        Some(variant_name(reading.severity))
     })?;
-    rows.gauge("host_ratio", "Readings that are shares.", |one| {
-        from_percent(one.value.filter(|_| one.name.ends_with("-%")))
+    rows.gauge("host_ratio", "Readings that are shares.", |reading| {
+        from_percent(reading.value.filter(|_| reading.name.ends_with("-%")))
     })?;
-    rows.gauge("host_seconds", "Readings that are times.", |one| {
-        from_ms(one.value.filter(|_| one.name.ends_with("-ms")))
+    rows.gauge("host_seconds", "Readings that are times.", |reading| {
+        from_ms(reading.value.filter(|_| reading.name.ends_with("-ms")))
     })
 }
 

@@ -1,4 +1,4 @@
-//! The views as metrics for Prometheus. No value is measured or kept here: each scrape reads the views once.
+//! `/metrics`: renders the API's views (`api::view`) for Prometheus. Each scrape reads them once; nothing is kept here.
 
 mod cluster;
 mod encoder;
@@ -27,7 +27,7 @@ pub(super) struct ScrapeOptions {
     omit: Option<Omit>,
 }
 
-/// Series that a large site may not want.
+/// Series that a large site can leave out, to limit cardinality.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Omit {
@@ -54,7 +54,7 @@ pub(super) struct Views {
     replication: Option<view::Replication>,
     failovers: Option<view::FailoverTimes>,
     options: ScrapeOptions,
-    /// Age of the agent's part, if it is the last known state of a busy agent.
+    /// Age of the agent's cached state, if the agent was too busy to respond.
     pub(super) age: Option<Duration>,
 }
 

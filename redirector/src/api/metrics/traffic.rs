@@ -1,4 +1,4 @@
-//! Metrics of packets, and of what they pass: VIPs, services, pools, backends and paths.
+//! Prometheus metrics of traffic: packet verdicts, VIPs, services, canaries, pools, backends and paths.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,6 +33,7 @@ pub(super) fn packets(out: &mut Encoder, stats: Option<&Stats>) -> fmt::Result {
     rows.gauge("flows_capacity", "Size of the flow table.", |(_, fill)| fill.capacity)
 }
 
+/// Returns the label `action`. An `XDP_DROP` that loses no traffic is `consume`, so that `drop` counts only losses.
 fn action(reason: Reason) -> &'static str {
     match reason.action() {
         _ if is_loss(reason) => "drop",
@@ -47,6 +48,7 @@ pub(super) fn services(out: &mut Encoder, services: &[Service]) -> fmt::Result {
         [&row.name, &row.vip, &row.protocol, &row.ports.join(","), &row.priority, &row.pool].map(String::clone)
     });
     rows.gauge("service_info", "Addresses and pool of a service.", |_| true)?;
+
     // The rows of a service on several VIPs or protocols have the same counters.
     let by_name: BTreeMap<&str, &Service> = services.iter().map(|row| (row.name.as_str(), row)).collect();
     let mut rows = out.table(by_name.into_values(), ["service"], |row| [row.name.clone()]);
@@ -62,7 +64,7 @@ pub(super) fn services(out: &mut Encoder, services: &[Service]) -> fmt::Result {
 }
 
 pub(super) fn canaries(out: &mut Encoder, canaries: &[Canary]) -> fmt::Result {
-    let sides = canaries.iter().flat_map(|one| one.sides().map(|(name, side)| (&one.service, name, side)));
+    let sides = canaries.iter().flat_map(|row| row.sides().map(|(name, side)| (&row.service, name, side)));
     let mut rows = out.table(sides, ["service", "side", "pool"], |(service, name, side)| {
         [service.clone(), name.to_owned(), side.pool.clone()]
     });
@@ -143,11 +145,13 @@ pub(super) fn paths(out: &mut Encoder, paths: &[Path]) -> fmt::Result {
     rows.counter("path_failures", "Failures of a path.", |row| row.health.as_ref().map(|health| health.failures))?;
     rows.counter("path_packets", "Packets sent over a path.", |row| row.packets)?;
     rows.counter("path_bytes", "Bytes sent over a path.", |row| row.bytes)?;
+
     let monitored = paths.iter().filter_map(|row| Some((row, row.health.as_ref()?.heartbeats.as_ref()?)));
     let mut rows = out.table(monitored, names, |(row, _)| path_labels(row));
     rows.counter("path_heartbeats_sent", "Heartbeats to the end of a path.", |(_, stats)| stats.sent)?;
     rows.counter("path_heartbeats_answered", "Replies to them.", |(_, stats)| stats.answered)?;
     rows.gauge("path_round_trip_seconds", "Their smoothed round trip.", |(_, stats)| from_us(stats.round_trip_us))?;
+
     let sampled = paths.iter().filter_map(|row| Some((row, row.health.as_ref()?.passive_check.as_ref()?)));
     let mut rows = out.table(sampled, names, |(row, _)| path_labels(row));
     rows.gauge("path_passive_fault", "Whether the passive check has found a fault.", |(_, check)| {
@@ -158,6 +162,7 @@ pub(super) fn paths(out: &mut Encoder, paths: &[Path]) -> fmt::Result {
         let counts = [("new", check.flows), ("repeated-syn", check.retransmitted), ("unanswered", check.unanswered)];
         counts.into_iter().filter(|(_, count)| *count > 0)
     })?;
+
     let checks = paths.iter().filter_map(|row| Some((row, row.health.as_ref()?))).flat_map(|(row, health)| {
         let checks = [("service", &health.services), ("probe", &health.probe)];
         checks.into_iter().filter_map(move |(check, status)| Some((row, check, status.as_ref()?)))

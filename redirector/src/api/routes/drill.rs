@@ -1,4 +1,4 @@
-//! The route of drills. It begins one, watches it until the node is back, and commits its result.
+//! The route of failover drills: it makes a node unreachable, waits until the node is back, and commits the result.
 
 use std::time::Duration;
 
@@ -78,8 +78,8 @@ async fn wait_for_recovery(api: &Api, report: &mut DrillReport, asked_at_ms: u64
         let all = with_source(api, |source| view::incidents(source)).await?;
         report.incident = all.incidents.into_iter().rfind(|incident| is_drill_of(incident, &report.node, asked_at_ms));
         let has_ended = report.incident.as_ref().is_none_or(|incident| incident.ended_at_ms.is_some());
-        // The timeline is incomplete while the events of a node are missing.
-        if is_overdue || has_ended && all.unanswered.is_empty() {
+        let has_events_of_all_nodes = all.unanswered.is_empty();
+        if is_overdue || (has_ended && has_events_of_all_nodes) {
             return Ok(is_redundant);
         }
     }

@@ -1,4 +1,5 @@
-//! Routes for a controller, which keeps its objects beside the configuration.
+//! Routes for a controller, such as that for Kubernetes. It manages VIPs, services and pools apart from the
+//! operator's configuration.
 
 use axum::Json;
 use axum::http::StatusCode;

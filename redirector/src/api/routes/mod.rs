@@ -39,23 +39,23 @@ const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Longest error text of axum that is passed on.
 const REJECTION_BYTES_MAX: usize = 4096;
 
-/// Most views that are made at a time. A view may read all flows, and must leave CPU time to the agent.
+/// Limit on views that are built concurrently. A view may read all flows, and must leave CPU time to the agent.
 const WORKERS_MAX: usize = 2;
 
 /// What all routes share: the node's agent, its settings, and the workers for views.
 #[derive(Clone)]
 pub(super) struct ApiState {
     agent: Handle,
-    /// Id of its cluster.
+    /// The cluster's id.
     cluster: u32,
-    /// Its configuration file.
+    /// The node's configuration file.
     file: PathBuf,
     settings: NodeConfig,
     is_witness: bool,
     /// Limits the threads that make views.
     workers: Arc<Semaphore>,
-    /// Whether its clients are those of the HTTP listener. They are not trusted, so workers then pause after each view,
-    /// and scan no flow table.
+    /// Whether this state serves the HTTP listener. Its clients are not trusted, so workers pause after each view, and
+    /// reuse the agent's last flow count instead of scanning the flow tables.
     is_public: bool,
     shares: KnownShares,
 }
@@ -174,7 +174,7 @@ async fn rejection_as_problem(response: Response) -> Response {
     Problem::new(status, String::from_utf8_lossy(&text)).into_response()
 }
 
-/// Adds the age of a response, if it is the last known one of a busy agent.
+/// Adds the age header, if the response is a cached one because the agent is busy.
 fn with_age(mut response: Response, age: Option<Duration>) -> Response {
     if let Some(age) = age {
         response.headers_mut().insert(AGE_HEADER, HeaderValue::from(age.as_millis() as u64));

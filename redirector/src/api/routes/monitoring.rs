@@ -1,4 +1,4 @@
-//! Routes of the HTTP listener for monitoring systems.
+//! `/metrics`, `/healthz` and `/readyz` of the read-only HTTP listener.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ async fn scrape(api: Api, Query(options): Query<ScrapeOptions>) -> Outcome {
     .await
 }
 
-/// Succeeds while the agent's loop runs, and its part in the cluster has started. A failure means that a restart may help.
+/// Succeeds while the agent's loop runs, and consensus has started. A failure means that a restart may help.
 async fn healthz(api: Api) -> Outcome {
     respond(api, |source| {
         let nodes: NodesStatus = <dyn Source>::status(source)?;

@@ -1,4 +1,5 @@
-//! Makes views within the agent's process, on threads that leave CPU time to the agent.
+//! The [`Source`] from which the API builds its views inside the agent's process, and the worker threads that build
+//! them. The workers are limited and throttled, so that clients cannot starve the agent of CPU time.
 
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -20,8 +21,8 @@ use crate::api::view::{LocalMaps, Source};
 
 pub(super) type Outcome = Result<Response, Problem>;
 
-/// A worker of the HTTP listener pauses after a view, this many times as long as it has computed. So it uses a quarter
-/// of a core at most.
+/// After each view, a worker of the HTTP listener sleeps for this multiple of the CPU time that the view took. So it
+/// uses at most a quarter of a core.
 const PAUSE_FACTOR: u32 = 3;
 
 /// Added to each such pause, since the agent's loop has worked for the view too.
@@ -31,7 +32,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 pub(super) struct AgentSource {
     api: Arc<ApiState>,
     runtime: tokio::runtime::Handle,
-    /// Age of the agent's response, if it is busy.
+    /// Age of the first cached response. Set once the agent has been too busy to respond.
     age: OnceLock<Duration>,
     local: OnceLock<LocalMaps>,
 }
@@ -46,7 +47,7 @@ impl AgentSource {
 impl Source for AgentSource {
     fn request_status(&self, status: Status) -> Result<StatusResponse, Problem> {
         let (response, age) = match self.age() {
-            // Each request to a busy agent would take a second.
+            // The agent is busy: use the cache, instead of waiting for the timeout again.
             Some(_) => self.api.agent.last_status(status),
             None => self.runtime.block_on(self.api.agent.status_response(status)),
         };
@@ -91,7 +92,7 @@ impl Source for AgentSource {
     }
 }
 
-/// Runs work that blocks on another thread, as soon as a worker is free.
+/// Runs blocking work on another thread, as soon as a worker is free.
 pub(super) async fn on_worker<T: Send + 'static>(
     api: &ApiState,
     work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
@@ -111,12 +112,12 @@ pub(super) async fn on_worker<T: Send + 'static>(
     done.await.map_err(anyhow::Error::new)?
 }
 
-/// Lets a worker make a response from views.
+/// Builds a response on a worker thread. Adds the age header if the agent's state came from the cache.
 pub(super) async fn respond(api: Api, respond: impl FnOnce(&AgentSource) -> Outcome + Send + 'static) -> Outcome {
     with_source(&api, |source| Ok(with_age(respond(source)?, source.age()))).await
 }
 
-/// Lets a worker make views.
+/// Runs `work` on a worker thread, with a new source for its views.
 pub(super) async fn with_source<T: Send + 'static>(
     api: &Api,
     work: impl FnOnce(&AgentSource) -> Result<T, Problem> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Routes that return a view.
+//! The read-only routes. Each returns one of the reports in [`view`] as JSON.
 
 use std::io;
 
@@ -129,6 +129,7 @@ async fn events(api: Api, Extension(caller): Extension<Caller>, Query(options): 
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
 }
 
+/// Redacts the details of events that only root may see.
 fn visible_to(caller: Caller, mut events: Vec<Event>) -> Vec<Event> {
     for event in &mut events {
         if let Event::Event(event) = event

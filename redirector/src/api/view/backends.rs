@@ -65,15 +65,15 @@ impl Backend {
 pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     let local = source.local_maps()?;
     let ((mut statuses, configured), backends) = while_asking(|| ask_agent(source), || backends_in_maps(&local));
-    Ok(backends?
-        .into_iter()
-        .map(|(id, backend)| {
-            let (address, weight) = configured.get(&id).map(|values| (values.address, values.weight)).unzip();
-            let health = statuses.remove(&id);
-            let state = health.as_ref().map_or(backend_state::without_checks(backend.state), |health| health.state);
-            Backend { state, address, weight, health, ..backend }
-        })
-        .collect())
+
+    let mut joined = Vec::new();
+    for (id, backend) in backends? {
+        let (address, weight) = configured.get(&id).map(|values| (values.address, values.weight)).unzip();
+        let health = statuses.remove(&id);
+        let state = health.as_ref().map_or(backend_state::without_checks(backend.state), |health| health.state);
+        joined.push(Backend { state, address, weight, health, ..backend });
+    }
+    Ok(joined)
 }
 
 /// Asks the agent for the state of backends, by backend id. Returns an empty map if it does not respond.
@@ -87,7 +87,7 @@ fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, 
     (backends.into_iter().map(|status| (status.backend, status)).collect(), configured.into_iter().collect())
 }
 
-/// Returns the backends with their ids, without the agent's part.
+/// Returns the backends with their ids, from the maps alone. `address` and `health` are `None`.
 pub(crate) fn backends_in_maps(local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
     let shares = local.shares.read(&local.maps, &local.names)?;
     let percents = new_flow_percents(&local.maps, &local.names, &shares)?;
@@ -100,6 +100,7 @@ pub(crate) fn backends_in_maps(local: &LocalMaps) -> Result<Vec<(u16, Backend)>,
     let mut names: Vec<_> =
         local.names.registry.backends.iter().map(|(id, row)| (local.names.backend(*id), id, row)).collect();
     names.sort_by(|(one, ..), (other, ..)| one.cmp(other));
+
     let mut backends = Vec::with_capacity(names.len());
     for ((pool, name), id, row) in names {
         let Share { current, leaving } = shares.get(id).copied().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Canaries, each with both its sides.
+//! The view of canaries. A canary sends some new flows of a service to another pool; this compares the two pools.
 
 use redirector_config::CanaryShare;
 use redirector_ebpf::tables::service::WHOLE_SHARE;

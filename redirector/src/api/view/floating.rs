@@ -1,4 +1,5 @@
-//! Floating VIPs. No plan says where they are, so this view asks all nodes.
+//! The view of floating VIPs, whose packets go to their holder's own network stack, as with keepalived. Their
+//! holder is not planned in advance, so this view asks all nodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -38,7 +39,7 @@ pub(crate) fn floating_vips(
         let mut holder = None;
         let mut ineligible_reasons = BTreeMap::new();
         for node in &group.nodes {
-            // A VIP is in only one group, so the first one identifies the group.
+            // A VIP is in only one group, so the first VIP identifies the group.
             let status =
                 reports.get(node).into_iter().flatten().find(|status| status.group.vips.first() == group.vips.first());
             if status.is_some_and(|status| status.is_held) {

@@ -152,11 +152,10 @@ impl FlowFilter {
         if self.path.is_some_and(|rank| !(1..=3).contains(&rank)) {
             return Err(Problem::bad_request("`path` is a rank from 1 to 3"));
         }
-        if self.state.as_deref().is_none_or(|state| STATES.contains(&state)) {
-            Ok(())
-        } else {
-            Err(Problem::bad_request(format!("`state` is one of {}", STATES.join(", "))))
+        if self.state.as_deref().is_some_and(|state| !STATES.contains(&state)) {
+            return Err(Problem::bad_request(format!("`state` is one of {}", STATES.join(", "))));
         }
+        Ok(())
     }
 }
 
@@ -186,11 +185,12 @@ pub(crate) fn flow_page(source: &dyn Source, filter: &FlowFilter) -> Result<Flow
     let reader = FlowReader::open(source.local_maps()?)?;
     let mut found = reader.flows(filter)?;
     let (positions, flows): (Vec<_>, _) = found.by_ref().take(limit).unzip();
-    let next = found.next().and(positions.last().copied());
+    let has_more = found.next().is_some();
+    let next = if has_more { positions.last().copied() } else { None };
     Ok(FlowPage { flows, next, untracked: reader.untracked(filter)? })
 }
 
-/// Returns a flow's position in both tables. The IPv6 table follows the IPv4 table.
+/// Returns the paging cursor of a flow: its index in the flow table, with all IPv6 flows after the IPv4 flows.
 fn position(flow: &TrackedFlow) -> u64 {
     (u64::from(flow.v6) << 40) | u64::from(flow.index())
 }
@@ -199,8 +199,8 @@ pub(crate) fn age_s(flow: &TrackedFlow, now_ns: u64) -> u64 {
     now_ns.saturating_sub(flow.record.since) / 1_000_000_000
 }
 
-/// Returns the seconds since a flow's last packet. The timestamp of an assured entry has whole seconds, so it may be
-/// older than the flow. That of another entry wraps after 8 s, but is never refreshed.
+/// Returns the seconds since a flow's last packet. An assured entry's timestamp has whole seconds, so it is capped at
+/// the flow's age. The timestamp of other entries is never refreshed and wraps after 8 s, so their age is used instead.
 pub(crate) fn idle_s(flow: &TrackedFlow, now_ns: u64) -> u64 {
     let age_s = age_s(flow, now_ns);
     if flow.entry.is_assured() { flow.entry.idle(now_ns).min(age_s) } else { age_s }
@@ -213,7 +213,7 @@ struct FlowBackend {
     rank: u8,
 }
 
-/// Lists flows. It has all other tables that this needs, read once.
+/// Lists flows. It reads slots, backends and names once, instead of for each flow.
 pub(crate) struct FlowReader {
     local: LocalMaps,
     slots: Vec<Slot>,

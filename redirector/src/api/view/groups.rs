@@ -1,4 +1,4 @@
-//! Standby groups and their instances.
+//! The view of standby groups: applications that run on several nodes, with one active instance at a time.
 
 use redirector_cluster::groups::GroupStatus;
 use redirector_status::diagnosis::groups::{absent, join};

@@ -1,4 +1,4 @@
-//! Collects what all nodes remember about faults, for the views of incidents and availability.
+//! The views of incidents (one timeline per fault) and availability. Both merge the event logs of all nodes.
 
 use redirector_agent::request::Rejection;
 use redirector_policy::event::Moment;
@@ -68,7 +68,7 @@ fn collect(source: &dyn Source) -> Result<ClusterHistory, Problem> {
                 let here_ms = now.at_uptime(midway_ms).at_ms;
                 all.nodes.push(PlacedHistory { history, there: *there, here_ms });
             }
-            // A witness sees no faults.
+            // A witness rejects the request. It records no faults, so it does not count as unanswered.
             (Err(Rejection { is_temporary: false, .. }), _) => {}
             _ => all.unanswered.push(peer.name),
         }

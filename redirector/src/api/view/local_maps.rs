@@ -18,9 +18,9 @@ pub(crate) struct LocalMaps {
     pub(crate) maps: Arc<Maps>,
     pub(crate) names: Arc<Names>,
     pub(crate) node: LocalNode,
-    /// The Maglev tables that earlier views have counted.
+    /// Cache of each backend's number of Maglev entries.
     pub(in crate::api) shares: KnownShares,
-    /// Numbers of flows that are some seconds old, if those are good enough. Otherwise views count the flows.
+    /// Flow counts from the agent's last scan, some seconds old. If `None`, views scan the flow tables themselves.
     pub(in crate::api) recent_flows: Option<Arc<FlowCounts>>,
 }
 

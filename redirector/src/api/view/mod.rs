@@ -1,5 +1,5 @@
-//! Views: what a node shows about itself. Each has one type, and one function that joins the maps with the agent's
-//! responses. The API serves them, and commands print them. Most are available without the agent.
+//! Views: the read-only reports of a node, such as its backends or flows. Each has one type, and one function that
+//! joins the BPF maps with the agent's state. The API serves them and commands print them. Most work without the agent.
 
 mod backends;
 mod canaries;

@@ -1,4 +1,4 @@
-//! Names for the numbers in the maps.
+//! Translates the ids and constants in the BPF maps to the names that users see.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ impl Names {
         self.registry.name(kind::NODE, u32::from(id.0)).map_or_else(|| format!("n{id}"), str::to_owned)
     }
 
-    /// Returns the name of a node. 0 means none.
+    /// Returns the name of a node, or `None` for id 0.
     pub(crate) fn node_if(&self, id: NodeId) -> Option<String> {
         (id != NodeId::NONE).then(|| self.node(id))
     }
@@ -66,7 +66,7 @@ impl Names {
         self.name(kind::POOL, u32::from(id))
     }
 
-    /// Returns the name of a pool. 0 means none.
+    /// Returns the name of a pool, or `None` for id 0.
     pub(crate) fn pool_if(&self, id: u16) -> Option<String> {
         (id != 0).then(|| self.pool(id))
     }
@@ -80,7 +80,7 @@ impl Names {
         }
     }
 
-    /// Returns a backend's name with its pool. 0 means none.
+    /// Returns a backend's name as `pool/name`, or `None` for id 0.
     pub(crate) fn backend_if(&self, id: u16) -> Option<String> {
         (id != 0).then(|| self.name(kind::BACKEND, u32::from(id)))
     }
@@ -94,7 +94,7 @@ impl Names {
         format!("{}/{}", self.name(kind::BACKEND, u32::from(backend)), rank + 1)
     }
 
-    /// Returns the name of an interface. Interfaces count from 0, and their names from 1.
+    /// Returns the name of an interface. Interface numbers start at 0, but their ids in the registry at 1.
     pub(crate) fn interface(&self, number: u8) -> String {
         self.name(kind::INTERFACE, u32::from(number) + 1)
     }
@@ -109,8 +109,8 @@ impl Names {
     }
 }
 
-/// Returns the configured name of each backend whose address is from DNS, with the id of its current address: the one that
-/// serves, or else the newest. Former addresses keep names such as `web/db1@10.0.0.7`.
+/// A backend with a DNS name has one id per address, such as `web/db1@10.0.0.7`. Maps its configured name, `web/db1`,
+/// to the id of its current address: the active one, or else the newest.
 fn current_dns_backends(registry: &Registry) -> BTreeMap<String, u32> {
     let mut backends = registry.of(kind::BACKEND);
     backends.retain(|(_, name)| registry.id(kind::BACKEND, configured_name(name)).is_none());

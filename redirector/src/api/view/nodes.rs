@@ -119,7 +119,7 @@ impl Sender {
     }
 }
 
-/// Returns this node, its peers, and nodes that only slots or the cluster's votes still name. A witness has no maps, and
+/// Returns this node, its peers, and removed nodes that still own slots or are Raft members. A witness has no maps, and
 /// lists the agents that it reaches.
 pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
     let NodesStatus { liveness, consensus } = source.status_soon::<NodesStatus>().unwrap_or_default();
@@ -132,25 +132,31 @@ pub(crate) fn nodes(source: &dyn Source) -> Result<Vec<Node>, Problem> {
     if is_witness && consensus.is_none() {
         return Err(Problem::unavailable("the witness does not respond: run `systemctl restart redirector-witness`"));
     }
+
     let local = if is_witness { None } else { Some(source.local_maps()?) };
-    let mut nodes = local.as_ref().map_or_else(|| Ok(Vec::new()), |local| list(local, consensus.as_deref()))?;
+    let mut nodes = match &local {
+        Some(local) => nodes_in_maps(local, consensus.as_deref())?,
+        None => Vec::new(),
+    };
     if let Some(liveness) = &liveness {
         // The maps keep the path to a removed node for a while.
         nodes.retain(|node| {
             node.is_self || node.primary_slots > 0 || liveness.peers.iter().any(|peer| peer.node == node.id)
         });
     }
-    // Nodes that the configuration has removed vote until they have left.
+
+    // A node that was removed from the configuration stays a Raft member until it has left.
     let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
     let members = consensus.iter().flat_map(|consensus| &consensus.members);
     let me = source.node_id()?.unwrap_or(NodeId::NONE);
-    nodes.extend(members.filter(|one| !known.contains(&one.node)).map(|one| Node::of(one, me)));
+    nodes.extend(members.filter(|member| !known.contains(&member.node)).map(|member| Node::of(member, me)));
     // A witness that has not joined is no member, but its row carries the state of consensus.
     if !nodes.iter().any(|node| node.is_self) {
         let name = format!("n{me}");
         nodes.push(Node { id: me, name, is_self: true, ..Node::default() });
     }
     nodes.sort_by_key(|node| node.id);
+
     for node in &mut nodes {
         if let Some(consensus) = &consensus {
             node.is_leader = consensus.leader == Some(node.id);
@@ -172,7 +178,7 @@ impl Node {
         self.cluster_state.as_ref().is_some_and(|member| member.state == MemberState::Witness)
     }
 
-    /// Creates a row for a member of which only the agent is known.
+    /// Creates a row for a Raft member that the maps do not know, such as a witness.
     fn of(member: &MemberStatus, me: NodeId) -> Self {
         let address = member.address.parse::<SocketAddr>().map(|address| address.ip()).ok();
         Self {
@@ -198,7 +204,7 @@ fn measured(status: &LivenessStatus, names: &Names, id: NodeId) -> Option<Measur
 }
 
 /// Returns the nodes that the maps know, without the agent's measurements.
-fn list(local: &LocalMaps, consensus: Option<&ConsensusStatus>) -> Result<Vec<Node>, MapsError> {
+fn nodes_in_maps(local: &LocalMaps, consensus: Option<&ConsensusStatus>) -> Result<Vec<Node>, MapsError> {
     let slots = local.maps.slots()?;
     let alive = local.maps.liveness.alive();
     let mut is_owner = [false; 256];
@@ -211,8 +217,7 @@ fn list(local: &LocalMaps, consensus: Option<&ConsensusStatus>) -> Result<Vec<No
         if !is_self && !is_peer && !is_owner[usize::from(id)] {
             continue;
         }
-        let own = [(local.node.hop4, false), (local.node.hop6, true)];
-        let own = own.into_iter().find(|(address, _)| *address != Address::default());
+
         let ObservedNode { state, status, agent_age_ms, sees_alive, .. } =
             ObservedNode::read(&local.maps.liveness, NodeId(local.node.id), id, consensus, Time::now());
         nodes.push(Node {
@@ -225,11 +230,7 @@ fn list(local: &LocalMaps, consensus: Option<&ConsensusStatus>) -> Result<Vec<No
             load: status.map(|status| status.load),
             shed_level: status.map(|status| status.shed),
             agent_age_ms,
-            address: if is_self {
-                own.map(|(address, v6)| ip(&address, v6))
-            } else {
-                is_peer.then(|| ip(&path.remote, path.outer_v6 != 0))
-            },
+            address: if is_self { own_address(local) } else { is_peer.then(|| ip(&path.remote, path.outer_v6 != 0)) },
             forward: is_peer.then(|| if path.kind == kind::HOP { "udp" } else { "l2" }.to_owned()),
             interface: is_peer.then(|| local.names.interface(path.interface)),
             next_hop: is_peer.then(|| local.names.neighbour(path.neighbour)),
@@ -244,6 +245,13 @@ fn list(local: &LocalMaps, consensus: Option<&ConsensusStatus>) -> Result<Vec<No
         });
     }
     Ok(nodes)
+}
+
+/// Returns the address at which this node receives forwarded packets. IPv4 is preferred.
+fn own_address(local: &LocalMaps) -> Option<IpAddr> {
+    let candidates = [(local.node.hop4, false), (local.node.hop6, true)];
+    let (address, v6) = candidates.into_iter().find(|(address, _)| *address != Address::default())?;
+    Some(ip(&address, v6))
 }
 
 fn link(local: &LocalMaps, id: NodeId, interface: u8) -> Link {

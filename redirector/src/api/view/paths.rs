@@ -1,4 +1,4 @@
-//! Paths to backends, in order of rank.
+//! The view of paths. A path is one way to reach a backend: mode, interface and next hop. Rank 1 is preferred.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -53,7 +53,7 @@ pub(in crate::api) fn path_statuses(source: &dyn Source) -> HashMap<u16, PathSta
     paths.into_iter().map(|status| (status.path, status)).collect()
 }
 
-/// Returns the paths with their ids, without the agent's part.
+/// Returns the paths with their ids, from the maps alone. `health` is `None`.
 pub(crate) fn paths_in_maps(local: &LocalMaps) -> Result<Vec<(u16, Path)>, MapsError> {
     let registry = &local.names.registry;
     let alive_words = local.maps.alive_paths()?;

@@ -47,9 +47,8 @@ pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
     let mut all = Rates::default();
     all.served.is_complete = true;
     let mut copies = Vec::new();
-    for (name, response) in
-        [own].into_iter().chain(peers.into_iter().map(|PeerResponse { name, response, .. }| (name, response)))
-    {
+    let peers = peers.into_iter().map(|PeerResponse { name, response, .. }| (name, response));
+    for (name, response) in [own].into_iter().chain(peers) {
         match response {
             Ok(RatesStatus { history, lost, served }) => {
                 copies.extend(lost);
@@ -58,7 +57,7 @@ pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
                 add(&mut all.served.services, served.services);
                 add(&mut all.served.backends, served.backends);
             }
-            // A witness has no traffic.
+            // A witness rejects the request. It has no traffic, so it does not count as unanswered.
             Err(Rejection { is_temporary: false, .. }) => {}
             Err(_) => all.unanswered.push(name),
         }
@@ -70,7 +69,7 @@ pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
     Ok(all)
 }
 
-/// Adds the samples that are older than those which a node has so far.
+/// Prepends to a node's history the samples that are older than its oldest one.
 fn add_past(nodes: &mut Vec<NodeRates>, name: String, samples: &[RateSample]) {
     let Some(NodeRates { history, .. }) = nodes.iter_mut().find(|node| node.name == name) else {
         return nodes.push(NodeRates { name, history: samples.to_vec() });

@@ -67,7 +67,7 @@ pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
     Ok(services)
 }
 
-/// Returns all services, without the agent's part.
+/// Returns all services, from the maps alone. `is_up` is `None`.
 pub(crate) fn services_in_maps(maps: &Maps, names: &Names) -> Result<Vec<Service>, MapsError> {
     let mut entries = Vec::new();
     for (key, bits, service) in all_entries(maps)? {
@@ -133,7 +133,7 @@ pub(crate) fn port_range(key: &ServiceKey, bits: u32) -> Ports {
     (first, first | ((1u32 << wildcard_bits) - 1) as u16)
 }
 
-/// Joins neighbours in a sorted list if they are equal but for their ports, and those are consecutive.
+/// Merges adjacent entries of a sorted list that have the same value and consecutive ports: 80-81 and 82 become 80-82.
 pub(crate) fn join_ports<T: PartialEq>(entries: &mut Vec<(T, Ports)>) {
     entries.dedup_by(|(next, (first, last)), (kept, (_, end))| {
         let follows = next == kept && end.checked_add(1) == Some(*first);

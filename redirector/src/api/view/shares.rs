@@ -1,4 +1,5 @@
-//! Counts the Maglev entries of each backend. Large sites have millions of entries, so each table is counted once.
+//! Computes each backend's share of new flows from its entries in the pool's Maglev table. Large sites have millions of
+//! entries, so the counts are cached.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -37,7 +38,7 @@ impl KnownShares {
         for (id, _) in names.registry.of(kind::POOL) {
             let pool = maps.pools.get(&id, 0).map_err(read("POOLS"))?;
             let Some(table) = maps.maglev_table_id(&pool)? else { continue };
-            // If the agent replaces the table now, its successor is counted. The old id does not come back.
+            // If the agent replaces the table now, the new one is cached under the old id. That id is never reused.
             let shares = match known.remove(&table) {
                 Some(shares) => shares,
                 None => count(&maps.maglev_table(&pool)?, &mut scratch),
@@ -84,7 +85,7 @@ pub(super) fn new_flow_percents(
     for (&id, row) in names.registry.backends.iter() {
         let Some(share) = shares.get(&id).filter(|_| !avoided.contains(&id)) else { continue };
         *entries_by_pool.entry(row.pool).or_default() += share.current;
-        // A table cannot be empty, so it names failed backends even while their backup serves.
+        // A Maglev table cannot be empty, so it still lists failed backends while the backup pool serves.
         if matches!(BackendState::from_number(row.state), BackendState::Active | BackendState::Draining) {
             used.push((id, row.pool, share.current));
         }

@@ -1,4 +1,4 @@
-//! How many slots each node owns at each rank.
+//! The view of slot ownership. A slot is a hash range of flows with a ranked list of nodes; the first live one owns it.
 
 use redirector_ebpf::tables::Slot;
 use redirector_types::node::NodeId;

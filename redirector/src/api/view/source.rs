@@ -9,7 +9,7 @@ use redirector_types::node::NodeId;
 use super::LocalMaps;
 use crate::api::Problem;
 
-/// Where a view gets its data. The API is a source within the agent, and a command is one outside of it.
+/// Where a view gets its data. `AgentSource` implements it inside the agent's process, and `Target` for commands.
 pub(crate) trait Source: Sync {
     /// Opens the maps, and reads the names in them. A source may do that once for several views.
     fn local_maps(&self) -> Result<LocalMaps, Problem>;
@@ -46,7 +46,7 @@ impl dyn Source + '_ {
     }
 }
 
-/// Asks the agent, and reads the maps at the same time. In large sites, both take a while.
+/// Runs `ask`, a request to the agent, in parallel with `read`, which reads the maps. In large sites, both are slow.
 pub(super) fn while_asking<A: Default + Send, M>(ask: impl FnOnce() -> A + Send, read: impl FnOnce() -> M) -> (A, M) {
     thread::scope(|scope| {
         let response = scope.spawn(ask);

@@ -28,7 +28,7 @@ use crate::api::Problem;
 /// Most names in a [`StateCount`].
 const NAMES_MAX: usize = 10;
 
-/// Time after which a problem that may pass by itself is checked again. Default heartbeats come three times in it.
+/// Delay before transient problems are checked again: three default heartbeat intervals.
 const RECHECK_DELAY: Duration = Duration::from_millis(300);
 
 /// The state of the whole cluster. [`Summary::verdict`] evaluates it.
@@ -153,7 +153,6 @@ fn count<'a>(objects: impl IntoIterator<Item = (&'a str, String)>) -> Vec<StateC
 /// Returns the state of the whole cluster. Without the agent, it has only what this node's maps show.
 pub(crate) fn summary(source: &dyn Source) -> Result<Summary, Problem> {
     let first = survey(source)?.summary;
-
     if first.problems.is_empty() || !first.problems.iter().all(is_transient) {
         return Ok(first);
     }
@@ -175,7 +174,7 @@ pub(crate) struct Survey {
     pub(crate) backends: Vec<Backend>,
 }
 
-/// Looks at the whole cluster once.
+/// Collects the snapshots of all members and this node's views, and diagnoses the cluster's problems from them.
 pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let own = source.status_soon::<NodeSnapshot>();
     let has_agent = own.is_some();

@@ -51,16 +51,17 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
         services.entry(key.vip).or_default().insert(local.names.service(service.id));
     }
     let entries = vips_in_maps(&local.maps)?;
-    // Only a VIP that passes its packets can be a floating one. Other sites need not ask their nodes.
+    // A floating VIP passes its packets to the kernel. If no VIP does that, the request to all peers is skipped.
     let mut floating = if entries.values().any(|entry| entry.id != 0 && entry.unmatched == PASS) {
         floating_vips(source, &local)?
     } else {
         HashMap::new()
     };
+
     let mut vips = Vec::new();
     for (address, entry) in entries {
         let single = address.is_single().then(|| address.address());
-        let (floating, nodes) = single.and_then(|vip| floating.remove(&vip)).unzip();
+        let (floating, floating_holders) = single.and_then(|vip| floating.remove(&vip)).unzip();
         let member = single.and_then(|vip| local.node.snat_sources.member_of(&address::address(vip), vip.is_ipv6()));
         let planned = single.and_then(|vip| plan.get(&vip)).into_iter().flatten();
         vips.push(Vip {
@@ -68,7 +69,7 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
             default_action: unmatched(entry.unmatched).to_owned(),
             icmp_echo: echo(entry.echo).to_owned(),
             is_held: single.is_some_and(|vip| held.contains(&vip)),
-            holders: nodes.unwrap_or_else(|| planned.map(|node| local.names.node(*node)).collect()),
+            holders: floating_holders.unwrap_or_else(|| planned.map(|node| local.names.node(*node)).collect()),
             services: services.remove(&entry.id).unwrap_or_default().into_iter().collect(),
             floating,
             source_of: member.map(|member| local.names.node(NodeId(member))),

@@ -1,5 +1,5 @@
-//! Gives clients that send the same request at about the same time one response. Many consoles then cost as much as
-//! one.
+//! A short-lived response cache for the HTTP listener. It also coalesces concurrent requests for the same URI, so many
+//! open consoles cost no more than one.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -49,7 +49,7 @@ impl ResponseCache {
 
 /// Responds from the cache. Concurrent requests for one URI wait for the same response.
 pub(super) async fn respond(State(cache): State<ResponseCache>, mut request: Request, next: Next) -> Response {
-    // The response to HEAD would lack the body. The server leaves that out by itself.
+    // HEAD is run as GET, or a response without a body would be cached. hyper omits the body for HEAD by itself.
     *request.method_mut() = Method::GET;
     let cell = cache.cell_for(request.uri());
     let CachedResponse { head, body, .. } = cell.get_or_init(|| run_and_buffer(request, next)).await;

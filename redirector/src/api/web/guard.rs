@@ -1,4 +1,4 @@
-//! Keeps foreign pages in a browser from reading the listener.
+//! Protects the HTTP listener from other websites in a browser: checks `Host` and method, and adds security headers.
 //!
 //! Browsers let a page read only from its own host name. An attacker can point that name at 127.0.0.1: DNS rebinding.
 //! Such a request still carries the attacker's name, so the listener responds only under names that it knows.
@@ -35,7 +35,7 @@ impl HostNames {
         Self(["localhost".to_owned(), node.name.clone()].into_iter().chain(node.http_names.clone()).collect())
     }
 
-    /// Returns whether the value of a `Host` header names this node. Any port is right, since tunnels change it.
+    /// Returns whether the value of a `Host` header names this node. The port is ignored, since tunnels change it.
     fn allow(&self, value: &[u8]) -> bool {
         let Ok(authority) = Authority::try_from(value) else { return false };
         let host = authority.host().trim_end_matches('.');
@@ -46,7 +46,7 @@ impl HostNames {
 
 /// Passes on requests that only read, and that name this node.
 pub(super) async fn check(State(names): State<HostNames>, request: Request, next: Next) -> Response {
-    // Browsers always send the header. Simple probes do not.
+    // A request without `Host` is allowed: browsers always send it, but simple probes may not.
     let is_allowed = request.headers().get(header::HOST).is_none_or(|host| names.allow(host.as_bytes()));
     let mut response = if !is_allowed {
         let error = "the listener does not know this host name: use its address, or add it to `http_names` in [node]";

@@ -1,4 +1,4 @@
-//! Runs the pipeline for one packet, and puts into words what each stage did.
+//! Builds the response of `why`: runs the XDP pipeline in user space for one packet, and describes what each stage did.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ impl Explanation {
     pub(crate) fn new(tables: &MemoryTables, names: &Names, query: &Query) -> Self {
         let node = &tables.desired.node;
         let hash = FlowHash::of(&node.hash_key, &query.tuple(), query.v6());
-        // The pipeline refreshes the entry, as it does in XDP, so read it before.
+        // The pipeline refreshes the entry, as it does in XDP, so read the entry first.
         let tracked = tables.flows.find(&node.hash_key, &query.tuple(), query.v6());
         let mac = tables.interface(tables.ingress).map_or(0, |interface| interface.mac);
         let mut context = PacketContext::default();
@@ -52,9 +52,10 @@ impl Explanation {
         let pool = canary::find_pool(tables, &context);
         let lookup =
             service.and_then(|service| maglev::find_with_previous_pool(tables, &service, pool, entry_hash).ok());
-        let rows = tables.pool(pool).map_or(0, |pool| pool.maglev_entries);
-        let is_forwarded = matches!(verdict.reason, Reason::Forwarded | Reason::ForwardedFinal)
-            || context.owner != 0 && context.owner != node.id;
+        let maglev_size = tables.pool(pool).map_or(0, |pool| pool.maglev_entries);
+
+        let is_owned_by_peer = context.owner != 0 && context.owner != node.id;
+        let is_forwarded = matches!(verdict.reason, Reason::Forwarded | Reason::ForwardedFinal) || is_owned_by_peer;
         let backend = match (context.backend, lookup) {
             // A scheduler chooses by the load when the packet arrives, so only a tracked flow has a known backend.
             _ if is_scheduled => tracked.map_or(0, |flow| flow.entry.backend()),
@@ -63,11 +64,9 @@ impl Explanation {
         };
         let row = tables.backend(backend).filter(|_| backend != 0);
         let selected = row.and_then(|row| path::choose(tables, &row).ok());
-        let path = if is_forwarded {
-            tables.peer(context.owner)
-        } else {
-            selected.and_then(|selected| tables.path(selected.path))
-        };
+        let to_backend = selected.and_then(|selected| tables.path(selected.path));
+        let path = if is_forwarded { tables.peer(context.owner) } else { to_backend };
+
         let mut explanation = Self {
             source: query.source,
             destination: query.destination,
@@ -81,7 +80,7 @@ impl Explanation {
             stateful: service.map(|service| service.is_stateful()),
             pool: service.map(|_| names.pool(pool)),
             maglev_entry: lookup.map(|lookup| MaglevRow {
-                index: entry_hash.maglev_index(rows),
+                index: entry_hash.maglev_index(maglev_size),
                 backend: names.backend_if(lookup.maglev_entry.backend()),
                 previous_backend: names.backend_if(lookup.maglev_entry.previous_backend()),
                 is_migrating: lookup.maglev_entry.is_migrating(),
@@ -89,12 +88,7 @@ impl Explanation {
             }),
             slot: slot_number,
             version: (slot != Slot::default()).then_some(slot.version),
-            ranks: slot
-                .ranks
-                .into_iter()
-                .filter(|node| *node != 0)
-                .map(|node| Rank { node: names.node(NodeId(node)), alive: tables.desired.alive.is_alive(node) })
-                .collect(),
+            ranks: ranks(tables, names, &slot),
             previous_owner: names.node_if(NodeId(slot.previous)),
             owner: names.node_if(NodeId(context.owner)),
             owner_reason: lookup.map(|lookup| owner_reason(tables, &slot, &context, &lookup)),
@@ -112,7 +106,6 @@ impl Explanation {
             notes: Vec::new(),
         };
 
-        let to_backend = selected.and_then(|selected| tables.path(selected.path));
         let ignores_dscp = service.is_some_and(|service| !service.has(option::DSCP) && query.dscp != 0);
         let notes = [
             owner_note(&explanation).filter(|_| is_forwarded),
@@ -152,8 +145,8 @@ impl Explanation {
                 notes.push(format!("{name} is {}: {why}", status.state));
             }
             let paths_of_backend = names.registry.backends.get(&id).map_or([0; PATHS], |row| row.paths);
-            for (rank, status) in (1..).zip(paths_of_backend).filter_map(|(rank, path)| Some((rank, paths.get(&path)?)))
-            {
+            for (rank, path) in (1..).zip(paths_of_backend) {
+                let Some(status) = paths.get(&path) else { continue };
                 if !matches!(status.state, PathState::Alive | PathState::Unchecked)
                     && let Some(why) = &status.reason
                 {
@@ -165,6 +158,11 @@ impl Explanation {
         }
         self.notes.append(&mut notes);
     }
+}
+
+fn ranks(tables: &MemoryTables, names: &Names, slot: &Slot) -> Vec<Rank> {
+    let nodes = slot.ranks.into_iter().filter(|node| *node != 0);
+    nodes.map(|node| Rank { node: names.node(NodeId(node)), alive: tables.desired.alive.is_alive(node) }).collect()
 }
 
 fn known_flow(tables: &MemoryTables, names: &Names, flow: &Flow) -> KnownFlow {
@@ -207,7 +205,7 @@ fn translation_note(explanation: &Explanation, path: &Path) -> Option<String> {
     Some(format!("the destination becomes {backend}; {rest}"))
 }
 
-/// Says on which side of its service's canary a new flow is. `pool` gets it.
+/// Says whether a new flow goes to its service's canary pool. `pool` is the pool that the pipeline has chosen.
 fn canary_note(tables: &MemoryTables, names: &Names, context: &PacketContext, pool: u16) -> Option<String> {
     let service = context.service.filter(|service| service.has_override())?;
     let pool_override = tables.pool_override(service.id)?;
@@ -230,6 +228,7 @@ fn resets_old_flows(tables: &MemoryTables, lookup: &maglev::MaglevLookup) -> boo
     lookup.maglev_entry.is_migrating() && rule == OldFlow::Reset
 }
 
+/// Says why this owner serves the packet, or why no owner is needed.
 fn owner_reason(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup: &maglev::MaglevLookup) -> String {
     let me = tables.desired.node.id;
     let alive = &tables.desired.alive;

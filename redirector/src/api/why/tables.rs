@@ -1,4 +1,4 @@
-//! Copies the parts of a node's tables that one flow needs into memory.
+//! Copies the parts of the BPF maps that one flow needs into memory, so that `why` can run the pipeline on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,10 +33,12 @@ pub(super) fn read(LocalMaps { maps, names, node, .. }: &LocalMaps, query: &Quer
         let word = maps.neighbours.get(&id, 0).map_err(reading("NEIGHBOURS"))?;
         tables.neighbours.borrow_mut().insert(id, word);
     }
-    let tracked = copy_flow(maps, names, &node.hash_key, query, &mut tables);
+
+    let tracked_backends = copy_flow(maps, names, &node.hash_key, query, &mut tables);
     let packet = Packet { v6: query.v6(), tuple: query.tuple(), ..Packet::default() };
     let vip = service::find_vip(&tables, &packet).ok();
     let Some(service) = vip.and_then(|vip| service::find(&tables, &vip, &packet)) else { return Ok(tables) };
+
     let pool_override = maps.pool_overrides.get(&u32::from(service.id), 0).map_err(reading("POOL_OVERRIDES"))?;
     if service.has(option::RESTRICTED) || pool_override.canary_pool != 0 {
         let clients = maps.clients.iter().map(|entry| entry.map(|(key, v6)| ((key.prefix_len(), key.data()), v6)));
@@ -45,6 +47,7 @@ pub(super) fn read(LocalMaps { maps, names, node, .. }: &LocalMaps, query: &Quer
     tables.desired.overlay.pool_overrides.insert(ServiceId(service.id), pool_override);
     tables.desired.overlay.closed = overlay::read_closed(maps)?;
     tables.desired.overlay.outages = overlay::read_outages(maps)?;
+
     let mut pools = vec![service.pool, pool_override.previous_pool];
     pools.extend((pool_override.canary_pool != 0).then_some(pool_override.canary_pool));
     for &id in &pools {
@@ -53,7 +56,7 @@ pub(super) fn read(LocalMaps { maps, names, node, .. }: &LocalMaps, query: &Quer
         tables.pools.insert(id, pool);
     }
     let backends = names.registry.backends.iter();
-    let backends = backends.filter(|(id, backend)| pools.contains(&backend.pool) || tracked.contains(id));
+    let backends = backends.filter(|(id, backend)| pools.contains(&backend.pool) || tracked_backends.contains(id));
     for path in backends.flat_map(|(_, backend)| backend.paths).filter(|path| *path != 0) {
         let word = maps.path_alive.get(&u32::from(path), 0).map_err(reading("PATH_ALIVE"))?;
         tables.paths_off.insert(path, word);
@@ -61,8 +64,8 @@ pub(super) fn read(LocalMaps { maps, names, node, .. }: &LocalMaps, query: &Quer
     Ok(tables)
 }
 
-/// Copies the flow's two buckets, and returns the backends in them. The copy has no other bucket. Flow tags do not
-/// depend on the number of buckets.
+/// Copies the flow's two buckets, and returns the backends in them. The in-memory table has no other buckets. A
+/// lookup still works there, since the hash tags in flow entries do not depend on the table's size.
 fn copy_flow(maps: &Maps, names: &Names, key: &HashKey, query: &Query, tables: &mut MemoryTables) -> Vec<u16> {
     let v6 = query.v6();
     let mut backends = Vec::new();

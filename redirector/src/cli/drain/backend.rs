@@ -15,7 +15,8 @@ use crate::cli::agent::NodeAgent;
 use crate::cli::output::{duration, print_line};
 use crate::cli::wait::poll_agent;
 
-/// How long all nodes must count no flow, if some connections are untracked. An active one sends a packet in this time.
+/// If some connections are untracked, all nodes must count no flow for this long. An active connection sends a packet
+/// within this time, and is then tracked.
 const QUIET: Duration = Duration::from_secs(10);
 
 pub(super) fn drain(agent: &NodeAgent, name: &str, wait: Duration) -> Result<()> {
@@ -87,7 +88,7 @@ fn is_named(name: &str, pool: &str, backend: &str) -> bool {
 /// Decides when the wait for a drain is over.
 struct Wait {
     until: Time,
-    /// Since when all nodes count no flow.
+    /// The time since which no node has counted a flow.
     quiet_since: Option<Time>,
 }
 
@@ -101,8 +102,8 @@ impl Wait {
         self.quiet_since = is_quiet.then(|| self.quiet_since.unwrap_or(now));
         let quiet_for = now - self.quiet_since?;
 
-        // By default, idle connections of a stateless service may show up for two hours. If the wait ends before that,
-        // it fails now instead of at its timeout.
+        // By default, untracked idle connections of a stateless service may resume for two hours. If the wait would
+        // time out before that anyway, fail now.
         let untracked_ms = status.untracked_for_ms?;
         let outlasts_wait = now + Duration::from_millis(untracked_ms) > self.until;
         (outlasts_wait && quiet_for >= QUIET).then(|| {

@@ -45,7 +45,7 @@ impl Availability {
 fn period_cells(service: &str, period: &Period) -> Vec<String> {
     // A period that no node has observed shows a dash, since a downtime of zero would be misleading.
     let down = (period.up_ms + period.down_ms > 0).then(|| duration(period.down_ms));
-    // A short observation says nothing about a budget, unless that is spent already.
+    // After a short observation, the used share of the budget means nothing, unless the budget is already exceeded.
     let is_meaningful = period.up_percent.is_some() || period.down_ms > period.budget_ms;
     let used = is_meaningful.then(|| format!("{}%", (period.down_ms * 100).div_ceil(period.budget_ms.max(1))));
     let incidents: Vec<String> = period.incidents.iter().rev().map(usize::to_string).collect();

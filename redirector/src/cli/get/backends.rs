@@ -65,7 +65,7 @@ impl Backends {
     }
 
     fn drains(&self, backends: &[Backend]) -> Result<Vec<Drain>> {
-        // The view needs the agent. If a backend is known to drain, the agent responds.
+        // This view fails without the agent. So ask only if the agent has just reported a drain.
         if backends.iter().filter_map(|backend| backend.health.as_ref()).all(|health| health.drain.is_none()) {
             return Ok(Vec::new());
         }

@@ -29,7 +29,9 @@ impl Flows {
         if let Some(last) = next.filter(|_| self.filter.limit.is_some()) {
             eprintln!("there are more flows: continue with --after {last}");
         }
-        untracked_note(&untracked).inspect(|note| print_note(note.trim_end()));
+        if let Some(note) = untracked_note(&untracked) {
+            print_note(note.trim_end());
+        }
         Ok(())
     }
 

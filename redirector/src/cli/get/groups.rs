@@ -1,4 +1,4 @@
-//! `get groups`: the role and the lag of each instance.
+//! `get groups`: standby groups, with the role and the replication lag of each instance.
 
 use anyhow::Result;
 

@@ -26,7 +26,7 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
     let nodes = target.view("/v1/nodes", view::nodes)?;
     let own = nodes.iter().find(|node| node.is_self);
     let sender = own.and_then(|own| own.sender.as_ref());
-    // A witness has neither slots nor flows, and an agent that did not respond would keep this command waiting.
+    // A witness has no slots. `sender` is set only if the agent has responded; otherwise asking it again would block.
     let has_slots = nodes.iter().any(|node| node.primary_slots > 0);
     let owners = if has_slots { target.view("/v1/owners", view::owners)? } else { Vec::new() };
     let replication = sender.and_then(|_| target.view("/v1/replication", view::replication).ok());
@@ -51,7 +51,9 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
             "PEER INTERFACE ANSWERED RTT-MIN P50 P99 GAP-P99.99 GAP-MAX FALSE-SUSPICIONS",
             nodes.iter().flat_map(link_rows),
         )?;
-        sender.map(sender_summary).iter().try_for_each(print_line)?;
+        if let Some(sender) = sender {
+            print_line(sender_summary(sender))?;
+        }
     }
     own.and_then(|own| own.consensus.as_ref()).map_or(Ok(()), |consensus| print_remarks(consensus, output))
 }

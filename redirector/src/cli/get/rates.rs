@@ -22,8 +22,8 @@ impl ConnectionRates {
     /// Asks all agents. That takes half a second, unless they have measured a moment ago.
     pub(super) fn measure(target: &Target, services: &[Service]) -> Self {
         // The lists also work with a stuck agent, and must not wait for it.
-        let responds = target.client_without_root().is_ok_and(|client| client.is_some())
-            || target.request_status_soon(Status::Version).is_some();
+        let uses_api = target.client_without_root().is_ok_and(|client| client.is_some());
+        let responds = uses_api || target.request_status_soon(Status::Version).is_some();
         let rates = if responds { target.view("/v1/rates", view::rates).unwrap_or_default() } else { Rates::default() };
         let mut is_counted = HashMap::new();
         for service in services {
@@ -42,7 +42,7 @@ impl ConnectionRates {
     }
 
     fn cell(&self, is_counted: bool, rate: Option<&Rate>) -> String {
-        // Nodes report only their busiest objects, so a missing rate may be unknown.
+        // Nodes report only their busiest objects, so a missing rate means 0 only if the report is complete.
         match rate.map(|rate| rate.connections).or(self.rates.served.is_complete.then_some(0.0)) {
             Some(rate) if is_counted => format!("{rate:.decimals$}", decimals = usize::from(rate < 10.0)),
             _ => "-".to_owned(),

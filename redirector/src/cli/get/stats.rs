@@ -60,7 +60,7 @@ impl GetStats {
             }
             let mut row = vec![name.to_owned(), count.to_string()];
             if let Some((earlier, seconds)) = &earlier {
-                // The driver's counters have the same name for all interfaces.
+                // All interfaces share the name `driver-dropped`, so the meaning is compared too.
                 let before =
                     earlier.iter().find(|old| old.name == name && old.meaning == meaning).map_or(0, |old| old.count);
                 row.push(format!("{:.0}", count.saturating_sub(before) as f64 / seconds));
@@ -114,7 +114,7 @@ fn denied_cells(denied: &DeniedPackets) -> Vec<String> {
 }
 
 fn fill_cells(family: &str, fill: &Fill) -> Vec<String> {
-    // Spare buckets and older generations hold flows beyond the capacity.
+    // `used` can exceed the capacity: spare buckets, and those from before the table last grew, hold flows too.
     let percent = fill.used.min(fill.capacity) as f64 * 100.0 / fill.capacity.max(1) as f64;
     vec![family.to_owned(), fill.used.to_string(), fill.capacity.to_string(), format!("{percent:.1}%")]
 }

@@ -1,4 +1,4 @@
-//! Backends with their paths, from the maps alone.
+//! Joins each backend with its paths, from the BPF maps alone, for `maps services` and `maps dump BACKENDS`.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::api::view::names::{NO_NEXT_HOP, Names};
 use crate::api::view::{Backend, LocalMaps, Path, backends_in_maps, entries_of, paths_in_maps};
 
-/// A backend, as packets find it.
+/// A backend as XDP sees it, with its paths.
 #[derive(Serialize)]
 pub(super) struct JoinedBackend {
     pub(super) id: u16,

@@ -1,4 +1,4 @@
-//! All pinned maps, grouped by purpose.
+//! The catalog of all pinned BPF maps, grouped by purpose: the name, a description and the decoder of each.
 
 use anyhow::{Result, bail};
 

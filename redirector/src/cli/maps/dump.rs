@@ -49,7 +49,7 @@ impl Dump {
         let map = catalog::find(&self.name)?;
         let decoder = Decoder::open(&self.target, Scope { collapses_runs: self.is_table(), prefixes: Vec::new() })?;
         let contents = (map.decode)(&decoder)?;
-        // Flows expire at any time, so the count does not say whether one is left.
+        // Flows may have expired since they were counted, so peek instead of testing `count`.
         let mut entries = contents.entries.peekable();
         if self.is_table() && entries.peek().is_none() {
             return print(format_args!("{} is empty ({})\n", map.name, map.meaning));
@@ -101,7 +101,9 @@ impl Dump {
         let optional = headings.iter().skip(first.key.len() + 1).rev().map(String::as_str);
         let note = table.fit(optional);
         print(table.render())?;
-        note.inspect(|note| print_note(note.trim_end()));
+        if let Some(note) = note {
+            print_note(note.trim_end());
+        }
         Ok(())
     }
 
@@ -122,7 +124,7 @@ impl Lookup {
         let scope = Scope { collapses_runs: dump.is_table() && !key.has_number(), prefixes: key.prefixes() };
         let decoder = Decoder::open(&dump.target, scope)?;
 
-        // The values count only if no key matches: `n1` means the entry of that node, not all that mention it.
+        // Search the values only if no key matches: `n1` means that node's entry, not all entries that mention it.
         for is_match in [Key::is_key_of, Key::is_part_of] {
             let mut found = (map.decode)(&decoder)?.entries.filter(|entry| is_match(&key, entry)).peekable();
             if found.peek().is_none() {

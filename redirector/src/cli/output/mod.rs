@@ -46,7 +46,7 @@ impl Output {
         matches!(self.format, Format::Table | Format::Wide)
     }
 
-    /// Returns the format for rows that are searched like a log: each stays on one line, unless it goes to a terminal.
+    /// Returns the format for log-like lists. In a pipe, a table becomes wide, so that each row stays on one line.
     pub(super) fn for_log(self) -> Self {
         if self.is_table() && !io::stdout().is_terminal() { Self { format: Format::Wide } } else { self }
     }

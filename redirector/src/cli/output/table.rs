@@ -9,7 +9,7 @@ pub(in crate::cli) const LINE_MAX: usize = 100;
 /// Spaces between two columns.
 const GAP: usize = 2;
 
-/// A longer cell holds text. No counter has more digits.
+/// Digits of the largest `u64`. A longer cell is text, not a number.
 const NUMBER_MAX: usize = 20;
 
 /// Indentation of a text below its row.
@@ -78,7 +78,7 @@ impl Table {
         self.lines.push(Line::Text(text.into()));
     }
 
-    /// Hides the empty columns, and then the `optional` ones until the table fits. Returns a line that names those.
+    /// Hides the empty columns, and then the `optional` ones until the table fits. Returns a line that names them.
     pub(in crate::cli) fn fit<'a>(&mut self, optional: impl IntoIterator<Item = &'a str>) -> Option<String> {
         self.columns.iter_mut().for_each(|column| column.is_hidden |= !column.has_numbers && !column.has_words);
         let hidden: Vec<&str> = optional.into_iter().filter(|heading| self.hide_if_too_wide(heading)).collect();

@@ -1,4 +1,4 @@
-//! Makes another instance of a standby group active.
+//! `move GROUP`: a switchover, which makes another instance of a standby group the active one.
 
 use std::thread;
 use std::time::Duration;
@@ -13,8 +13,9 @@ use crate::api::view::{GroupStatus, InstanceRole, InstanceStatus};
 use crate::cli::agent::NodeAgent;
 use crate::cli::members::find_member;
 
-/// How long to wait while no application stops or starts. A fence hook may take 60 s, and a claim several leases.
+/// How long to wait while no application stops or starts. A fence hook may take 60 s.
 const TIMEOUT: Duration = Duration::from_secs(70);
+/// Lease periods that are added to [`TIMEOUT`], since the successor may need several to acquire the lease.
 const TIMEOUT_LEASES: u32 = 4;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,4 +1,7 @@
 //! The files that `init` and `join` write. They keep the operator's own settings and comments.
+//!
+//! The *node file* (`node.toml`) has the per-node tables, such as `[node]`, `[cluster]` and `[[interface]]`. The
+//! *shared tables* (members, VIPs, services, pools) are the same on all nodes, and in `cluster.toml` or the node file.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -22,12 +25,12 @@ pub(super) const CERTIFICATE: &str = "node.crt";
 pub(super) const PRIVATE_KEY: &str = "node.key";
 const CLUSTER_KEY: &str = "cluster.key";
 
-/// A node file while it is changed. It need not exist.
+/// A node file that is being edited, and the files beside it. They need not exist yet.
 pub(super) struct NodeFiles {
     path: PathBuf,
-    /// Its text on disk.
+    /// The node file's text on disk.
     text: String,
-    /// Its tables of a single node.
+    /// Its per-node tables, with the edits so far.
     own: DocumentMut,
 }
 
@@ -60,11 +63,9 @@ impl NodeFiles {
     pub(super) fn node(&self) -> Result<NodeConfig> {
         let mut own = self.own.clone();
         own.retain(|name, _| name == "node");
-        Ok(redirector_config::parse(
-            &self.path.display().to_string(),
-            &format!("{own}\n[[interface]]\nname = \"any\"\n"),
-        )?
-        .node)
+        // The parser requires an interface, so a placeholder is added.
+        let text = format!("{own}\n[[interface]]\nname = \"any\"\n");
+        Ok(redirector_config::parse(&self.path.display().to_string(), &text)?.node)
     }
 
     /// Returns whether `[cluster]` has a key.
@@ -83,7 +84,7 @@ impl NodeFiles {
         tables(&self.own, "interface").map_while(|interface| field(interface, "name")).map(str::to_owned).collect()
     }
 
-    /// Returns the name of an interface in the shared tables.
+    /// Returns the name by which the shared tables refer to an interface: its `alias`, or else its own name.
     pub(super) fn shared_name(&self, name: &str) -> String {
         let interface = tables(&self.own, "interface").find(|interface| field(interface, "name") == Some(name));
         interface.and_then(|interface| field(interface, "alias")).unwrap_or(name).to_owned()
@@ -138,7 +139,7 @@ impl NodeFiles {
         self.write("")
     }
 
-    /// Names the files by which the agent identifies itself.
+    /// Sets the paths of the CA, the agent's certificate and its private key in `[cluster]`.
     pub(super) fn set_identity(&mut self) -> Result<()> {
         let files = [("ca", CA), ("certificate", CERTIFICATE), ("private_key", PRIVATE_KEY)];
         files.into_iter().try_for_each(|(key, file)| self.set("cluster", key, file))
@@ -174,8 +175,8 @@ impl NodeFiles {
         replace(&self.beside(name), text, SECRET)
     }
 
-    /// Writes the node file, with these shared tables if it has no cluster file. It comes last: until then, an interrupted
-    /// command starts over.
+    /// Writes the node file, with these shared tables if it has no cluster file. Call it last: if the command is
+    /// interrupted before, the next run starts over.
     pub(super) fn write(&self, shared: &str) -> Result<()> {
         // The members of an earlier cluster would replace those in the new files.
         let members = self.beside(MEMBERS_FILE);
@@ -189,7 +190,7 @@ impl NodeFiles {
     }
 }
 
-/// Returns a key as a configuration has it.
+/// Formats a key as 32 hex digits, as in a configuration.
 pub(super) fn hex(key: [u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(key))
 }
@@ -201,7 +202,7 @@ fn read_if_any(path: &Path) -> Result<Option<String>> {
     }
 }
 
-/// Writes a file. Another content stays in `FILE.old`: it may be the only copy of a key or a configuration.
+/// Writes a file. A different old content is kept as `FILE.old`: it may be the only copy of a key or a configuration.
 fn replace(path: &Path, text: &str, mode: u32) -> Result<()> {
     if let Some(old) = read_if_any(path)?.filter(|old| old != text) {
         write(&path.with_added_extension("old"), &old, SECRET)?;

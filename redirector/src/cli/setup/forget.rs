@@ -1,4 +1,4 @@
-//! Lets a host start over. Nothing is deleted, since the command may run on the wrong host.
+//! `unload --forget`: lets a host start over. Its state is moved aside, not deleted, in case this is the wrong host.
 
 use anyhow::{Context as _, Result, ensure};
 use redirector_agent::data_dir;
@@ -9,7 +9,7 @@ use crate::cli::agent::NodeAgent;
 use crate::cli::run::detach;
 use crate::cli::target::NodeArgs;
 
-/// `unload --forget`: leaves the host as before its first `load`, `init` or `join`.
+/// Leaves the host as it was before its first `load`, `init` or `join`.
 pub(in crate::cli) fn forget(node: &NodeArgs) -> Result<()> {
     let mut files = NodeFiles::read(node.path())?;
     forget_data(&files)?;

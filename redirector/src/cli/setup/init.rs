@@ -1,4 +1,7 @@
 //! `init`: creates a cluster on its first node.
+//!
+//! It writes the configuration and the certificates (see [`super::files`]), starts the agent, bootstraps Raft, and
+//! prints the join commands. Steps that are already done are skipped, so the command is safe to repeat.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -72,7 +75,7 @@ impl Init {
     /// Creates the cluster from files that the operator has written for all members. No host can join by a token.
     fn start_without_ca(&self, backup: Option<Backup>) -> Result<()> {
         let config = self.node.config()?;
-        // The unit of a node would start beside that of the witness at each boot.
+        // This would enable a node's systemd unit, which would then start beside the witness's at each boot.
         ensure!(!config.is_witness(), "{} is a witness, which only votes: run this on a node", config.node.name);
 
         service::start(&self.node, MemberRole::Node)?;
@@ -90,7 +93,7 @@ impl Init {
             return Ok(config);
         }
 
-        // The node has served alone, and only its new file lists it.
+        // The node has run standalone: its saved configuration has no members, and only the new file lists it.
         let config = redirector_config::load(self.node.path())?;
         if config.accepts_joins() && !service::is_running(&self.node.agent()?) {
             adopt_first_member(self.node.path(), &config.node.data_dir)?;
@@ -102,7 +105,7 @@ impl Init {
         let node = files.node()?;
         let interfaces = runtime()?.block_on(netlink::interfaces())?;
         let shared = match backup {
-            // The services of a node that serves alone must not be lost.
+            // Use the backup only on a host without saved state, so that a standalone node keeps its services.
             Some(backup) if store::peek(&node.data_dir).is_err() => {
                 self.adopt_backup(&mut files, &node, &interfaces, backup)?
             }
@@ -172,7 +175,7 @@ impl Init {
             self.find_network(files, interfaces, listed.as_ref().map(|listed| listed.address))?;
 
         let name = listed.as_ref().map_or(&node.name, |listed| &listed.name);
-        // Its maps, its Raft log and its control socket have its present id and name.
+        // A node that has run before must keep its id and name: its maps, Raft log and control socket use them.
         let has_served = store::peek(&node.data_dir).is_ok();
         ensure!(
             !has_served || *name == node.name,
@@ -196,7 +199,7 @@ impl Init {
         Ok(ObjectEdit { kind: ObjectKind::Member, name: name.clone(), action }.apply(&shared)?)
     }
 
-    /// Lets the agent use the files, and waits until it can commit changes.
+    /// Starts the agent with the new files, creates the cluster, and waits until it can commit changes.
     fn start(&self, config: &Config, backup: Option<&Backup>) -> Result<()> {
         let agent = self.node.agent()?;
         let is_running = service::start(&self.node, MemberRole::Node)?;
@@ -285,7 +288,8 @@ fn bootstrap_once(agent: &NodeAgent) -> Result<()> {
     Ok(())
 }
 
-/// Returns the shared tables for the new file. A file that was not edited may lack what is committed.
+/// Returns the shared tables for the new cluster file. Unless the operator has edited the old file, the committed
+/// configuration is used, since the file lacks the changes that were made by commands.
 fn shared_tables(files: &NodeFiles, node: &NodeConfig) -> Result<String> {
     let file = files.shared_file()?;
     let is_unedited = text::is_of_node(&file) || store::applied_file(&node.data_dir).is_some_and(|base| base == file);

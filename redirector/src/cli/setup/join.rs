@@ -1,4 +1,5 @@
-//! `join`: makes this host a member of a cluster.
+//! `join`: makes this host a member of a cluster. It sends the join token and a certificate signing request to a node,
+//! writes the certificate and configuration that it gets back, and starts the agent.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
@@ -53,7 +54,7 @@ pub(in crate::cli) struct Join {
 enum PriorState {
     /// It has no data, or no committed state.
     Blank,
-    /// It has served without peers. Its data plane and its log would form a second cluster, so it forgets them.
+    /// It has run standalone. Its data plane and Raft log would form a second cluster, so `join` sets them aside.
     Alone,
     /// It is a member of the token's cluster.
     Member(NodeId),
@@ -69,6 +70,7 @@ impl Join {
         let mut files = NodeFiles::read(self.node.path())?;
         let prior_state = self.prior_state(&files, &token)?;
         let id = if let PriorState::Member(id) = prior_state { Some(id) } else { None };
+
         files.create_directory()?;
         let next_key = create_key(&files)?;
         let agent = NodeAgent { settings: files.node()? };
@@ -83,18 +85,21 @@ impl Join {
             Err(error) => return Err(error),
         };
         println!("this host is {} {} of the cluster", self.role(), welcome.name);
+
         if prior_state == PriorState::Alone {
             forget_data(&files)?;
         }
         files.write_member_keys(&welcome.member_keys)?;
         match id {
-            // Its other files are complete, and the operator may have changed them.
+            // A member that joins again keeps its other files, since the operator may have edited them.
             Some(_) => files.write_certificate(&welcome.certificate)?,
             None => write_files(&mut files, &welcome, &interface, token.cluster, server.port())?,
         }
+        // Switch to the next private key if the certificate was issued for it. Otherwise that key is not needed.
         if next_key.hash().is_some() && !next_key.adopt(&files.beside(CERTIFICATE))? {
             next_key.remove()?;
         }
+
         if id.is_none() && !self.witness && service::is_running(&agent) {
             service::restart(&agent)?;
         }
@@ -115,10 +120,13 @@ impl Join {
             return Ok(PriorState::Blank);
         }
         let trusted = Certificate::read(&files.beside(CA)).unwrap_or_default();
-        if !files.cluster_has("certificate") || trusted.iter().all(|ca| ca.fingerprint != token.ca) {
+        let has_certificate = files.cluster_has("certificate");
+        let trusts_token_ca = trusted.iter().any(|ca| ca.fingerprint == token.ca);
+        if !has_certificate || !trusts_token_ca {
             let voters = store::peek(&node.data_dir).map(|saved| saved.content.objects.names().count());
+            let is_standalone = voters.map_or(!has_certificate, |voters| voters <= 1);
             ensure!(
-                voters.map_or(!files.cluster_has("certificate"), |voters| voters <= 1),
+                is_standalone,
                 "nothing was changed: this host is a member of another cluster than the token's, or the token is older than \
                  the cluster's CA. If {} was reinstalled, that host must join: run `redirector pki token` on a node of this \
                  cluster, and follow \"Two clusters\" in recovery.md there",
@@ -139,7 +147,7 @@ impl Join {
         Ok(if has_committed && !has_no_log { PriorState::Member(agent.settings.id) } else { PriorState::Blank })
     }
 
-    /// Returns the node's response, and the interface that has this host's address.
+    /// Sends the join request. Returns the node's response, and the interface that has this host's address.
     async fn ask(
         &self,
         server: SocketAddr,
@@ -174,7 +182,7 @@ impl Join {
     }
 }
 
-/// Creates this host's key, or its next one if it has a key from an earlier membership.
+/// Creates this host's private key. If it has one from an earlier membership, creates the next key beside it instead.
 fn create_key(files: &NodeFiles) -> Result<NextKey> {
     let path = files.beside(PRIVATE_KEY);
     let next_key = NextKey::of(&path);

@@ -1,4 +1,4 @@
-//! Notices a cluster that still counts this host as its member.
+//! Detects a running cluster that still has this host as a member, so that `init` does not create a second cluster.
 //!
 //! A reinstalled host has neither keys nor addresses of its peers. But the peers keep sending heartbeats to it, and keep
 //! dialling its agent. If the host has a new MAC address, they send to the old one until their neighbour entries
@@ -21,7 +21,7 @@ use redirector_types::net::announcement_len;
 use redirector_types::net::interface::Interface;
 use redirector_types::time::Time;
 
-/// How long to listen. A witness sends no heartbeats, and up to 3.5 s pass between two packets of its dials.
+/// How long to listen. A witness sends no heartbeats, and its QUIC connection attempts are up to 3.5 s apart.
 const LISTEN_TIME: Duration = Duration::from_secs(4);
 
 /// An announcement may be lost, so it is repeated.
@@ -102,7 +102,7 @@ fn sender(socket: &UdpSocket, is_of_member: fn(&[u8]) -> bool) -> Option<IpAddr>
     is_member.then(|| source.ip().to_canonical())
 }
 
-/// Nodes send heartbeats of another kind to their backends.
+/// Accepts only heartbeats between nodes. Path heartbeats to a backend have another kind, and imply no membership.
 fn is_heartbeat_of_peer(datagram: &[u8]) -> bool {
     let Some(first) = datagram.first_chunk::<8>() else { return false };
     datagram.len() == heartbeat::BYTES

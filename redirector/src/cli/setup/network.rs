@@ -1,4 +1,4 @@
-//! Finds the address at which other members reach this host.
+//! Finds the interface and address at which other members reach this host, for `init` and `join`.
 
 use std::net::IpAddr;
 

@@ -33,8 +33,8 @@ fn apply_all(edits: &[ObjectEdit], text: &str) -> Result<String> {
     Ok(edits.iter().try_fold(text.to_owned(), |text, edit| edit.apply(&text))?)
 }
 
-/// Returns the text of a backup in which a member has the host's address: the one that had it, or the one with the host's
-/// name, or a new one. Gives the host's interface the name that the text uses.
+/// Adapts a backup's configuration to this host. The host becomes the member with its address, or else the member with
+/// its name, or else a new member. If the backup names the interface differently, that name becomes its alias.
 pub(super) fn with_host(text: &str, host: &Host<'_>, files: &mut NodeFiles) -> Result<String> {
     let document: DocumentMut = text.parse().context("the backup has no valid configuration")?;
     // A node that has served alone lists no members.
@@ -47,7 +47,7 @@ pub(super) fn with_host(text: &str, host: &Host<'_>, files: &mut NodeFiles) -> R
     let template = own.unwrap_or(first);
     let interface = field(template, "interface").unwrap_or(host.interface);
     if template.get("vlan").is_some() {
-        // The member names the interface below the one that has its address.
+        // The address is on a VLAN interface, and the member names its parent.
         files.default_interfaces(&[interface.to_owned()]);
     } else if files.shared_name(host.interface) != interface {
         files.default_interfaces(&[host.interface.to_owned()]);

@@ -23,7 +23,7 @@ pub(super) struct Filter {
     protocol: Option<u8>,
 }
 
-/// Reads a prefix with at most one port. XDP has no ranges, and takes port 0 as any.
+/// Reads a prefix with at most one port. The filter in XDP has no port ranges, and treats port 0 as any port.
 fn endpoint(text: &str) -> Result<Endpoint, &'static str> {
     Endpoint::parse(text)
         .filter(|endpoint| endpoint.ports.is_none_or(|(first, last)| first == last && first != 0))

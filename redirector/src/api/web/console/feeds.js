@@ -1,10 +1,10 @@
-// Polls the views. Each has its own pace, so the long lists of a large site do not hold up the status.
+// Polls the API. Each endpoint is a feed with its own interval, so a large site's long lists do not delay the status.
 
 /** Time limit for a response. */
 const TIMEOUT_MS = 20_000;
 /** A view is stale if its response takes longer. */
 const OVERDUE_MS = 8_000;
-/** A view is polled so that it needs no more than this. The backends of a large site have megabytes. */
+/** Bandwidth limit of a feed: large responses are polled less often. The backends of a large site are megabytes. */
 const BYTES_PER_MS = 300;
 
 /** Fetches a view. The error has the agent's own words, and `status` if the agent has responded. */
@@ -19,7 +19,7 @@ export async function get(path) {
 }
 
 class Feed {
-  /** The last response, and when it was true. */
+  /** The last response, and the time at which the agent had that state. */
   data = null;
   trueAt = null;
   /** Why the last request failed. */

@@ -3,7 +3,7 @@
 import { groupBy, severity, sum } from "./dom.js";
 import { feeds } from "./feeds.js";
 
-/** How much the plots show. */
+/** The time span of the plots. */
 export const WINDOW_MS = 300_000;
 
 /** Samples by node, with the browser's time. Those of a node that died stay until they leave the plots. */

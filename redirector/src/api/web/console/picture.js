@@ -1,4 +1,4 @@
-// VIPs → nodes → backends. A large site shows its failing and its busiest VIPs, and the search finds the others.
+// The topology diagram: VIPs → nodes → backends. A large site shows its failing and busiest VIPs; search finds others.
 
 import { badge, count, dot, h, plural, severity, short, show, some, sum, tone } from "./dom.js";
 import { feeds } from "./feeds.js";

@@ -77,7 +77,7 @@ function plot({ field, title, unit, least, isLevel }, nodes, times, pointer) {
     h("div.axis", h("span", `${WINDOW_MS / 60_000}m ago`), h("span", "now")));
 }
 
-/** Returns the nodes to plot. Their place is their colour, so it follows from the members, whether they live or not. */
+/** Returns the nodes to plot. The index selects the colour, so dead members stay in the list to keep it stable. */
 function plottedNames() {
   const members = (feeds.nodes.data ?? []).filter((node) => node.cluster_state?.state !== "witness");
   return [...new Set([...members.map((node) => node.name), ...histories.keys()])];

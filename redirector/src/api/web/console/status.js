@@ -1,4 +1,4 @@
-// The top of the page: is all well, what is wrong, and is this page up to date.
+// The top of the page: the cluster's health, its problems, and a warning if the page shows stale data.
 
 import { clock, count, dot, duration, groupBy, h, severity, show, some, sum, tone } from "./dom.js";
 import { feeds } from "./feeds.js";

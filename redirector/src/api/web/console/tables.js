@@ -1,4 +1,4 @@
-// The states of all objects with their reasons. The worst come first.
+// The tabbed tables of services, VIPs, nodes and backends, with the state of each and its reason. The worst come first.
 
 import { badge, clock, count, duration, h, severity, short, show, tone } from "./dom.js";
 import { feeds } from "./feeds.js";

@@ -1,4 +1,4 @@
-//! Decodes the maps of pools and backends.
+//! Decoders for `maps dump`, one for each BPF map of pools, Maglev tables and backends.
 
 use std::net::IpAddr;
 
@@ -98,8 +98,8 @@ pub(in crate::cli::maps) fn loads(Decoder { maps, names, .. }: &Decoder) -> Resu
     })))
 }
 
-/// Decodes the virtual clocks of each pool's scheduler, which connections advance. `turn` is the start of the last
-/// backend's turn. `debt` counts new and early reset connections; a backend that fails fast repays its debt by it.
+/// Decodes the virtual clocks of each pool's scheduler; connections advance them. `turn` is the start of the last
+/// backend's turn. `debt` is the clock that times the penalty of a backend that resets its connections early.
 pub(in crate::cli::maps) fn pool_clocks(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
     let mut entries = Vec::new();
     for (id, name) in names.registry.of(kind::POOL) {

@@ -1,4 +1,4 @@
-//! Decodes the counters, and the maps for errors and tracing.
+//! Decoders for `maps dump`, one for each BPF map of counters, errors and tracing.
 
 use anyhow::Result;
 use aya::util::nr_cpus;

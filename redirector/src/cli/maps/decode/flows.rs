@@ -1,4 +1,4 @@
-//! Decodes the maps of flows and fragments.
+//! Decoders for `maps dump`, one for each BPF map of flows, source NAT ports and fragments.
 
 use anyhow::Result;
 use redirector_base::clock::now;
@@ -70,7 +70,7 @@ fn snat_port(Decoder { names, node, .. }: &Decoder, flow: &Flow) -> Entry {
         node: names.node(NodeId(flow.record.binding.member())), vip: flow.destination())
 }
 
-/// Counts the cells of each service. Their keys are hashes, which name no packet.
+/// Counts the entries of the fragment table by service. Their keys are hashes, so the packets cannot be named.
 pub(in crate::cli::maps) fn fragments(Decoder { directory, names, .. }: &Decoder) -> Result<Contents<'_>> {
     let mut owners = fragment_owners(directory)?;
     owners.sort_unstable();

@@ -1,4 +1,4 @@
-//! Decodes the maps of interfaces, their programs, next hops and routes.
+//! Decoders for `maps dump`, one for each BPF map of interfaces, programs, next hops and routes.
 
 use anyhow::Result;
 use redirector_base::clock::now;

@@ -1,4 +1,5 @@
-//! Decodes shed levels and rate limits. Each limit is a time: when its burst is wholly available again.
+//! Decoders for `maps dump`: shed levels and rate limits. A limit (GCRA) is stored as the time at which its whole
+//! burst is available again.
 
 use anyhow::Result;
 use aya::maps::{Map, PerCpuArray};

@@ -34,7 +34,7 @@ use crate::api::view::names::Names;
 use crate::api::view::{LocalMaps, Source as _, entries_of, percent};
 use crate::cli::target::Target;
 
-/// Ranges of indices that a collapsed entry names.
+/// Maximum number of index ranges that a collapsed entry lists.
 const RANGES_SHOWN: usize = 3;
 
 /// Decodes one map.
@@ -126,8 +126,8 @@ impl Decoder {
         Ok((0..).zip(values).filter(|(_, value)| *value != V::default()).collect())
     }
 
-    /// Decodes values with their indices. `decode` gets the index, or the indices of all equal values if runs are
-    /// collapsed. Hashing scatters equal values, so they need not be neighbours.
+    /// Decodes the values of an array. If the scope collapses runs, all equal values become one entry, adjacent or not,
+    /// and `decode` gets their indices as text, such as `0-3,7`. Otherwise it gets each single index.
     fn runs<'a, V: Copy + Eq + Hash + 'a>(
         &self,
         values: Vec<(u32, V)>,

@@ -1,4 +1,4 @@
-//! Decodes the maps of this node, of ownership, and of heartbeats. Secret keys are left out.
+//! Decoders for `maps dump`, one for each BPF map of this node, slot ownership and heartbeats. Secrets are left out.
 
 use anyhow::Result;
 use redirector_base::clock::now;

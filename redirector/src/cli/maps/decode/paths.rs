@@ -1,4 +1,4 @@
-//! Decodes the maps of paths, path monitors and passive checks. The heartbeat key is secret, and left out.
+//! Decoders for `maps dump`, one for each BPF map of paths, path monitors and passive checks. Secrets are left out.
 
 use std::collections::BTreeMap;
 
@@ -107,14 +107,14 @@ pub(in crate::cli::maps) fn monitor_rx(decoder: &Decoder) -> Result<Contents<'_>
     })))
 }
 
-/// Decodes the paths of the sampled flows. The cells name their clients only by a hash.
+/// Decodes the paths of the sampled flows. A cell is indexed by a hash, so its client cannot be named.
 pub(in crate::cli::maps) fn flow_samples(decoder: &Decoder) -> Result<Contents<'_>> {
     let used = (0..).zip(decoder.maps.path_health.flow_samples()).filter(|(_, sample)| sample.began_at_ms() != 0);
     let cells = used.map(|(cell, sample)| (cell, (sample.target().backend(), sample.target().rank()))).collect();
     Ok(decoder.runs(cells, |cell, (backend, rank)| entry!(cell: cell => path: decoder.names.path_of(backend, rank))))
 }
 
-/// Decodes the cells in use. They name their flows only by a hash.
+/// Decodes the clients' TCP sequence numbers. A cell is indexed by a hash, so its flow cannot be named.
 pub(in crate::cli::maps) fn client_sequences(decoder: &Decoder) -> Result<Contents<'_>> {
     let cells = (0u32..).map_while(|index| Some((index, decoder.maps.path_health.sequence_cell(index)?.load_any())));
     let used = cells.filter(|(_, sequence)| sequence.seen_at_s != 0);

@@ -1,4 +1,4 @@
-//! Decodes the maps of VIPs and services.
+//! Decoders for `maps dump`, one for each BPF map of VIPs and services.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -136,7 +136,7 @@ pub(in crate::cli::maps) fn clients(Decoder { maps, names, .. }: &Decoder) -> Re
     })))
 }
 
-/// Decodes the words of the filter. A bit is a hash, so its addresses are found by hashing those in other maps.
+/// Decodes the bitmap `VIP_FILTER`. It holds only hashes, so the known VIPs and NAT backends are hashed to label it.
 pub(in crate::cli::maps) fn filter(decoder: &Decoder) -> Result<Contents<'_>> {
     let key = &decoder.node.hash_key;
     let mut addresses: HashMap<u32, Vec<IpAddr>> = HashMap::new();

@@ -1,4 +1,4 @@
-//! Views that join the maps which belong together, and `--watch` for all of them.
+//! `maps services`, `maps slots` and `maps flows`: reports that join several BPF maps. This file has their `--watch`.
 
 mod flows;
 mod services;
@@ -27,12 +27,12 @@ use crate::cli::target::Target;
 /// Moves a terminal's cursor to the top, and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
-/// What some maps hold at one moment.
+/// A snapshot of some maps, ready to be printed.
 trait View: Serialize {
-    /// Whether `--watch` replaces it on a terminal. Otherwise each one is printed below the last.
+    /// Whether `--watch` clears the terminal before each snapshot. Otherwise each is printed below the last.
     const IS_REDRAWN: bool = true;
 
-    /// Formats it. With `--watch`, all but the first get the one that was printed before.
+    /// Formats the snapshot. With `--watch`, `earlier` is the one printed before, for rates and changes.
     fn text(&self, output: Output, earlier: Option<&Earlier<Self>>) -> String;
 
     /// Returns whether `--watch` prints it again, after it has printed the earlier view.
@@ -109,7 +109,7 @@ impl Options {
     }
 }
 
-/// Sleeps, unless the reader closes the pipe. An unchanged view writes nothing, and would never notice that.
+/// Sleeps, but wakes if the reader closes the pipe. An unchanged view writes nothing, so it would never get `EPIPE`.
 fn wait(time: Duration) -> Reader {
     match poll(&mut [PollFd::new(&io::stdout(), PollFlags::empty())], Some(&timespec(time))) {
         Ok(1..) => Reader::Gone,

@@ -1,4 +1,4 @@
-//! `maps slots`: which node owns the slots, by the slot table and the alive bits together.
+//! `maps slots`: which node owns how many slots (hash ranges of flows), and which nodes take over if it fails.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ struct Owner {
     owns: usize,
     primary: usize,
     secondary: usize,
-    /// The nodes that own its slots if it is not alive, and how many each of them.
+    /// The nodes that take over its slots when it is not alive, with the number of slots for each.
     successors: BTreeMap<String, usize>,
 }
 
@@ -65,7 +65,7 @@ fn owners(names: &Names, members: impl Iterator<Item = NodeId>, slots: &[Slot], 
         owners.entry(secondary).or_default().secondary += 1;
         owners.entry(owner).or_default().owns += 1;
 
-        // The owner's successor would take over next. That of a dead primary is the present owner.
+        // The owner's successor is the next live node in the list. A dead primary's successor is the present owner.
         let mut without_owner = *alive;
         without_owner.set(owner, false);
         let next = (owner, first_alive(slot, &without_owner));
