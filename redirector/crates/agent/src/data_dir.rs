@@ -18,15 +18,15 @@ pub(super) const DISK: Policy = Policy {
     call_timeout: Duration::from_secs(5),
 };
 
-/// Permissions that all users but the owner lose.
+/// The mode bits of group and others.
 const OTHERS: u32 = 0o077;
 
-/// The directories with the files of standby groups, and with what [`set_aside`] has moved.
+/// Subdirectories: the files of standby groups, and the files that [`set_aside`] has moved.
 const GROUPS: &str = "groups";
 const FORGOTTEN: &str = "forgotten";
 
-/// Names with which the agent's files and directories start.
-const FILES: [&str; 16] = [
+/// Name prefixes of the agent's own files and directories.
+const OWN_PREFIXES: [&str; 16] = [
     "applied-file",
     "availability",
     "committed",
@@ -66,7 +66,7 @@ pub(super) fn prepare(data: &Path) -> io::Result<()> {
         let file = file?;
         let name = file.file_name();
         let metadata = file.metadata()?;
-        let is_own = FILES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
+        let is_own = OWN_PREFIXES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
         is_shared |= !is_own;
         let mode = metadata.permissions().mode();
         if is_own && metadata.is_file() && mode & OTHERS != 0 {
@@ -81,7 +81,7 @@ pub(super) fn prepare(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Moves the agent's files to a new directory, and returns that if there were any. The files of applications stay.
+/// Moves the agent's files to `forgotten/<time>`, and returns that path if any were moved. Standby groups keep theirs.
 ///
 /// # Errors
 /// The disk fails.
@@ -92,7 +92,7 @@ pub fn set_aside(data: &Path) -> io::Result<Option<PathBuf>> {
     let aside = data.join(FORGOTTEN).join(wall_clock_ms().to_string());
     for file in fs::read_dir(data)? {
         let name = file?.file_name().to_string_lossy().into_owned();
-        if FILES.iter().any(|own| name.starts_with(own)) && ![GROUPS, FORGOTTEN].contains(&&*name) {
+        if OWN_PREFIXES.iter().any(|own| name.starts_with(own)) && ![GROUPS, FORGOTTEN].contains(&&*name) {
             DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
             fs::rename(data.join(&name), aside.join(&name))?;
         }

@@ -1,4 +1,4 @@
-//! Drills: a node becomes unreachable on purpose, so that the others must notice.
+//! Failover drills: a node drops all traffic for a set time, to test that its peers detect the failure and take over.
 //!
 //! ```text
 //! any agent: checks ═══► the node's agent: checks ─► commit ─► response ─► deadline into the map ─► unreachable
@@ -41,7 +41,7 @@ const DURATIONS: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::f
 /// Time from the commit of a drill until the node is unreachable. The response must leave the node before.
 pub const LEAD_TIME: Duration = Duration::from_millis(500);
 
-/// Time limit for the commit. After it, the checks are too old, and another node may take the drill for over.
+/// Timeout of the commit. After it, the checks are stale, and another node may assume that the drill is over.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for another node's response.
@@ -76,7 +76,7 @@ pub(super) struct Drills {
 }
 
 impl Drills {
-    /// Makes this node unreachable if a drill is due, and logs the drill's end. A new agent finds a drill in the map.
+    /// Starts a drill that is due, and logs its end. The deadline is in a BPF map, so it survives an agent restart.
     pub(super) fn update(&mut self, cluster: &Cluster, event_log: &EventLog) {
         self.note_last_drill(cluster);
         match self.next.as_mut().map(oneshot::Receiver::try_recv) {
@@ -126,7 +126,7 @@ impl Drills {
     }
 }
 
-/// Returns why no node may fail now. `None`: the cluster is redundant, and no node is on its way in or out.
+/// Returns why the cluster cannot afford to lose a node now. `None`: it is redundant, and all members are stable.
 pub fn rejection_reason(consensus: &ConsensusStatus, liveness: &LivenessStatus) -> Option<String> {
     if !consensus.redundant || consensus.has_lost_redundancy() {
         return Some(consensus.verdict().to_owned());
@@ -187,7 +187,7 @@ impl DrillStarter<'_> {
         if !(shortest..=*DURATIONS.end()).contains(&Duration::from_millis(options.duration_ms)) {
             return Err(DrillError::Duration(shortest, *DURATIONS.end()));
         }
-        // The others notice an unreachable node only after a while.
+        // A running drill may not show in the status yet, since peers need some time to detect the failure.
         if let Some(Drill { node, duration_ms, result: None, .. }) = self.drills.note_last_drill(self.cluster)
             && self.drills.seen_at.elapsed() < COMMIT_TIMEOUT + LEAD_TIME + Duration::from_millis(duration_ms)
         {

@@ -1,5 +1,4 @@
-//! Measures this host for the node: its load, its metrics and its links. It also has the circuit breakers of what the agent
-//! depends on.
+//! Samples this host's load, metrics and links as input for the [`Node`]. Also holds the agent's circuit breakers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -134,7 +133,7 @@ impl HostHealth {
         values
     }
 
-    /// Returns why this node cannot write what the cluster commits, if it cannot.
+    /// Returns why the data directory is not writable, or `None` if it is.
     pub(super) fn disk_problem(&self) -> Option<String> {
         let disk = self.disk.status();
         let failed_write = disk.counters.last_failure.filter(|_| disk.state != BreakerState::Closed);

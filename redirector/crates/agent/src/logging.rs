@@ -30,7 +30,7 @@ pub fn start(format: LogFormat) -> WorkerGuard {
     DROPPED.get_or_init(|| queue.error_counter());
     // fuser warns of each optional call that the kernel tries.
     let chosen = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,fuser=error"));
-    // The names of modules help only to write a filter.
+    // Module names are only useful in JSON, and for writing a `RUST_LOG` filter.
     let has_modules = format == LogFormat::Json || std::env::var_os(EnvFilter::DEFAULT_ENV).is_some();
     let shed = dynamic_filter_fn(|line, _| *line.level() <= Level::WARN || work::is_allowed(Work::Logs));
     let is_journal = is_journal();

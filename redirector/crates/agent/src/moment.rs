@@ -1,4 +1,4 @@
-//! Reads both clocks of this host.
+//! Timestamps for events: the wall clock, the monotonic clock, and the boot to which the monotonic time belongs.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! Shortens the planner's long waits by one factor, for cluster tests. Release builds ignore the factor.
+//! Speeds up cluster tests: divides the long timeouts of the leader's planner by a factor. Release builds ignore it.
 //!
 //! Failure detection, and the short times that cover the delay of a message, always keep their values.
 

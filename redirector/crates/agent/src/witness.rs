@@ -113,7 +113,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
                     handle.serve_status(status, caller);
                 }
             }
-            Ok(()) = state_changes.changed() => witness.apply_members(),
+            Ok(()) = state_changes.changed() => witness.apply_committed(),
             Ok(event) = events.recv() => event_log.record(Event::Raft(event)),
             _ = checks.tick() => {
                 systemd::watchdog();
@@ -166,12 +166,12 @@ impl Witness {
             version: ConfigVersion::NONE,
             managed_revision: 0,
         };
-        witness.apply_members();
+        witness.apply_committed();
         Ok((witness, inboxes.control))
     }
 
-    /// Applies the members of the committed configuration.
-    fn apply_members(&mut self) {
+    /// Applies the committed configuration to the planner and the list of peers, and saves each new version.
+    fn apply_committed(&mut self) {
         let state = self.state();
         let SharedConfig { version, content } = &state.config;
         if *version == ConfigVersion::NONE {
@@ -236,11 +236,11 @@ impl Witness {
                 send(reply, Ok(Changed::nothing(self.config.node.name.clone(), self.version)));
             }
             Message::Backup(reply) => send(reply, self.backup()),
-            Message::Execute { reply, .. } => send(reply, Err(self.only_votes())),
-            Message::IsDraining(_, reply) => send(reply, Err(self.only_votes())),
-            Message::Managed(reply) => send(reply, Err(self.only_votes())),
-            Message::ManagedRevision(reply) => send(reply, Err(self.only_votes())),
-            Message::ControllerHeartbeat(reply) => send(reply, Err(self.only_votes())),
+            Message::Execute { reply, .. } => send(reply, Err(self.witness_rejection())),
+            Message::IsDraining(_, reply) => send(reply, Err(self.witness_rejection())),
+            Message::Managed(reply) => send(reply, Err(self.witness_rejection())),
+            Message::ManagedRevision(reply) => send(reply, Err(self.witness_rejection())),
+            Message::ControllerHeartbeat(reply) => send(reply, Err(self.witness_rejection())),
         }
     }
 
@@ -259,7 +259,7 @@ impl Witness {
                 snapshot.into()
             }
             Status::Breakers => self.breakers.statuses().into(),
-            _ => StatusResponse::Rejected(self.only_votes()),
+            _ => StatusResponse::Rejected(self.witness_rejection()),
         }
     }
 
@@ -271,7 +271,7 @@ impl Witness {
         Ok(Backup::of(self.config.cluster.id, &self.state()))
     }
 
-    fn only_votes(&self) -> Rejection {
+    fn witness_rejection(&self) -> Rejection {
         Rejection::permanent(format!("{} is a witness, which only votes: run this on a node", self.config.node.name))
     }
 

@@ -20,21 +20,23 @@ impl Proposer<'_> {
     ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
         self.cluster.check_messaging()?;
         let SavedConfig { version, is_committed, .. } = self.config.saved;
-        // After the loss of all Raft logs, the nodes still have their running configuration.
-        let is_lost = is_committed && self.cluster.state().is_none();
-        let former = if is_lost { self.cluster.config_peers(&self.config.running) } else { None };
+        // After the loss of all Raft logs, a peer may run a newer configuration, which a bootstrap here would discard.
+        let has_lost_raft_log = is_committed && self.cluster.state().is_none();
+        let former_peers = if has_lost_raft_log { self.cluster.config_peers(&self.config.running) } else { None };
+
         let desired = &self.data_plane.desired;
         let sizes = committed::sizes(&self.data_plane.maps, desired)?;
         let name = |id: u16| desired.registry.name(kind::POOL, u32::from(id)).map(str::to_owned);
         let sizes = sizes.into_iter().filter_map(|(id, maglev_entries)| Some((name(id)?, maglev_entries))).collect();
+
         let consensus = self.cluster.consensus()?;
         let peers = self.cluster.alive_peers();
         let clustered = self.cluster.peers_with_state();
         let bootstrap =
             consensus.bootstrap(&self.config.configured, &self.config.saved, sizes, &peers, &desired.slots, clustered);
         Ok(async move {
-            if let Some(former) = former {
-                former.check_newest(version).await?;
+            if let Some(former_peers) = former_peers {
+                former_peers.check_newest(version).await?;
             }
             bootstrap.await
         })

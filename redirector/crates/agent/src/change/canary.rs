@@ -1,4 +1,4 @@
-//! Aborts canaries whose checks fail. The leader proposes that, as an operator would.
+//! Aborts a canary whose health checks fail: the leader proposes the edit that removes `canary` from the service.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use redirector_types::time::Time;
 use super::Proposer;
 use crate::event_log::EventLog;
 
-/// Time until the next proposal for the same version. The last one may still be decided.
+/// Retry interval for the same version. The previous proposal may still be in flight.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The version for which this node has last proposed an abort, and when.
@@ -26,9 +26,11 @@ impl Proposer<'_> {
         let version = self.config.saved.version;
         let status = self.cluster.consensus.as_ref().map(|consensus| consensus.overview().status);
         let is_pending = last_abort.is_some_and(|(tried, at)| tried == version && at.elapsed() < RETRY);
-        if is_pending || !status.is_some_and(|status| status.role == Role::Leader && status.has_quorum) {
+        let leads_quorum = status.is_some_and(|status| status.role == Role::Leader && status.has_quorum);
+        if is_pending || !leads_quorum {
             return;
         }
+
         *last_abort = Some((version, Time::now()));
         let action = EditAction::Set(vec!["canary=".to_owned()]);
         let edits = [ObjectEdit { kind: ObjectKind::Service, name: service.clone(), action }];

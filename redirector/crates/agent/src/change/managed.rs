@@ -1,4 +1,5 @@
-//! Requests of a controller, which keeps [its objects](redirector_config::ManagedObjects) beside the configuration.
+//! Serves the Kubernetes controller, whose [objects](redirector_config::ManagedObjects) are committed apart from the
+//! operator's configuration.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -126,8 +127,9 @@ fn own_addresses(desired: &DesiredTables) -> impl Iterator<Item = Prefix> {
 
 /// Returns a problem for each managed VIP that is an address of any device of this host. XDP leaves its packets to the host.
 pub(crate) fn managed_vip_conflicts(me: &str, desired: &DesiredTables) -> impl Iterator<Item = ClusterProblem> {
-    let is_own = |vip: &&Prefix| desired.vips.get(*vip).is_some_and(|entry| entry.id == 0);
-    desired.managed_vips.iter().filter(is_own).map(move |vip| {
+    // The tables list an address of this host with the VIP id 0.
+    let is_host_address = |vip: &&Prefix| desired.vips.get(*vip).is_some_and(|entry| entry.id == 0);
+    desired.managed_vips.iter().filter(is_host_address).map(move |vip| {
         let cause = format!("it is an address of the node {me}: use another VIP, or remove the address there");
         ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip address   # on {me}"))
     })

@@ -37,7 +37,7 @@ impl Proposer<'_> {
             let mut random = [0; 16];
             getrandom::fill(&mut random).map_err(std::io::Error::other)?;
             let seed = KeySeed { salt: u128::from_le_bytes(random), ca: ca.as_ref().map(|ca| ca.key) };
-            // Receivers tell keys apart by their numbers.
+            // Heartbeats identify their key by its number, so the new key must have a different one.
             if self.config.heartbeat_key(seed).number() != current.number() {
                 break seed.salt;
             }

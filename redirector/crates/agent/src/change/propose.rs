@@ -1,4 +1,4 @@
-//! Checks and proposes a configuration. Runs the same checks for the proposals of other nodes.
+//! Validates a new configuration and proposes it to Raft. Also validates it for a peer that is about to propose it.
 
 use std::time::Duration;
 
@@ -28,9 +28,8 @@ use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;
 
 impl Proposer<'_> {
-    /// Proposes an operator's file, which may be stale or partial. The members that it does not list stay. `force`
-    /// allows it to stop what is served. The nodes revert to the previous version unless the operator confirms the new
-    /// one within the time `confirm`.
+    /// Proposes an operator's file, which may be stale or partial: members that it omits are kept. `force` allows it to
+    /// stop services. With `confirm`, the nodes revert unless the operator confirms the new version within that time.
     ///
     /// # Errors
     /// Fails if the file is invalid, or [`Self::apply`] rejects it. The running configuration stays.
@@ -85,7 +84,7 @@ impl Proposer<'_> {
     ) -> Result<(Change, Warnings), ApplyError> {
         let version = self.config.check_version(expect)?;
         let text = edits.iter().try_fold(self.config.saved.content.text.to_string(), |text, edit| edit.apply(&text))?;
-        // Such a text would keep the member that the edit removes.
+        // A text without any `[[member]]` keeps the current members, so the edit would not remove the last one.
         if !self.config.running.members.is_empty() && !text::has_table(&text, "member") {
             return Err(UnsafeChange::NoMembers.into());
         }
@@ -112,7 +111,7 @@ impl Proposer<'_> {
             let known = self.config.warning_if_behind(file).into_iter().chain(unlisted).collect();
             return Ok((Change::Unchanged(version), Warnings { known, ..Warnings::default() }));
         };
-        // A node file may have both kinds of tables. Its own ones are checked.
+        // A node file may mix node-local and shared tables. The node-local ones were checked above.
         let text = redirector_config::text::shared(&edits.text).unwrap_or(edits.text);
         let (_, warnings) = self.review_file(&file.name, &text).await?;
         Ok((self.apply_file(&file.name, &text, Some(version), None, false, by).await?, warnings))
@@ -128,27 +127,31 @@ impl Proposer<'_> {
         by: &str,
     ) -> Result<Change, ApplyError> {
         self.cluster.check_membership()?;
-        let now = &self.config.configured;
+        let current = &self.config.configured;
         let version = self.config.saved.version;
-        // The members are checked against this node's version. A newer one may have a host that has just joined.
-        let expected = expected.or((self.config.saved.is_committed && !now.members.is_empty()).then_some(version));
-        members::check_members(now, next)?;
+        // Pin the version that the members are checked against: a newer one may list a host that has just joined.
+        let has_committed_members = self.config.saved.is_committed && !current.members.is_empty();
+        let expected = expected.or(has_committed_members.then_some(version));
+
+        members::check_members(current, next)?;
         // If the cluster has another version, consensus rejects the change, and the client may try again.
         let is_expected = |committed| expected.is_none_or(|expected| expected == committed);
         if let Some(state) = self.cluster.state().filter(|state| is_expected(state.config.version)) {
             members::check_removed_members(&state, next, &consent.removed_members())?;
         }
         self.cluster.check_remaining_voters(next)?;
-        confirmation::check(now, next, self.config.before_unconfirmed().as_ref())?;
+        confirmation::check(current, next, self.config.before_unconfirmed().as_ref())?;
         self.config.check_own_tables(next)?;
         let losses = self.losses(next);
         consent.check(&losses)?;
+
         let content = Content::of(next, &self.config.shared_text(text));
         let changes = self.config.changes_to(next);
         let consensus = self.cluster.consensus.as_ref().filter(|consensus| consensus.state().is_some());
         let configuration = self.cluster.config_peers(next).map(|peers| (self.check_request(&content), peers));
-        let is_known = self.config.saved.is_committed && !self.config.is_provisional || consensus.is_none();
-        let proposal = if is_known && changes.is_empty() && is_expected(version) {
+        let runs_committed = self.config.saved.is_committed && !self.config.is_provisional;
+        let has_nothing_to_commit = changes.is_empty() && (runs_committed || consensus.is_none());
+        let proposal = if has_nothing_to_commit && is_expected(version) {
             let Some(consensus) = consensus else { return Ok(Change::Unchanged(version)) };
             if !consensus.has_quorum() {
                 return Err(ProposeError::NotAccepted(ProposalError::NoQuorum).into());
@@ -289,7 +292,7 @@ impl Proposer<'_> {
     }
 }
 
-/// Waits until the cluster has decided about the running configuration, and reports whether the Raft log has it again.
+/// Waits for the outcome of proposing the running configuration again, and reports whether it was committed.
 async fn commit_lost_version(pending: PendingChange, is_committed: oneshot::Sender<bool>) {
     let decided = pending.decide().await;
     // The agent may have stopped.

@@ -1,4 +1,4 @@
-//! Reverts versions that were not confirmed in time. The node decides when.
+//! Reverts a version that the operator did not confirm in time. The node's state machine decides when and how.
 
 use redirector_base::error::with_causes;
 use redirector_cluster::raft::commands;
@@ -9,7 +9,7 @@ use super::Proposer;
 use crate::error::ApplyError;
 use crate::member::outcome::{Change, PendingChange};
 
-/// Who asked for a version that undoes one without a confirmation.
+/// The author that the history shows for an automatic revert.
 const NOT_CONFIRMED: &str = "missing confirmation";
 
 impl Proposer<'_> {

@@ -1,4 +1,4 @@
-//! Changes whose text comes from the history: the return to an earlier version, and the confirmation of the present one.
+//! The `rollback` and `confirm` commands. Both propose a text from the version history as a new version.
 
 use redirector_config::ConfigVersion;
 use redirector_policy::change::rollback::{self, Target};

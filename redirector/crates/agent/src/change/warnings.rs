@@ -1,4 +1,4 @@
-//! What an operator should know before a change.
+//! Warnings about a valid change that may still do harm, such as a next hop or DNS name that does not resolve.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -36,7 +36,7 @@ impl Warnings {
     }
 }
 
-/// Returns a warning for each service that stays, while a change removes the pool with its open connections.
+/// Warns of each service that remains while the change removes a pool in which it has open connections.
 pub(super) fn lost_pools(running: &DesiredTables, next: &Config) -> Vec<String> {
     let renamed = running.pool_inputs.renames_in(next).pools;
     let pools: HashSet<&str> =

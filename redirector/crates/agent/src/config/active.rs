@@ -1,4 +1,6 @@
-//! The configuration of this node: the running one, and its copy on disk.
+//! The running configuration of this node, and its copy on disk.
+//!
+//! *Own* TOML tables, such as `[node]`, come from the node file. *Shared* ones are committed by the cluster.
 
 use std::borrow::Cow;
 use std::collections::hash_map::{Entry, HashMap};
@@ -37,11 +39,11 @@ pub(crate) struct ActiveConfig {
     pub(crate) saved: SavedConfig,
     /// The key from which the cluster's other keys are derived.
     pub(crate) key: [u8; 16],
-    /// The secrets that derive from the keys of CAs. Each is read once, so a disk that fails changes no heartbeat key.
+    /// Secrets derived from CA keys. They are cached, so that a disk failure cannot change a heartbeat key.
     ca_secrets: Mutex<HashMap<KeyHash, u128>>,
     /// Replaces the XDP mode of all configurations.
     mode: Option<XdpMode>,
-    /// `apply` sends a text twice, to compare and to apply it. A large one takes long to read.
+    /// Parse cache: `apply` sends a text twice, to diff and to apply it, and a large text is slow to parse.
     last_read: Mutex<Option<LastRead>>,
     pub(crate) writer: ConfigWriter,
     pub(crate) files: OperatorFiles,
@@ -105,7 +107,7 @@ impl ActiveConfig {
         if let Entry::Vacant(entry) = secrets.entry(ca) {
             match self.running.cluster.ca_key.as_ref().and_then(|path| CaKeys::at(path).secret(ca)) {
                 Some(secret) => _ = entry.insert(secret),
-                // A new node passes through the keys of earlier CAs while it reads the log.
+                // Also happens while a new node replays log entries from the time of an earlier CA.
                 None => tracing::warn!(
                     "heartbeat key derives from another CA: if peers reject the heartbeats, restore `ca_key`"
                 ),
@@ -114,7 +116,7 @@ impl ActiveConfig {
         controller::heartbeat_key(self.key, seed.salt ^ secrets.get(&ca).unwrap_or(&0))
     }
 
-    /// Reads a configuration. If it has no table of a single node, this node's own apply.
+    /// Parses a configuration. If the text has only shared tables, the own tables come from the running configuration.
     pub(crate) fn parse(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
         self.read(name, text, || redirector_config::parse_any(name, text, &self.running))
     }
@@ -130,7 +132,7 @@ impl ActiveConfig {
         redirector_config::keep_unlisted(file, self.before_unconfirmed().as_ref().unwrap_or(&self.configured))
     }
 
-    /// Reads a text, unless it is the last one.
+    /// Parses a text, unless it is cached. `read` is the full parse, for when an incremental one is not possible.
     fn read(
         &self,
         name: &str,
@@ -141,7 +143,7 @@ impl ActiveConfig {
         if let Some(last) = last_read.as_ref().filter(|last| last.text == text) {
             return Ok(last.config.clone());
         }
-        // A provisional configuration is not that of the saved text.
+        // An incremental parse starts from the saved text, which a provisional configuration does not match.
         let changed = redirector_config::read_changes(text, &self.configured, &self.saved.content.text);
         let (mut config, is_shared) = match changed.filter(|_| !self.is_provisional) {
             Some(config) => (config, true),
@@ -173,7 +175,7 @@ impl ActiveConfig {
         }
     }
 
-    /// Records the configuration that the maps have got.
+    /// Records the configuration that was just written to the maps.
     pub(crate) fn set_running(&mut self, configured: Config, saved: SavedConfig) {
         debug_assert_eq!(configured.node.id, self.running.node.id, "a node keeps its id while it runs");
         self.running = saved.managed.add_to(configured.clone());
@@ -201,7 +203,10 @@ impl ActiveConfig {
             ("interface", now.interfaces == next.interfaces),
             ("hook", now.hooks == next.hooks),
         ];
-        own.into_iter().find(|(_, same)| !same).map_or(Ok(()), |(part, _)| Err(ApplyError::Own(part)))
+        match own.into_iter().find(|(_, is_same)| !is_same) {
+            Some((table, _)) => Err(ApplyError::Own(table)),
+            None => Ok(()),
+        }
     }
 
     /// Checks that the node file has the same tables of this node as the running configuration.
@@ -211,13 +216,12 @@ impl ActiveConfig {
         self.check_own_tables(&next)
     }
 
-    /// Returns whether the Raft log has lost the running configuration, and has not got it again. `committed` is the text
-    /// that it has.
+    /// Returns whether the Raft log, whose configuration text is `committed`, still lacks the running configuration.
     pub(crate) fn is_lost(&self, committed: &str) -> bool {
         self.lost.is_some() && !self.saved.is_committed && *self.saved.content.text != *committed
     }
 
-    /// Proposes the running configuration again, since the log of this node without peers lacks it.
+    /// Marks the running configuration to be proposed again: this node has no peers, and its Raft log lacks it.
     pub(crate) fn propose_again(&mut self) {
         let version = self.saved.version;
         tracing::info!(%version, "running configuration is newer than the Raft log, proposing it");
@@ -225,7 +229,7 @@ impl ActiveConfig {
         self.lost = Some(self.saved.content.text.to_string());
     }
 
-    /// Returns the lost text, unless the cluster has committed it or still decides.
+    /// Returns the lost text, unless its proposal is committed or still in flight.
     pub(crate) fn lost_text_to_propose(&mut self) -> Option<String> {
         if let Some(pending_proposal) = &mut self.pending_proposal {
             match pending_proposal.try_recv() {
@@ -255,7 +259,7 @@ impl ActiveConfig {
         }
     }
 
-    /// Returns for how long the running version has awaited its confirmation. If that is unknown, its time is over.
+    /// Returns how long the running version has awaited confirmation. An unknown age counts as timed out.
     pub(crate) fn age(&self) -> Duration {
         let within = self.running.confirm_within;
         let applied = store::unconfirmed_since(&self.running.node.data_dir, &self.saved);

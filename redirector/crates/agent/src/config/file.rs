@@ -1,7 +1,7 @@
-//! The operator's file with the shared tables. The agent reads it, and never writes it.
+//! Detects unapplied edits in the operator's file of cluster-wide settings. The agent never writes that file.
 //!
-//! The file may differ from the running configuration for two reasons. A copy of the file as it was last applied, the
-//! base, tells them apart:
+//! The file differs from the running configuration if it was edited, or if a change was made elsewhere. A three-way
+//! comparison with the *base*, a copy of the file as it was last applied, distinguishes the two:
 //!
 //! | base to file | base to running | `reload` |
 //! |---|---|---|
@@ -39,7 +39,7 @@ impl ActiveConfig {
         let members = text::members(&self.saved.content.text).join("\n") + "\n";
         if members != self.files.members {
             self.files.members.clone_from(&members);
-            // The thread ends only after this sender.
+            // Cannot fail: the thread runs as long as this sender exists.
             let _ = self.files.writer.send(Note::Members(members));
         }
     }
@@ -82,7 +82,7 @@ impl ActiveConfig {
         }
     }
 
-    /// Returns the text from which the operator has made a file. A new copy from `get config` names its version.
+    /// Returns the text that the operator started to edit. A fresh copy from `get config` names its version.
     fn base_of(&self, file: &str) -> Option<Arc<str>> {
         let known = self.files.base.as_deref().and_then(text::version_of);
         let copied = text::version_of(file).filter(|version| Some(*version) > known);
@@ -132,8 +132,8 @@ impl ActiveConfig {
         })
     }
 
-    /// Reads the files, and records whether they have edits that are not applied. It must run for each new version: a
-    /// file that another node or `apply` has applied would else look edited after the next change.
+    /// Reads the files, and records whether they have unapplied edits. Call it for each new version, so that the base
+    /// stays current: otherwise a file that was applied elsewhere would look edited after the next change.
     pub(crate) fn check_files(&mut self) {
         let files = match ConfigFiles::read(&self.files.node_file) {
             Ok(files) => files,
@@ -144,10 +144,12 @@ impl ActiveConfig {
             }
         };
         let version = self.saved.running_version();
-        // A new version can settle a problem, but causes none.
-        let is_settled = self.files.problem.is_none();
-        let is_known = |(known, at): &(ConfigFiles, _)| *known == files && (is_settled || *at == version);
-        if !self.files.checked.as_ref().is_some_and(is_known) {
+        // A new version can resolve a problem of unchanged files, but cannot cause one.
+        let has_no_problem = self.files.problem.is_none();
+        let is_up_to_date = self.files.checked.as_ref().is_some_and(|(checked_files, checked_version)| {
+            *checked_files == files && (has_no_problem || *checked_version == version)
+        });
+        if !is_up_to_date {
             self.files.problem = self.find_problem(&files);
             self.files.checked = Some((files, version));
         }
@@ -186,7 +188,7 @@ impl ActiveConfig {
             ),
             // The whole error would quote the file, which may have keys.
             ApplyError::Mistakes(mistakes) => {
-                // `check` accepts an empty file.
+                // A mistake without a line number may be an empty file, which `redirector check` accepts.
                 let has_line = mistakes.list().iter().any(|mistake| mistake.line > 0);
                 let command = if has_line { "redirector check" } else { "ls -l" };
                 let cause = format!("{}, so it is not applied", mistakes.place());

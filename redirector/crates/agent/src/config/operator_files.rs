@@ -1,4 +1,4 @@
-//! What the agent remembers about the operator's files, and the thread that keeps it on disk.
+//! State for detecting edits in the operator's configuration files (see `file.rs`), and the thread that persists it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use redirector_status::problem::ClusterProblem;
 
 use super::{MEMBERS_FILE, store};
 
-/// What the agent remembers about the operator's files.
+/// The last known state of the operator's files.
 pub(crate) struct OperatorFiles {
     /// Path of the node file.
     pub(crate) node_file: PathBuf,
@@ -22,7 +22,7 @@ pub(crate) struct OperatorFiles {
     pub(crate) writer: mpsc::Sender<Note>,
     /// The files at the last check, and the running version then. Large files take long to compare.
     pub(crate) checked: Option<(ConfigFiles, ConfigVersion)>,
-    /// The edit that the last check has found not applied.
+    /// The unapplied edit or the error that the last check found.
     pub(crate) problem: Option<ClusterProblem>,
 }
 
@@ -57,8 +57,9 @@ impl OperatorFiles {
 
     pub(crate) fn set_base(&mut self, text: &str) {
         if self.base.as_deref() != Some(text) {
-            // The thread ends only after this sender.
-            let _ = self.writer.send(Note::Base(self.base.insert(text.into()).clone()));
+            let base = self.base.insert(text.into()).clone();
+            // Cannot fail: the thread runs as long as this sender exists.
+            let _ = self.writer.send(Note::Base(base));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The configuration with which a member starts: the committed one. Its files count only until there is one.
+//! Selects the configuration at startup: the last committed one from the data directory, or else the operator's files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,8 +13,8 @@ use redirector_policy::summary::summary;
 
 use super::store;
 
-/// File beside the node file in which the agent keeps the members of a cluster that hosts can join. The operator's file
-/// lacks those that have joined later. A node that has lost its data directory would else form a second cluster.
+/// File beside the node file that lists the current members, since the operator's file lacks those that joined later.
+/// Without it, a node that has lost its data directory would form a second cluster.
 pub const MEMBERS_FILE: &str = "members.state";
 
 /// Returns the configuration of a member: its own tables from its node file, and the shared ones as they are committed. It
@@ -36,8 +36,8 @@ fn load_committed(node_file: &Path) -> Option<Config> {
     Some(saved.managed.add_to(saved.content.for_node(&own, "the running configuration").ok()?))
 }
 
-/// Makes the files that `init` has written the next version of a node that has served alone, and whose agent is stopped.
-/// Files that list peers or stop anything need the checks of a running agent, so they change nothing here.
+/// Saves the files that `init` wrote as the next version of a standalone node whose agent is stopped. Does nothing if
+/// they list peers or would stop a service: that needs the checks of a running agent.
 ///
 /// # Errors
 /// The files are invalid, or the data directory cannot be used.
@@ -84,7 +84,8 @@ impl Startup {
             uncommitted => return Self::from_files(node_file, uncommitted),
         };
         let own = redirector_config::load_own(node_file)?;
-        if prefer != Prefer::Committed && saved.content.objects.names().count() <= 1 && own.cluster.ca_key.is_none() {
+        let is_standalone = saved.content.objects.names().count() <= 1 && own.cluster.ca_key.is_none();
+        if prefer != Prefer::Committed && is_standalone {
             let files = ConfigFiles::read(node_file)?;
             let is_edited = store::applied_file(&own.node.data_dir).is_none_or(|base| base != files.shared().text);
             if files.check_not_empty().is_ok() && (is_edited || prefer == Prefer::File) {
@@ -100,14 +101,14 @@ impl Startup {
             Err(mistakes) => mistakes,
         };
 
-        // After an interface has got another name, for example, only a running agent can commit that name.
+        // Start anyway: after an interface was renamed, for example, only a running agent can commit the new name.
         tracing::error!(%mistakes, "the committed configuration is incompatible with this node, using the file for now");
         let committed = saved.content.objects.with_own(&own);
         let files = ConfigFiles::read(node_file)?;
         let NamedText { name, text: file } = files.shared();
         let mut running =
             redirector_config::merge(name, &redirector_config::keep_unlisted(file, &committed).text, &committed)?;
-        // The node would serve beside the members that it lacks, and remove them as soon as it leads.
+        // If the file omits a voter, this node would serve without knowing it, and remove it on becoming the leader.
         if committed.voters().any(|(id, _)| running.voters().all(|(listed, _)| listed != id)) {
             return Err(mistakes);
         }

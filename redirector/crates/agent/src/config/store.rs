@@ -3,8 +3,8 @@
 //!
 //! Each file is written under a second name and then renamed, and has a checksum. A damaged file is not used.
 //!
-//! The content of the configuration has a file of its own. So a large one is written once for each version, and not when
-//! only the record changes.
+//! The configuration takes two files: a small *record* (version, history, keys) and the *content* (text and objects).
+//! So a large content is written once per version, and not each time that the record changes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -43,7 +43,7 @@ fn path(data: &Path) -> PathBuf {
     data.join("committed.json")
 }
 
-/// Name of the files with contents, before the key.
+/// Name prefix of the content files.
 const CONTENT: &str = "committed-";
 
 /// Returns the path of a content.
@@ -51,7 +51,7 @@ fn content_path(data: &Path, key: u64) -> PathBuf {
     data.join(format!("{CONTENT}{key:016x}.bin"))
 }
 
-/// Returns the key of a record's content. The text alone would not do: it has other objects after a default has changed.
+/// Returns the key of a record's content. It includes the version: a changed default gives the same text other objects.
 fn content_key(record: &SavedConfig) -> u64 {
     let digest = siphasher::sip::SipHasher24::new_with_keys(0, 0).hash(record.content.text.as_bytes());
     digest.wrapping_add(record.running_version().0)
@@ -79,8 +79,8 @@ fn checksum_line(content: &[u8]) -> String {
     format!("\ncrc32c {:08x}\n", crc32c::crc32c(content))
 }
 
-/// Returns the content of a small file, or `None` if its checksum is missing or wrong.
-fn content(bytes: &[u8]) -> Option<&[u8]> {
+/// Returns a small file without its checksum line, or `None` if the checksum is missing or wrong.
+fn verify_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (content, line) = bytes.split_at(bytes.len().checked_sub(checksum_line(&[]).len())?);
     (line == checksum_line(content).as_bytes()).then_some(content)
 }
@@ -97,7 +97,7 @@ const APPLIED_FILE: &str = "applied-file";
 /// damaged.
 pub fn applied_file(data: &Path) -> Option<String> {
     let bytes = fs::read(data.join(APPLIED_FILE)).ok()?;
-    str::from_utf8(content(&bytes)?).ok().map(str::to_owned)
+    str::from_utf8(verify_checksum(&bytes)?).ok().map(str::to_owned)
 }
 
 /// Writes the text for [`applied_file`].
@@ -105,13 +105,13 @@ pub(super) fn write_applied_file(data: &Path, text: &str) -> io::Result<()> {
     write_with_checksum(&data.join(APPLIED_FILE), text.as_bytes(), SECRET)
 }
 
-/// Name of the file with the last unconfirmed version's time of proposal, which identifies it, and when it came here.
+/// File with two times of the last unconfirmed version: when it was proposed (its id), and when this node saved it.
 const UNCONFIRMED_FILE: &str = "committed.since";
 
 /// Returns when this node has first saved a version that awaits its confirmation.
 pub(super) fn unconfirmed_since(data: &Path, record: &SavedConfig) -> Option<Moment> {
     let bytes = fs::read(data.join(UNCONFIRMED_FILE)).ok()?;
-    let (proposed_at_ms, since): (u64, Moment) = serde_json::from_slice(content(&bytes)?).ok()?;
+    let (proposed_at_ms, since): (u64, Moment) = serde_json::from_slice(verify_checksum(&bytes)?).ok()?;
     (proposed_at_ms == record.history.present.at_ms).then_some(since)
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
             tracing::error!(file = %path.display(), moved_to = %aside.display(), "the saved configuration is damaged");
             event_log.record(Event::SavedConfigDamaged);
             fs::rename(&path, aside)?;
-            // Else the next record of this version would use the damaged file.
+            // Move the content too, or the next write of this version would reuse the damaged file.
             contents(data)?.into_iter().try_for_each(|file| fs::rename(file, path.with_extension("damaged.bin")))?;
             Ok(None)
         }
@@ -169,7 +169,7 @@ pub fn peek(data: &Path) -> io::Result<SavedConfig> {
         if let Some(record) = decode(data, &bytes) {
             return Ok(record);
         }
-        // The agent removes the content of a record after it has written the next record.
+        // The agent may have just replaced the record and deleted the old content: retry if the record has changed.
         let newer = fs::read(&path)?;
         if newer == bytes {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display())));
@@ -220,7 +220,7 @@ fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
 /// Fails if the disk fails.
 pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<Incarnation> {
     let path = data.join("incarnation");
-    let parse = |bytes: &[u8]| str::from_utf8(content(bytes)?).ok()?.trim().parse().ok();
+    let parse = |bytes: &[u8]| str::from_utf8(verify_checksum(bytes)?).ok()?.trim().parse().ok();
     let mut history = match fs::read(&path) {
         Ok(bytes) => parse(&bytes).unwrap_or_else(|| {
             tracing::error!(file = %path.display(), "{}", Event::IncarnationDamaged);
@@ -243,7 +243,7 @@ pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<
 pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
     let path = data.join("key");
     match fs::read(&path) {
-        Ok(bytes) => content(&bytes).and_then(|key| key.try_into().ok()).ok_or_else(|| {
+        Ok(bytes) => verify_checksum(&bytes).and_then(|key| key.try_into().ok()).ok_or_else(|| {
             let file = path.display();
             let message = format!("{file} is damaged: remove it, and run `redirector unload` before the next start");
             io::Error::new(io::ErrorKind::InvalidData, message)
@@ -333,7 +333,7 @@ mod tests {
         for file in ["key", "incarnation"] {
             let valid = fs::read(data.join(file)).unwrap();
             for bit in 0..valid.len() * 8 {
-                assert_eq!(content(&flipped(&valid, bit)), None, "bit {bit} of {file}");
+                assert_eq!(verify_checksum(&flipped(&valid, bit)), None, "bit {bit} of {file}");
             }
         }
         let path = data.join("key");
@@ -344,6 +344,6 @@ mod tests {
         fs::write(&path, [b"4294967290".as_slice(), b"\ncrc32c 00000000\n"].concat()).unwrap();
         let next = next_incarnation(data, &EventLog::none()).unwrap().number;
         assert!(next < u32::MAX - 9, "a damaged incarnation was used");
-        assert_eq!(content(&fs::read(&path).unwrap()), Some(format!("{next} 0 0 0").as_bytes()));
+        assert_eq!(verify_checksum(&fs::read(&path).unwrap()), Some(format!("{next} 0 0 0").as_bytes()));
     }
 }

@@ -21,7 +21,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Writes the saved configuration in a data directory.
 #[derive(Clone)]
 pub(crate) struct ConfigWriter {
-    /// What the disk should hold. Each write takes it from here, so the order of tasks does not matter.
+    /// The latest configuration to save. Each write reads it from here, so the order of tasks does not matter.
     wanted: Arc<Mutex<Option<Arc<SavedConfig>>>>,
     file: Arc<tokio::sync::Mutex<ConfigFile>>,
 }
@@ -90,9 +90,10 @@ impl ConfigFile {
                 );
                 return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             };
-            let is_this = writing.what == *committed;
+            // If this was an earlier write that had timed out, the next iteration starts the requested one.
+            let is_requested = writing.what == *committed;
             self.writing = None;
-            if is_this {
+            if is_requested {
                 return written
                     .unwrap_or_else(|_| Err(io::Error::other("the thread that writes the configuration failed")));
             }

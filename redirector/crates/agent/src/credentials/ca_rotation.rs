@@ -1,4 +1,6 @@
-//! This member's part in each step of a [`CaRotation`]. A step can be repeated, so a restart needs no record of it.
+//! Replaces the cluster's CA on this member, following the steps of the committed [`CaRotation`]: trust the new CA,
+//! sign with it, renew the certificate, distrust the old CA. Steps are idempotent, so a restart repeats the current
+//! one.
 
 use std::fs;
 
@@ -15,7 +17,7 @@ use crate::request::peer::{CaKeyRequest, Caller, call};
 
 /// Starts a task that sends the key of the new CA to another node.
 pub(crate) fn serve_ca_key(cluster: &ClusterConfig, state: &ClusterState, request: CaKeyRequest, caller: Caller) {
-    // A state with this rotation also has each removal before it, even if the transport does not know of that yet.
+    // Check the committed state, not the transport: that may still list a node that was removed before this rotation.
     let is_new_ca = state.ca_rotation.as_ref().is_some_and(|rotation| rotation.ca.key == request.0);
     let is_node = state.is_node(caller.id) && state.config.content.objects.lists_member(caller.id);
     let keys = cluster.ca_key.as_deref().map(CaKeys::at).filter(|_| is_new_ca && is_node);
@@ -23,26 +25,26 @@ pub(crate) fn serve_ca_key(cluster: &ClusterConfig, state: &ClusterState, reques
 }
 
 impl Credentials {
-    /// Performs the current step, or reports it. `taken` is the last step that this member has performed.
+    /// Performs the current step, or reports it to the leader. `done_step` is the log index of the last step performed.
     ///
     /// The report comes one call later, so that the supervisors of this host have read the files.
-    pub(super) async fn follow_ca_rotation(&self, taken: &mut LogIndex) -> Result<()> {
-        // A member that reads its log again must not repeat the steps of an earlier rotation.
-        if !self.is_current() {
+    pub(super) async fn follow_ca_rotation(&self, done_step: &mut LogIndex) -> Result<()> {
+        // A member that replays its log must not repeat the steps of an earlier rotation.
+        if !self.is_caught_up() {
             return Ok(());
         }
         let Some(rotation) = self.consensus.state().borrow().ca_rotation.clone() else { return Ok(()) };
-        if rotation.since == *taken {
+        if rotation.since == *done_step {
             let next_key = self.on_disk(|this| Ok(this.next_key().hash())).await?;
-            self.consensus.report_ca_step(*taken, next_key);
+            self.consensus.report_ca_step(*done_step, next_key);
             return Ok(());
         }
         self.apply_ca_step(&rotation).await?;
-        *taken = rotation.since;
+        *done_step = rotation.since;
         Ok(())
     }
 
-    /// Includes the earlier steps, which a member that has just started for the first time has missed.
+    /// Performs the current step, and the earlier ones too, since a new member has missed them.
     async fn apply_ca_step(&self, rotation: &CaRotation) -> Result<()> {
         let key = rotation.ca.key;
         let certificate = rotation.ca.certificate.clone();
@@ -60,7 +62,7 @@ impl Credentials {
         if rotation.step == CaStep::DistrustOld {
             let certificate = rotation.ca.certificate.clone();
             if let Err(error) = self.on_disk(move |this| this.trust(&certificate)).await {
-                // Its own certificate may still be of the old CA.
+                // This member's certificate may still be from the old CA. Replace it, so that the retry succeeds.
                 return self.replace_key().await.and(Err(error));
             }
             tracing::info!("CA replaced");
@@ -85,7 +87,7 @@ impl Credentials {
         bail!("no connected node has its key. If that node is lost, remove it, and run `redirector pki rotate` again")
     }
 
-    /// Also creates this member's next key.
+    /// Adds a CA to the trusted ones, and generates this member's next private key.
     fn add_trusted_ca(&self, certificate: &str) -> Result<()> {
         let path = &self.files.ca;
         let trusted = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;

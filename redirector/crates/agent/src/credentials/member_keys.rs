@@ -1,7 +1,7 @@
-//! Passes the committed keys of the members to the transport, and to the file that supervisors read.
+//! Passes the allowlist of the members' public keys to the transport, and to the file that supervisors read.
 //!
-//! The newest list counts, wherever it comes from. The committed state alone would not do: it is old while a member reads
-//! the log, and a member that was away may not know the key of the present leader.
+//! The newest list wins, whether it comes from the Raft log or from a peer. The log alone is not enough: its state is
+//! stale during replay, and a member that was offline may not know the key of the current leader.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::{Credentials, INTERVAL, REPLY_TIMEOUT};
 use crate::request::peer::{MemberKeysRequest, call};
 
-/// After this time with a leader, the committed list counts even if it is older. A recovery has lost changes then.
+/// After this time with a leader, the committed list wins even if it is older: an unsafe recovery has lost changes.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 impl Credentials {
@@ -33,7 +33,7 @@ impl Credentials {
                 self.ask_nodes_for_keys().await;
                 leaderless_at = Time::now();
             } else if leaderless_at.elapsed() >= CATCH_UP_TIME
-                && self.is_current()
+                && self.is_caught_up()
                 && committed != self.transport.member_keys()
             {
                 self.transport.set_member_keys(committed);
@@ -52,13 +52,16 @@ impl Credentials {
     }
 
     async fn has_lost_file(&self, keys: &MemberKeys) -> bool {
-        // An unused list opens the supervisors to the whole CA, so it must be the committed one.
-        let is_expected = !keys.is_unused() || self.cluster.certificate_lifetime.is_some() && self.is_current();
-        is_expected
-            && matches!(self.on_disk(|this| Ok(member_keys_file(&this.files.certificate).exists())).await, Ok(false))
+        // An unused list lets supervisors accept any certificate of the CA, so write it only if it is really committed.
+        let needs_file = !keys.is_unused() || (self.cluster.certificate_lifetime.is_some() && self.is_caught_up());
+        if !needs_file {
+            return false;
+        }
+        let exists = self.on_disk(|this| Ok(member_keys_file(&this.files.certificate).exists())).await;
+        matches!(exists, Ok(false))
     }
 
-    /// A member joins again after its removal, or after its certificate has expired. Its agent may still run then.
+    /// Loads the certificate of a new `join`, after a removal or an expiry. The agent may run during that join.
     async fn load_certificate_of_join(&self) {
         if let Err(error) = self.on_disk(Self::load_certificate_if_changed).await {
             tracing::debug!("cannot load the certificate on disk, will retry: {error:#}");
@@ -81,7 +84,7 @@ impl Credentials {
     }
 
     async fn ask_nodes_for_keys(&self) {
-        // Such a member accepts any leader.
+        // Without an allowlist, this member already accepts the key of any leader.
         if self.transport.member_keys().is_unused() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Keeps the files current by which a member proves its identity and checks that of others.
+//! Keeps a member's mutual TLS credentials up to date, on disk and in the transport.
 //!
 //! | module | keeps |
 //! |---|---|
@@ -90,8 +90,8 @@ impl Credentials {
         *last = error;
     }
 
-    /// Returns whether this member has a leader, and has applied its own log.
-    fn is_current(&self) -> bool {
+    /// Returns whether this member has a quorum, and has applied all entries of its Raft log.
+    fn is_caught_up(&self) -> bool {
         let overview = self.consensus.overview();
         let status = &overview.borrow().status;
         status.has_quorum && status.applied >= status.last
@@ -103,7 +103,7 @@ impl Credentials {
         Ok(self.transport.set_identity(identity.context("no certificate is configured")?)?)
     }
 
-    /// Runs work on another thread, since the agent's loop runs on this one.
+    /// Runs blocking file I/O on another thread, so that it does not stall the agent's event loop.
     async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> Result<T> + Send + 'static) -> Result<T> {
         let this = self.clone();
         spawn_blocking(move || work(&this)).await?

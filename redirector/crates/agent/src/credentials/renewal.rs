@@ -1,7 +1,7 @@
 //! Renews the certificate of a node or witness after half of its lifetime.
 //!
-//! A node with the CA's key signs its own. A witness asks the nodes, which sign only the name and the key that it has proved
-//! by TLS, or the next key that the cluster has committed for it. Only a rotation replaces the private key.
+//! A node with the CA's key signs its own certificate. A witness asks a node, which signs only the name and key proved
+//! by TLS, or the witness's committed next key. Only a CA rotation replaces the private key.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use tokio::task::spawn_blocking;
 use super::{Credentials, REPLY_TIMEOUT, replace_checked};
 use crate::request::peer::{Caller, SigningRequest, call};
 
-/// Checks during a lifetime. So a renewal has five attempts before `status` warns, and five more before the end.
-const CHECKS: u32 = 20;
+/// Checks per certificate lifetime. A renewal gets five attempts before `status` warns, and five more before expiry.
+const CHECKS_PER_LIFETIME: u32 = 20;
 
 /// Longest time between two checks.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -62,7 +62,7 @@ impl Credentials {
     pub(super) fn renewal_interval(&self) -> Duration {
         self.cluster
             .certificate_lifetime
-            .map_or(CHECK_INTERVAL_MAX, |lifetime| CHECK_INTERVAL_MAX.min(lifetime / CHECKS))
+            .map_or(CHECK_INTERVAL_MAX, |lifetime| CHECK_INTERVAL_MAX.min(lifetime / CHECKS_PER_LIFETIME))
     }
 
     pub(super) async fn renew_if_due(&self) -> Result<()> {
@@ -111,7 +111,7 @@ impl Credentials {
         self.on_disk(move |this| this.install(&certificate)).await
     }
 
-    /// Uses a certificate for new connections, and keeps it. One that does not match this member replaces nothing.
+    /// Saves a certificate and uses it for new connections, unless it fails validation for this member.
     fn install(&self, certificate: &str) -> Result<()> {
         replace_checked(&self.files.certificate, certificate, |copy| {
             self.load_identity(IdentityFiles { certificate: copy.to_owned(), ..self.files.clone() })

@@ -1,5 +1,5 @@
-//! The timer of the event loop. A timer of tokio would wake it twice for most ticks: at first only to move to a finer level
-//! of the timer wheel.
+//! The event loop's timer, a timerfd. A tokio timer would wake the loop twice for most ticks: the first wakeup only
+//! moves the entry to a finer level of the timer wheel.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -44,17 +44,19 @@ pub async fn run<S>(
     let mut watch = netlink::watch()?;
     let mut agent = Agent::start(path, mode).await?;
     agent.drills.update(&agent.cluster, &agent.event_log);
-    // Changes while no agent ran were not reported.
+    // Netlink reports only future changes, so read the current state once.
     agent.read_interfaces().await;
     agent.data_plane.read_next_hops().await;
-    // Before the first state is read, so that no later one is missed.
+    // Subscribe before the first state is read, so that no commit is missed.
     let mut commits = agent.cluster.state_changes();
     settle(&mut agent).await;
+
     let mut peer_requests = agent.cluster.messaging.as_mut().and_then(PeerMessaging::take_requests);
     let mut liveness_changes = agent.cluster.liveness.changes();
     agent.vips = Some(Vips::start(&agent.config.running, &agent.host.breakers, agent.event_log.clone())?);
     agent.cluster.handle(Input::Started);
     settle(&mut agent).await;
+
     let (mut requests, mut messages) = Handle::new(agent.status_cache.clone());
     requests.last_scan = agent.flow_scans.last.clone();
     let mut gate = Gate::new(agent.config.running.cluster.id, agent.event_log.clone());
@@ -71,7 +73,7 @@ pub async fn run<S>(
         if let Some(ending) = agent.ending.take() {
             break ending;
         }
-        // Requests stay in their queues while a change is prepared. Their responses would be outdated at once.
+        // Requests stay queued while a change is being installed, since their responses would be stale at once.
         let is_settled = !agent.is_busy();
         tokio::select! {
             event = watch.next() => {

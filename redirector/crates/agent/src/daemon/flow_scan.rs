@@ -18,7 +18,7 @@ use redirector_types::time::Time;
 use crate::member::Cluster;
 use crate::reconcile::installer::DataPlane;
 
-/// Shorter migrations get extra scans. Some seconds do not matter to one of minutes or hours.
+/// A pool migration shorter than this gets extra scans. For a longer one, a delay of some seconds does not matter.
 const SHORT_MIGRATION: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -61,6 +61,7 @@ fn has_short_migration(desired: &DesiredTables, cluster: &Cluster) -> bool {
 /// Returns a task that counts the flows of `draining` backends in the slots that this node serves.
 fn next_task(config: &Config, desired: &DesiredTables, cluster: &Cluster, draining: BTreeSet<u16>) -> ScanTask {
     let alive = cluster.liveness.maps.alive();
+    // `first_alive` returns 0 for a slot without a live owner.
     let served = desired.slots.iter().map(|slot| [0, desired.node.id].contains(&first_alive(slot, &alive)));
     ScanTask::new(desired, draining, served.collect())
         .with_alive(alive)

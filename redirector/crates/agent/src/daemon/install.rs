@@ -35,7 +35,7 @@ use crate::error::ApplyError;
 /// How long the agent waits for the first write to the Raft log.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The result of slow work.
+/// The result of a background job.
 pub(super) enum Finished {
     /// The attempt to create a cluster of one has ended.
     Bootstrap,
@@ -60,13 +60,13 @@ pub(super) struct Prepared {
 struct Compiled {
     config: Config,
     desired: DesiredTables,
-    /// Number of changes of the registry from which the tables were computed.
+    /// Change count of the id registry when the tables were computed. Another count means that they are stale.
     registry: u64,
 }
 
 impl Agent {
-    /// Turns the committed configuration into this node's, and into its record on disk. `None`: it is applied already,
-    /// as in a new cluster, which starts with the configuration of its first node.
+    /// Returns the committed configuration for this node, and its record for the disk. The configuration is `None` if
+    /// it is already running, as on the node that has bootstrapped the cluster.
     fn read_committed(&self, state: &ClusterState) -> Result<(Option<Config>, SavedConfig), ApplyError> {
         let saved = SavedConfig::of(state);
         if saved.has_same_content(&self.config.saved) {
@@ -75,8 +75,8 @@ impl Agent {
         Ok((Some(self.config.config_of(&saved)?), saved))
     }
 
-    /// Logs an event if the text of a version, which is all that operators see, differs from its objects. Nodes never
-    /// propose that, but a witness that leads can commit anything.
+    /// Logs an event if the committed objects differ from the committed text, which is all that operators see. Nodes
+    /// never propose such a version, but a compromised witness could commit one while it is the leader.
     fn compare_with_text(&self, next: &Config, saved: &SavedConfig) {
         if self.config.running.witnesses.is_empty() || self.config.saved.differs_by_additions_only(saved) {
             return;
@@ -95,7 +95,7 @@ impl Agent {
 
     /// Advances the installation of the committed configuration: starts the slow work, or uses its result.
     pub(super) async fn install_committed(&mut self, state: &ClusterState) -> Result<Installed> {
-        // The cluster may have committed another version, or other additions, during the slow work.
+        // A newer version, DNS answer or managed object may have been committed while the job ran.
         let is_current = |saved: &SavedConfig| {
             saved.version == state.config.version && saved.resolved == state.resolved && saved.managed == state.managed
         };
@@ -110,7 +110,7 @@ impl Agent {
     async fn begin_committed(&mut self, state: &ClusterState) -> Result<(), ApplyError> {
         let (next, saved) = self.read_committed(state)?;
         if let Some(next) = &next {
-            // Peers could not reach this node any more, so it would get no further version either.
+            // Reject a member address that this host lacks: peers could no longer reach it to deliver a correction.
             host_addresses::check_member(next, &netlink::interfaces().await?)?;
         }
         self.prepare(next, saved, Finished::Committed).await
@@ -286,15 +286,15 @@ impl Agent {
         desired.committed_entries = Some(BTreeMap::new());
         self.replace_tables(desired).await?;
         if self.data_plane.attach_new_interfaces(&self.event_log).await? {
-            // Their carriers were reported before the tables had their indices.
+            // Read the carriers again: their netlink events arrived before the tables had the new ifindexes.
             self.read_interfaces().await;
         }
         self.cluster.handle(Input::AddressesStale);
         Ok(true)
     }
 
-    /// Writes a saved configuration to the maps. The checks must be configured next. `refreshed` are its new next hops that the
-    /// kernel does not keep resolved.
+    /// Writes a saved configuration to the maps. The health checks must be reconfigured afterwards. `refreshed` are the
+    /// new next hops that the agent must keep resolved, since the kernel does not.
     async fn activate_config(
         &mut self,
         next: Config,
@@ -316,7 +316,7 @@ fn changes_missing_from_text(text: &str, config: &Config) -> Option<String> {
     let Ok(mut shown) = redirector_config::merge("the text", text, config) else {
         return Some("the text is invalid".to_owned());
     };
-    // The node at which the change entered has decided by its own subnets.
+    // The proposing node derived `advertise` from its own subnets, so that is no real difference.
     shown.decide_advertise(&[], &config.vips);
     shown.confirm_within = config.confirm_within;
     let changes = changes(&shown, config);

@@ -91,13 +91,13 @@ struct Agent {
     /// The status that the API returns while the agent is busy, and when it is refreshed next.
     status_cache: StatusCache,
     status_cache_due: Time,
-    /// Slow work that a change waits for.
+    /// Background jobs of a configuration change: disk writes, program loads, next-hop resolution.
     jobs: JoinSet<Finished>,
     /// The committed configuration, between the end of its slow work and its installation.
     prepared: Option<Box<Prepared>>,
-    /// The last version that all parts had, while the checks lack a change of the maps.
+    /// Set while the health checks lag behind the maps: the last version that both had. It is reported to peers.
     unchecked_since: Option<ConfigVersion>,
-    /// Whether the disk lacks a change of the heartbeat keys.
+    /// Whether saving new heartbeat keys has failed, and must be retried.
     is_unsaved: bool,
     /// Set when the agent must stop, or start again.
     ending: Option<Ending>,
@@ -182,7 +182,7 @@ impl Agent {
         self.cluster.end().await;
     }
 
-    /// Logs what XDP, consensus and the VIP thread have done by themselves.
+    /// Collects the events of XDP, Raft and the VIP thread, and logs them.
     fn log_events(&mut self) {
         self.data_plane.log.flush();
         self.data_plane.log_reroutes(&mut self.counters);

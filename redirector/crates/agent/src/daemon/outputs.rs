@@ -1,4 +1,4 @@
-//! Drives the [`Node`](redirector_node::Node): lends it the maps, and carries out its outputs on this host.
+//! Executes the outputs of the [`Node`](redirector_node::Node), a state machine without I/O, and feeds results back.
 
 use std::collections::BTreeMap;
 
@@ -130,7 +130,7 @@ impl Agent {
         };
 
         let saved = &self.config.saved;
-        // A node that reads the log again must not drop the services that it has got later.
+        // While the log is replayed, an old state must not replace newer DNS answers or managed objects.
         let is_current = saved.has_committed(state.config.version) && state.managed.revision >= saved.managed.revision;
         Some(CommittedState {
             lacks_running_version: self.config.is_lost(&state.config.content.text),
@@ -156,7 +156,7 @@ impl Agent {
         let running = self.config.with_resolved();
         let complete =
             self.cluster.node.reconciler().with_removed_backends(state, &running, &self.data_plane.desired)?;
-        // The maps keep a backend that a configuration loses, so this repeats what the other nodes went through.
+        // Add the removed backends, then remove them again, as the peers did. The maps keep them for their open flows.
         for config in [complete, running.into_owned()] {
             if let Err(error) = self.install_variant(&config, state).await {
                 tracing::error!("cannot serve the flows of removed backends: {}", with_causes(&error));

@@ -35,7 +35,7 @@ impl Agent {
     /// Keeps the backends on a node reachable while it joins or leaves.
     fn update_membership(&mut self) {
         let own = self.cluster.followed().and_then(|state| state.members.get(&self.config.running.node.id));
-        // A node with slots or VIPs also gets the packets of other hosts' connections, which its kernel would reset.
+        // Wait for the drain: until then, this node gets packets of other hosts' flows, which its kernel would reset.
         let has_left = self.cluster.node.record().is_removed && own.is_none_or(|own| own.drained);
         if self.data_plane.note_membership(self.cluster.node.controller().peers_in(&RESPONDING), has_left) {
             self.cluster.handle(Input::InterfacesChanged);
@@ -133,7 +133,7 @@ impl Agent {
         self.upgrade.update(&state, condition, packet_test);
     }
 
-    /// Forwarding goes on during a restart.
+    /// Schedules a restart of the agent if an upgrade or a first peer needs one. XDP keeps forwarding.
     fn check_restart(&mut self) {
         if let Some(guard) = self.upgrade.restart() {
             self.ending = Some(guard);

@@ -27,8 +27,8 @@ use crate::request::{
 use crate::upgrade::Ending;
 use crate::{credentials, moment};
 
-/// Pause before the next refresh, as a multiple of the time that the last one took. So they take half a percent of a core.
-const REFRESH_PAUSE: u32 = 200;
+/// Interval of status cache refreshes, as a multiple of the duration of the last one. Limits them to 0.5 % of a core.
+const REFRESH_INTERVAL_FACTOR: u32 = 200;
 
 fn status(agent: &Agent, status: Status) -> StatusResponse {
     let Agent { config, cluster, host, history, .. } = agent;
@@ -90,7 +90,7 @@ fn configured_backends(agent: &Agent) -> Vec<(u16, ConfiguredBackend)> {
 pub(super) fn refresh_cache(agent: &Agent) -> Time {
     let started = Time::now();
     Status::CACHED.into_iter().for_each(|kind| agent.status_cache.store(kind, status(agent, kind)));
-    started + started.elapsed() * REFRESH_PAUSE
+    started + started.elapsed() * REFRESH_INTERVAL_FACTOR
 }
 
 fn unchanged(agent: &Agent) -> Changed {
@@ -218,7 +218,7 @@ async fn diff(agent: &mut Agent, name: &str, text: &str, reply: Reply<Changed>) 
     });
 }
 
-/// Responds to a request that has passed the gate.
+/// Responds to a peer's request, which the sender's role was already found to allow.
 pub(super) async fn respond_to_peer(agent: &mut Agent, handle: &Handle, request: PeerRequest, caller: Caller) {
     let Some(transport) = agent.cluster.transport() else { return };
     let cluster = &agent.config.running.cluster;

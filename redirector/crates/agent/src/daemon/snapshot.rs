@@ -1,4 +1,4 @@
-//! Collects the facts for this node's [`NodeSnapshot`].
+//! Builds this node's [`NodeSnapshot`]: the state and the problems that `redirector status` collects from each node.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::member::transport_faults::add_transport;
 use crate::vip;
 
 impl Agent {
-    /// Returns this node as the rules of `status` need it.
+    /// Returns the inputs from which `status` derives this node's problems.
     pub(super) fn facts(&self) -> NodeFacts<'_> {
         NodeFacts {
             node: &self.cluster.node,
@@ -74,7 +74,7 @@ impl Agent {
         })
     }
 
-    /// Returns the part of the snapshot that the simulation has too.
+    /// Returns the part of the snapshot whose rules are shared with the simulator.
     fn evaluate_facts(&self) -> NodeSnapshot {
         let own = self.config_response();
         let paths = &self.cluster.liveness.paths;

@@ -1,4 +1,4 @@
-//! Starts the parts of the agent in their order.
+//! Agent startup: selects the configuration, loads or adopts the data plane, then starts heartbeats and Raft.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -168,7 +168,7 @@ async fn load(
         }
         connections::wait_for_member_address(&config.running).await?;
     } else {
-        // With another node's file, it would take that node's place in the cluster.
+        // A host that starts with another node's file would impersonate that node in the cluster.
         host_addresses::check_member(&config.running, &netlink::interfaces().await?)
             .with_context(|| format!("{name} is not the file of this host"))?;
         ensure_services_stay(&name, &config.running, on_disk.as_ref())?;
@@ -214,7 +214,7 @@ fn ensure_file_is_applied(config: &mut ActiveConfig) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a partial file would empty a data plane that serves.
+/// Fails if a file without services, probably truncated, would remove all services from an attached data plane.
 fn ensure_services_stay(file: &str, next: &Config, loaded: Option<&SavedConfig>) -> Result<()> {
     let had_services = loaded.is_some_and(|loaded| !loaded.content.objects.with_own(next).services.is_empty());
     let directory = program::load::directory(&next.node.pin_dir);

@@ -1,4 +1,4 @@
-//! Finds the hosts of a name as other programs on this host do, or asks the name server of a pool.
+//! Resolves a name by `/etc/hosts`, then DNS, then the C library. SRV names and pools with a `resolver` use DNS only.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -121,7 +121,7 @@ async fn search(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -> Re
     let resolver = TokioResolver::builder_with_config(config, Default::default()).with_options(options).build()?;
 
     let mut failure = LookupError::Empty;
-    let mut is_uncertain = false;
+    let mut has_earlier_failure = false;
     for candidate in &candidates {
         let found = if is_srv(name) {
             targets(&resolver, candidate, in_use).await
@@ -130,12 +130,12 @@ async fn search(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -> Re
         };
         match found {
             Ok(hosts) if hosts.is_empty() => {}
-            // During an outage of their own domain, a namesake in a later one must not replace the backends.
-            Ok(hosts) if is_uncertain && hosts.iter().all(|(host, _)| !in_use.contains(&host.address)) => break,
+            // If an earlier search domain failed, the same name in a later domain must not replace the backends.
+            Ok(hosts) if has_earlier_failure && hosts.iter().all(|(host, _)| !in_use.contains(&host.address)) => break,
             Err(LookupError::Query(error)) => {
                 // A name server may refuse the domains that are not its own.
                 let is_refused = matches!(error, NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)));
-                is_uncertain |= !is_refused && !in_use.is_empty();
+                has_earlier_failure |= !is_refused && !in_use.is_empty();
                 if !is_refused || candidate == &candidates[0] {
                     failure = error.into();
                 }
@@ -185,8 +185,8 @@ async fn targets(resolver: &TokioResolver, name: &Name, in_use: &[IpAddr]) -> Re
     }
     let mut hosts = Vec::new();
     let srv_ttl = least_ttl(&records);
-    for some in targets.chunks(TARGETS_AT_ONCE) {
-        let lookups: Vec<_> = some.iter().map(|srv| addresses(resolver, &srv.target, Some(srv), in_use)).collect();
+    for batch in targets.chunks(TARGETS_AT_ONCE) {
+        let lookups: Vec<_> = batch.iter().map(|srv| addresses(resolver, &srv.target, Some(srv), in_use)).collect();
         let found = try_join_all(lookups).await?;
         hosts.extend(found.into_iter().flatten().map(|(host, ttl)| (host, ttl.min(srv_ttl))));
     }

@@ -207,7 +207,7 @@ impl DnsUpdate<'_> {
     /// Returns the backends of an answer that a configuration could have, and that this node has a usable route to.
     ///
     /// # Errors
-    /// Says why none is left.
+    /// No address is usable. The error is the first reason for a rejection.
     async fn usable_backends(
         &mut self,
         key: &DnsName,
@@ -224,7 +224,7 @@ impl DnsUpdate<'_> {
         let known = self.config.saved.resolved.of(&pool.name).iter().filter(|backend| key.has_given(backend));
         let mut backends = Vec::new();
         if configured.is_some() {
-            // Each new address is a change of the pool, so it keeps the present one while the answer has that.
+            // A named backend has one address. Prefer the current one, since each new address changes the pool.
             candidates.sort_by_key(|candidate| known.clone().all(|known| known.address != candidate.address));
             while backends.is_empty() && !candidates.is_empty() {
                 backends = self.routed_backends(pool, vec![candidates.remove(0)], &mut rejections).await?;

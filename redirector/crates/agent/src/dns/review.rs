@@ -1,4 +1,4 @@
-//! Looks up the names of a change before it is applied, so that the operator learns of those that give no backend.
+//! Resolves the DNS names of a new configuration in advance, to warn the operator of names without a usable address.
 
 use std::time::Duration;
 

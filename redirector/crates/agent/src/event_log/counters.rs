@@ -1,4 +1,4 @@
-//! Turns the counters of XDP and of other threads into events. They count, since they cannot log each occurrence.
+//! Polls the error counters of XDP, Raft and the transport, and logs their increases as rate-limited events.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use redirector_types::node::NodeId;
 
 use super::EventLog;
 
-/// Calls without a pause of detection until detection counts as resumed.
-const RESUMED_AFTER: u32 = 50;
+/// Polls without a paused timer round after which failure detection counts as resumed.
+const RESUMED_AFTER_POLLS: u32 = 50;
 
-/// Calls between two lines about the same counter. Without this, a sender of bad packets could push all other events
-/// out of the log.
-const REPEAT_AFTER: u32 = 20;
+/// Polls between two events about the same counter. Without this limit, a sender of bad packets could push all other
+/// events out of the log.
+const REPEAT_AFTER_POLLS: u32 = 20;
 
 /// The counters as they were last read.
 #[derive(Default)]
@@ -67,7 +67,7 @@ impl CounterWatch {
                 self.event_log.record(Event::DetectionPaused);
                 Some((new, 0))
             }
-            (Some((rounds, RESUMED_AFTER)), 0) => {
+            (Some((rounds, RESUMED_AFTER_POLLS)), 0) => {
                 self.event_log.record(Event::DetectionResumed { paused_ms: rounds });
                 None
             }
@@ -100,7 +100,7 @@ impl CounterWatch {
         for (&node, peer) in &counters.peers {
             let certificates = ErrorCounter::Certificates(node);
             if peer.refuses_this_node {
-                // The peer has no member for this node's valid certificate. The node reports its removal instead.
+                // The certificate is valid, but this node is no member there. That is reported as a removal instead.
                 self.counts.entry(certificates).or_default().logged_count = peer.rejected_certificates;
             }
             self.log_growth(certificates, peer.rejected_certificates);
@@ -133,7 +133,7 @@ impl CounterWatch {
         last.logged_count = last.logged_count.min(count);
         let increase = count - last.logged_count;
         if increase > 0 && last.pause == 0 {
-            *last = Count { logged_count: count, pause: REPEAT_AFTER };
+            *last = Count { logged_count: count, pause: REPEAT_AFTER_POLLS };
             self.event_log.record(Event::ErrorsCounted { counter, increase });
         }
     }
@@ -172,7 +172,7 @@ mod tests {
                 received.conflicts = conflicts;
                 events.observe_received_flows(&received);
             }
-            (0..2 * REPEAT_AFTER).for_each(|_| events.observe_received_flows(&received));
+            (0..2 * REPEAT_AFTER_POLLS).for_each(|_| events.observe_received_flows(&received));
         });
         assert_eq!(lines(&text, "2 damaged batches of flows"), 1, "{text}");
         assert_eq!(lines(&text, "\"1 damaged batches of flows"), 1, "{text}");
@@ -182,13 +182,13 @@ mod tests {
     #[test]
     fn endless_events_are_logged_at_intervals() {
         let text = logged(|events| {
-            for rejected in 1..=10 * u64::from(REPEAT_AFTER) {
+            for rejected in 1..=10 * u64::from(REPEAT_AFTER_POLLS) {
                 events.observe_transport(&quic::Counters { unknown_senders: rejected, ..quic::Counters::default() });
             }
         });
         let message = "connections from non-members were rejected";
         assert_eq!(lines(&text, message), 10, "{text}");
-        assert_eq!(lines(&text, &format!("\"{REPEAT_AFTER} {message}")), 9, "{text}");
+        assert_eq!(lines(&text, &format!("\"{REPEAT_AFTER_POLLS} {message}")), 9, "{text}");
     }
 
     #[test]

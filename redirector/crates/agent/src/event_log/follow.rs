@@ -1,4 +1,4 @@
-//! Follows the event log while another thread or process writes it.
+//! Follows the event log like `tail -F`, while another thread or process writes and rotates it.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
-//! Finds out for how long a node had no data plane.
+//! Measures how long a node had no data plane, for the outage log.
 //!
-//! A host that loses power can record nothing. So a small file always says when the data plane was last seen, and the next
-//! start that finds none counts from then. A start that adopts a data plane counts nothing: that one has served.
+//! A host that loses power cannot record that. So the agent writes a last-seen time every second, and a start that must
+//! load a new data plane counts the downtime from then. An adopted data plane kept forwarding, so it has no downtime.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -37,14 +37,14 @@ fn write(data: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Notes in a data directory that the data plane has forwarded until now. After a failure, an earlier note counts.
+/// Writes and syncs the last-seen time. If that fails, the previous time stays.
 pub fn note_data_plane(data: &Path) {
     if let Err(error) = write(data).and_then(|file| file.sync_data()) {
         tracing::debug!(data = %data.display(), %error, "cannot save the data plane's last-seen time");
     }
 }
 
-/// Adds the time since the last note to the outage log on disk. The node has just loaded a new data plane.
+/// Adds the time since the last-seen time to the outage log on disk. The node has just loaded a new data plane.
 pub(crate) fn record_off_time(config: &Config, event_log: &EventLog) {
     let data = &config.node.data_dir;
     let seen = fs::read(data.join(FILE)).ok().and_then(|bytes| serde_json::from_slice::<Moment>(&bytes).ok());
@@ -62,7 +62,7 @@ pub(crate) fn record_off_time(config: &Config, event_log: &EventLog) {
     note_data_plane(data);
 }
 
-/// Renews the note until it is dropped. A thread of its own writes it, since the disk may hang.
+/// Updates the last-seen time until it is dropped. It has its own thread, since the disk may hang.
 pub(super) struct LastSeenWriter {
     _running: Sender<()>,
 }

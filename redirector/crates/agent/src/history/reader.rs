@@ -1,4 +1,4 @@
-//! Reads the event log for a [`NodeHistory`]. One thread does it, so a disk that hangs holds up no more than that.
+//! Reads the event log for a [`NodeHistory`] on a dedicated thread, so that a hanging disk blocks only that thread.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,6 @@
 //! Delivers each [`Event`] to the event log, the hooks and the outage log.
+//!
+//! The outage log also records *spans*: the periods in which an agent was running, and so could observe outages.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,13 +30,13 @@ use crate::moment;
 use crate::request::StatusReply;
 use crate::vip::HolderChange;
 
-/// An agent that has not run for this time has observed nothing, in ms.
+/// A longer gap between two updates means that the agent was stalled. The gap counts as unobserved.
 const PAUSE_MS: u64 = 2000;
 
 /// Interval of saves while nothing changes, in ms. A crash makes at most this time unknown.
 const SAVE_INTERVAL_MS: u64 = 60_000;
 
-/// How long after a change of a node the agent looks whether the cluster is redundant again, in ms. Some never are.
+/// How long the agent waits for redundancy after a node fails or returns, in ms. Some clusters never get it back.
 const REDUNDANCY_WATCH_MS: u64 = 300_000;
 
 /// The subscribers of events. All times are uptimes in ms.
@@ -47,7 +49,7 @@ pub(crate) struct HistoryRecorder {
     _last_seen: LastSeenWriter,
     reader: EventReader,
     hooks: Hooks,
-    /// When the node's view of the services begins to count.
+    /// End of the startup phase. The node's view of the services is not reliable before.
     settled_at: u64,
     /// `None` until the agent has settled.
     observed_at: Option<u64>,
@@ -93,7 +95,7 @@ impl HistoryRecorder {
 
     /// Stores the outage log for the next agent.
     pub(crate) fn end(&mut self) {
-        self.outage_log.outages.append(&mut self.takeovers.in_doubt);
+        self.outage_log.outages.append(&mut self.takeovers.unconfirmed);
         if self.observed_at.is_some() {
             self.save(moment::now());
         }
@@ -131,10 +133,10 @@ impl HistoryRecorder {
         if self.version.replace(version) == Some(version) {
             return;
         }
-        // Hooks get it as a change, before they get it as a part of the present state.
+        // Send the version as a change first. Otherwise hooks would get it only as a repeat of the current state.
         self.hooks.handle(&Event::VersionInstalled(version));
         if self.outage_log.set_services(config.running.services.iter().map(|service| &service.name), now) {
-            // After a power loss, a new service would else be unknown for the time in which all nodes were off.
+            // Save at once, or a power loss of all nodes would not count as downtime of the new service.
             self.save_at = 0;
         }
         if !config.running.hooks.is_empty() {
@@ -187,7 +189,8 @@ impl HistoryRecorder {
                 debug_assert!(services.keys().all(|name| !self.down_services.contains(name)), "an outage begins once");
                 if has_settled {
                     self.extend_observed_time(now);
-                    // The last agent's spans may be near, but this one knows nothing from before it has settled.
+                    // An outage cannot start before this agent began to observe, even if the previous agent ran just
+                    // before.
                     let starts = services.iter().map(|(name, at_ms)| (name.clone(), self.settled_at.max(*at_ms)));
                     self.outage_log.open(starts, now);
                     self.save_at = 0;

@@ -1,4 +1,4 @@
-//! Measures how long a VIP had no holder. The node that takes it over knows both ends of that time.
+//! Measures how long a VIP had no holder: from the old holder's last heartbeat until this node took the VIP over.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,16 +13,16 @@ use redirector_types::node::NodeId;
 use crate::member::Cluster;
 use crate::vip::HolderChange;
 
-/// A takeover later than this after the holder's last heartbeat has another cause, in ms.
+/// A takeover this long after the holder's last heartbeat was not caused by the holder's failure.
 const TAKEOVER_MAX_MS: u64 = 30_000;
 
-/// After this time, a node knows whether it was the one that was isolated when it took a VIP over, in ms.
-const DOUBT_MS: u64 = 3000;
+/// Time after a takeover until a node knows whether it was isolated itself, and the old holder was fine.
+const CONFIRM_AFTER_MS: u64 = 3000;
 
 #[derive(Default)]
 pub(super) struct Takeovers {
-    /// Outages that this node has ended, and is not sure about yet.
-    pub(super) in_doubt: Vec<RecordedOutage>,
+    /// Outages that a takeover by this node has ended, until [`Self::confirm`] accepts or discards them.
+    pub(super) unconfirmed: Vec<RecordedOutage>,
     /// VIPs that it took since their holder did not answer for them.
     pub(super) held_temporarily: BTreeSet<IpAddr>,
 }
@@ -53,7 +53,7 @@ impl Takeovers {
         debug_assert!(contact_loss.last_heartbeat_ms <= at_ms, "a takeover follows the loss of contact");
         let length_ms = at_ms - contact_loss.last_heartbeat_ms;
         times.vip_acquired.record(length_ms);
-        self.in_doubt.push(RecordedOutage {
+        self.unconfirmed.push(RecordedOutage {
             start: now.at_uptime(contact_loss.last_heartbeat_ms),
             length_ms,
             detect_ms: contact_loss.detect_ms().min(length_ms),
@@ -71,16 +71,17 @@ impl Takeovers {
         Some(Event::VipUnreachable { vip, fault })
     }
 
-    /// Returns the outages that are sure now. If this node has reached no backend since, the fault was its own, and the
-    /// holder has kept serving.
+    /// Returns the outages that are confirmed now. Discards those during which this node became isolated from all
+    /// backends: the fault was local, and the old holder kept serving.
     pub(super) fn confirm(&mut self, now: Moment, isolated_at_ms: Option<u64>) -> Vec<RecordedOutage> {
-        let due = self.in_doubt.extract_if(.., |one| now.uptime_ms >= one.start.uptime_ms + one.length_ms + DOUBT_MS);
+        let end_ms = |outage: &RecordedOutage| outage.start.uptime_ms + outage.length_ms;
+        let due = self.unconfirmed.extract_if(.., |outage| now.uptime_ms >= end_ms(outage) + CONFIRM_AFTER_MS);
         due.filter(|outage| isolated_at_ms.is_none_or(|at| at < outage.start.uptime_ms)).collect()
     }
 }
 
-/// Returns how the last holder became unreachable. The votes of the others may move a VIP before this node suspects its
-/// holder, so half a timeout is enough.
+/// Returns when the previous holder became unreachable. Half a heartbeat timeout is enough, since the peers' votes can
+/// move a VIP before this node suspects the holder.
 fn contact_loss_of_holder(change: &HolderChange, config: &Config, cluster: &Cluster) -> Option<ContactLoss> {
     let ranks = cluster.followed()?.vips.get(&change.vip.to_string())?;
     let ahead = ranks.iter().take_while(|node| **node != config.node.id);

@@ -165,7 +165,7 @@ impl Hook {
             };
             let result = deliver::once(&self.config, notice).await.map_err(|error| format!("{error:#}"));
             permit.report_result(&result);
-            // A repeat has its own retries, and must not hold up changes.
+            // A failed repeat is queued again later. Retrying it here would delay changes.
             if result.is_ok() || notice.is_repeat || retries == self.config.retries {
                 return result;
             }

@@ -1,5 +1,5 @@
-//! Responds to hosts that join. It has a thread of its own, and changes the configuration as any client of the agent
-//! does.
+//! The server side of `redirector join`: checks a host's join token, commits it as a member, and signs its certificate.
+//! It has its own thread, and edits the configuration through the agent's [`Handle`] like any other client.
 //!
 //! Any host can connect, so each step before the check of the join token has a limit.
 
@@ -97,8 +97,8 @@ pub(super) fn start(
         bail!("[cluster] has no `ca_key`");
     };
     let server = Server {
-        // The services and pools of a large site would stay in memory for good.
-        // Its members would be out of date, and their ids must not replace those of the committed text.
+        // Drop the services and pools, which may be large. Drop the members too: they go stale, and their ids must not
+        // override those of the committed text.
         own: Config {
             services: Vec::new(),
             pools: Vec::new(),
@@ -168,8 +168,8 @@ impl Server {
             if let Ok((stream, source)) = listener.accept().await {
                 let source = Arc::new(source.ip().to_canonical());
                 sources.retain(|other| other.strong_count() > 0);
-                if sources.iter().filter_map(Weak::upgrade).filter(|other| *other == source).count() >= PER_ADDRESS_MAX
-                {
+                let from_source = sources.iter().filter_map(Weak::upgrade).filter(|other| *other == source).count();
+                if from_source >= PER_ADDRESS_MAX {
                     continue;
                 }
                 sources.push(Arc::downgrade(&source));
@@ -240,21 +240,22 @@ impl Server {
         let (_, shared) = self.configuration().await?;
         let config = redirector_config::merge(NAME, &shared, &self.own)?;
         let id = place::find(&config, &self.ids_in_use(), source, request)?.id;
-        // A key that was revoked, or was never that of this member, may be in a stolen copy.
-        let is_repeated = self.state().member_keys.get(id) == Some(pki::requested_key(&request.signing_request)?);
+        // Keep the host's old key only if it is still this member's committed key. Any other may have been stolen.
+        let has_committed_key = self.state().member_keys.get(id) == Some(pki::requested_key(&request.signing_request)?);
         let signing_request =
-            request.new_signing_request.as_ref().filter(|_| !is_repeated).unwrap_or(&request.signing_request);
+            request.new_signing_request.as_ref().filter(|_| !has_committed_key).unwrap_or(&request.signing_request);
         let key = pki::requested_key(signing_request)?;
         self.check_admission(&config, &Applicant { id, address: source, key, request }).await?;
 
-        // The holder of a token for a node gets all secrets anyway.
+        // A witness token works once. A node token is reusable, since its holder gets all secrets anyway.
         let mut may_change_cluster = token.role == MemberRole::Node;
         let deadline = Time::now() + COMMIT_TIMEOUT;
+        // Each iteration commits what is still missing: first the member, then its key.
         loop {
             let (version, shared) = self.configuration().await?;
             let config = redirector_config::merge(NAME, &shared, &self.own)?;
             let Place { id, name, edit } = place::find(&config, &self.ids_in_use(), source, request)?;
-            // All that can fail comes before the change.
+            // Do all fallible steps before the commit, so that a failed join leaves no member behind.
             let node = match request.role {
                 MemberRole::Node => Some(self.node_welcome(&config, &shared, request)?),
                 MemberRole::Witness => None,
@@ -285,7 +286,7 @@ impl Server {
         self.consensus.state().borrow().clone()
     }
 
-    /// Returns the key of a new member. The first join adds those of the present members, which it would lock out.
+    /// Returns the keys to commit. The first join creates the allowlist, so it must include all current members.
     fn keys_to_commit(&self, id: NodeId, key: KeyHash) -> Result<BTreeMap<NodeId, KeyHash>> {
         let state = self.state();
         let mut keys = BTreeMap::from([(id, key)]);
@@ -299,7 +300,7 @@ impl Server {
         Ok(keys)
     }
 
-    /// Proposes keys. It also succeeds if a later attempt may work: the caller reads the state again.
+    /// Proposes keys. Also returns `Ok` after a failure before the deadline: the caller rereads the state and retries.
     async fn commit_keys(&self, keys: BTreeMap<NodeId, KeyHash>, deadline: Time) -> Result<()> {
         let proposed = self.consensus.propose(Command::SetMemberKeys(keys)).await;
         if Time::now() >= deadline {
@@ -344,7 +345,7 @@ impl Server {
         })
     }
 
-    /// Asks for the new member. It also succeeds if a later attempt may work: the caller reads the configuration again.
+    /// Proposes the member. Also returns `Ok` after a temporary failure: the caller rereads the state and retries.
     async fn commit(&self, edit: ObjectEdit, version: ConfigVersion, source: IpAddr, deadline: Time) -> Result<()> {
         let operation = Operation::Edit { edits: vec![edit], expect: Some(version), force: false };
         if let Err(Rejection { reason, present, is_unsure, is_temporary }) =

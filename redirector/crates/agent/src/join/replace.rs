@@ -1,7 +1,7 @@
-//! Decides whether a host may take the place of a member, and restores the quorum that two servers lose with one disk.
+//! Decides whether a joining host may replace a member. If it replaces one of two voters, also restores the quorum.
 //!
-//! Of two voters, each has every committed change, and neither has a quorum alone. So the survivor loses nothing if it
-//! continues alone, and the other one cannot form a second cluster. With any other number, the operator decides.
+//! With two voters that is safe: each has every committed change, so the survivor loses nothing, and the lost voter has
+//! no quorum to form a second cluster. With any other number, the operator must run `unsafe-recover`.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -58,8 +58,8 @@ impl Server {
             }
         }
 
-        let is_admitted = is_same_host && (has_data || !state.members.contains_key(&id));
-        if is_admitted || self.wait_for_quorum().await {
+        let needs_no_commit = is_same_host && (has_data || !state.members.contains_key(&id));
+        if needs_no_commit || self.wait_for_quorum().await {
             return Ok(());
         }
         let is_one_of_two = state.voters().count() == 2 && state.voters().any(|voter| voter == id);

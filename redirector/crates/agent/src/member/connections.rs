@@ -55,7 +55,7 @@ pub(crate) fn members(config: &Config, state: Option<&ClusterState>) -> Vec<Memb
     members.into_iter().map(|(id, address)| Member { id, address, role: role(id, config, state) }).collect()
 }
 
-/// Returns the role of a member. The running configuration and the committed state may differ: the lesser role counts.
+/// Returns a member's role. If the running configuration and the committed state differ, the less privileged one wins.
 fn role(id: NodeId, config: &Config, state: Option<&ClusterState>) -> PeerRole {
     if config.witnesses.iter().any(|witness| witness.id == id) {
         return PeerRole::Witness;
@@ -71,8 +71,8 @@ fn role(id: NodeId, config: &Config, state: Option<&ClusterState>) -> PeerRole {
     }
 }
 
-/// Waits until this host has the address of its member, or another node accepts it at a new address. A copy of another
-/// host gets neither. It would take that node's flows and its vote.
+/// Waits until this host has its member's address, or a peer accepts it at a new address. This stops a cloned host,
+/// which would otherwise take over the flows and the vote of the original.
 ///
 /// # Errors
 /// The certificate cannot be used, or the agent's port. Or the process was asked to stop.
@@ -96,8 +96,8 @@ pub(crate) async fn wait_for_member_address(config: &Config) -> Result<()> {
 }
 
 impl PeerMessaging {
-    /// Returns which peers the sender has last found in sync. The rules must wait until it has applied a new slot table.
-    /// `status` must not report that wait as a fault: most changes need no further replicas.
+    /// Returns the sync status for reports. A peer that was in sync still counts while the sender applies a new slot
+    /// table: most changes need no further replicas, so `status` must not show that delay as a fault.
     pub(super) fn last_sync_status(&self) -> Option<FlowSyncStatus> {
         let replication = self.replication.as_ref()?;
         let received = replication.receiver_status();

@@ -1,4 +1,4 @@
-//! Receives the peers' [flow reports](redirector_node::flow_report).
+//! Reads the control channel: stores the peers' [flow reports](redirector_node::flow_report), and passes requests on.
 
 use std::sync::Arc;
 

@@ -82,6 +82,7 @@ impl Cluster {
         let keys = config.heartbeat_keys();
         let (mut liveness, controller) = Liveness::start(directory, running, &keys, &data_plane.desired, event_log)?;
         data_plane.timer.start()?;
+
         let mut busy_port = None;
         let (mut messaging, problem) = match PeerMessaging::start(running, directory) {
             Ok(messaging) => (messaging, None),
@@ -95,6 +96,7 @@ impl Cluster {
                 (None, Some(format!("this node cannot talk to other agents: {error:#}")))
             }
         };
+
         let version = if config.saved.is_committed { config.saved.version } else { ConfigVersion::NONE };
         let incarnation = u64::from(liveness.maps.heartbeat_config()?.incarnation);
         let consensus = ConsensusClient::start(running, messaging.as_mut(), incarnation, version, disk.clone())
@@ -176,7 +178,7 @@ impl Cluster {
     pub(super) fn check_remaining_voters(&self, next: &Config) -> Result<(), ApplyError> {
         let (Some(consensus), Some(state)) = (&self.consensus, self.state()) else { return Ok(()) };
         if !consensus.has_quorum() {
-            // Consensus refuses, and says how to go on.
+            // Raft will reject the change, with a more helpful error.
             return Ok(());
         }
         let staying: Vec<NodeId> = state.voters().filter(|id| next.voters().any(|(next, _)| next == *id)).collect();
@@ -184,7 +186,8 @@ impl Cluster {
         let alive = self.liveness.maps.alive();
         let responds = |id: NodeId| {
             let is_connected = transport.peers.get(&id).is_some_and(|peer| peer.connected);
-            id == next.node.id || is_connected && (alive.is_alive(id.0) || !state.is_node(id))
+            // A witness sends no heartbeats, so its connection is enough.
+            id == next.node.id || (is_connected && (alive.is_alive(id.0) || !state.is_node(id)))
         };
         let unreachable: Vec<String> = staying.iter().filter(|id| !responds(**id)).map(|id| name(*id)).collect();
         let removes_any = staying.len() < state.voters().count();
@@ -229,7 +232,7 @@ impl Cluster {
         (!can_ask).then(|| warning.to_owned())
     }
 
-    /// Returns the peers that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join.
+    /// Returns the peers whose heartbeats show committed state, except those that lost their Raft log and ask to join.
     fn bootstrapped_peers(&self) -> Vec<NodeId> {
         let mut peers = self.peers_with_state();
         if let Some(overview) = self.consensus.as_ref().map(ConsensusClient::overview) {
@@ -302,30 +305,28 @@ impl Cluster {
         let has_joined = |id: &NodeId| state.index == LogIndex::NONE || state.members.contains_key(id);
         let nodes: BTreeMap<NodeId, String> = others.filter(has_joined).map(|id| (id, state.name(id))).collect();
         let suspects: BTreeSet<NodeId> = self.node.controller().peers_in(&[PeerState::Suspect]).collect();
-        let is_committed =
+        let is_marked_down =
             |id: &NodeId| state.members.get(id).is_some_and(|member| member.state() == MemberState::Down);
-        let down = nodes.keys().copied().filter(|id| suspects.contains(id) || is_committed(id)).collect();
-        let is_missing = |id: &NodeId| next.voters().all(|(next, _)| next != *id);
-        let removes_voter = state.voters().any(|id| is_missing(&id));
+        let down = nodes.keys().copied().filter(|id| suspects.contains(id) || is_marked_down(id)).collect();
+
+        let is_removed_by_next = |id: &NodeId| next.voters().all(|(next, _)| next != *id);
+        let removes_voter = state.voters().any(|id| is_removed_by_next(&id));
         let leaving = if next.confirm_within.is_zero() {
-            state.members.keys().filter(|id| is_missing(id)).map(|id| (*id, state.name(*id))).collect()
+            state.members.keys().filter(|id| is_removed_by_next(id)).map(|id| (*id, state.name(*id))).collect()
         } else {
             BTreeMap::new()
         };
-        let state_changes = self.state_changes();
-        let install_timeout = limit_wait(INSTALL_TIMEOUT, next.confirm_within);
-        let unreachable_agents = self.liveness.unreachable_agents.subscribe();
-        let dead = BTreeSet::new();
+
         Some(ConfigPeers {
             transport,
             nodes,
             down,
-            unreachable_agents,
-            dead,
+            state_changes: self.state_changes(),
+            install_timeout: limit_wait(INSTALL_TIMEOUT, next.confirm_within),
+            unreachable_agents: self.liveness.unreachable_agents.subscribe(),
+            dead: BTreeSet::new(),
             removes_voter,
             leaving,
-            state_changes,
-            install_timeout,
         })
     }
 

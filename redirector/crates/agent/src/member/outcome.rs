@@ -1,4 +1,4 @@
-//! A change between its request and the cluster's decision.
+//! Carries a validated change through the cluster: preflight checks on all nodes, Raft commit, wait until applied.
 
 use redirector_base::error::with_causes;
 use redirector_config::ConfigVersion;
@@ -53,9 +53,9 @@ pub(crate) struct PendingChange {
     pub(crate) losses: Vec<Loss>,
     /// The request to check a new configuration, and the nodes that must be able to use it.
     pub(crate) configuration: Option<(ConfigRequest, ConfigPeers)>,
-    /// Tests this host's disk first. Without it, this host could not keep the change.
+    /// Makes a test write first, since this host could not persist the change with a failing disk.
     pub(crate) disk: Option<ConfigWriter>,
-    /// They are loaded before the proposal, so that a rejection by the verifier fails the change and not the traffic.
+    /// New XDP programs. They are loaded before the proposal, so that a verifier rejection only fails the change.
     pub(crate) programs: Option<NewPrograms>,
 }
 
@@ -76,6 +76,7 @@ impl PendingChange {
             programs.load().await?;
             timeout = VERIFIER_TIMEOUT;
         }
+
         if let Some((request, peers)) = &mut self.configuration {
             let (incompatible, unreachable) = peers.check(request, timeout).await;
             if let Some(LaggingNode { node, reason, .. }) = incompatible {
@@ -87,6 +88,7 @@ impl PendingChange {
                 return Err(ApplyError::LosesQuorum(unreachable.join(" and ")));
             }
         }
+
         let is_stuck = async {
             match &mut self.configuration {
                 Some((_, peers)) => peers.wait_for_dead_agent().await,

@@ -26,7 +26,7 @@ use crate::request::peer::{CallError, call};
 /// How long a node may take to check a configuration. A node that times out does not prevent a change.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same if its kernel must verify programs for the configuration.
+/// Replaces [`CHECK_TIMEOUT`] if the BPF verifier must check new programs for the configuration.
 pub(crate) const VERIFIER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// [`ConfigPeers::install_timeout`] of a change that needs no confirmation.
@@ -38,7 +38,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a running agent may take to acknowledge a request. QUIC delays acknowledgements by at most 25 ms.
 const ACK_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Why a dead agent does not respond.
+/// The reason that the operator sees for a node whose agent is dead.
 const DEAD: &str = "its agent does not run, and gets the version when it starts";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,7 +46,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Least interval at which a node asks all others for their versions.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The same for each node that responds, so that a large cluster costs an agent no more than a small one.
+/// The interval grows by this much per responding node, so that the request rate does not grow with the cluster.
 const QUERY_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 
 /// The other nodes of a configuration.
@@ -101,9 +101,9 @@ impl ConfigPeers {
     pub(crate) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
         for (node, response) in self.versions(self.nodes.keys().copied().collect()).await {
-            if let Some(newer) = response.ok().map(|response| response.report.version).filter(|newer| *newer > version)
-            {
-                return Err(BootstrapError::Outdated { node, newer, version });
+            let Ok(response) = response else { continue };
+            if response.report.version > version {
+                return Err(BootstrapError::Outdated { node, newer: response.report.version, version });
             }
         }
         Ok(())
@@ -152,7 +152,7 @@ impl ConfigPeers {
     pub(crate) async fn wait_for_removal(&self) -> Vec<LaggingNode> {
         let mut state_changes = self.state_changes.clone();
         let has_left = |state: &Arc<ClusterState>| self.leaving.keys().all(|id| !state.members.contains_key(id));
-        // If the time is over, the state says which nodes are still there.
+        // A timeout is no error: the nodes that are still members are reported below.
         let _ = timeout(REMOVAL_TIMEOUT, state_changes.wait_for(has_left)).await;
         let state = state_changes.borrow();
         let remaining = self.leaving.iter().filter(|(id, _)| state.members.contains_key(id));
@@ -200,6 +200,7 @@ impl ConfigPeers {
         timeout: Duration,
     ) -> Option<Result<ConfigResponse, String>> {
         let is_unreachable = || self.unreachable_agents.borrow().contains(&node);
+        // Dead: heartbeats show the agent as inactive, and not even a QUIC ACK has arrived since the request.
         let is_dead = async {
             let received = self.transport.datagrams_from(node);
             sleep(ACK_TIMEOUT).await;

@@ -122,8 +122,8 @@ impl ConsensusClient {
         }
     }
 
-    /// Gives up leadership, if this node leads. Nodes that the configuration has removed, but which still vote, would pass
-    /// it on again.
+    /// Transfers leadership, if this node leads. Skips removed nodes that still vote: they would have to transfer it
+    /// again.
     pub(crate) fn resign(&self) {
         let state = self.state.borrow().clone();
         let is_leaving = |id: &NodeId| !state.config.content.objects.lists_member(*id);
@@ -142,8 +142,8 @@ impl ConsensusClient {
         (self.handle.overview().borrow().status.role != Role::Unread).then_some(state)
     }
 
-    /// Returns whether the cluster refuses this node. A peer that refuses a node with a quorum is usually outdated. But
-    /// after an unsafe recovery the removed nodes have a quorum, and the node that refuses them has the newer version.
+    /// Returns whether the cluster rejects this node. With a quorum, a rejecting peer is usually just stale. It counts
+    /// only if it has a newer version: after an unsafe recovery, the removed nodes may still have their own quorum.
     pub(crate) fn is_refused(&self) -> bool {
         let state = self.state.borrow().clone();
         let has_quorum = self.has_quorum();
@@ -190,7 +190,7 @@ impl ConsensusClient {
         }
     }
 
-    /// Responds to clients whose change this node has applied completely. `problem` says why it could not apply one.
+    /// Wakes the proposals that wait for this node to apply them. `problem` says why it could not apply a version.
     pub(crate) fn publish_progress(&self, reconciler: &Reconciler, problem: Option<String>) {
         let done = reconciler.done();
         let running_version = reconciler.running_version();
@@ -294,9 +294,9 @@ impl ConsensusClient {
 }
 
 impl Proposal {
-    /// Proposes the change, and waits until it is committed and this node has applied it. The last value says why it has
-    /// not. Once `is_stuck` ends, other nodes will not finish their part, so it only waits until the version is
-    /// applied.
+    /// Proposes the change, and waits until it is committed and fully applied here. Returns the version, its
+    /// durability, and why it is not applied, if so. Once `is_stuck` completes, it stops waiting for new backends to be
+    /// put to use, since that needs the other nodes.
     pub(crate) async fn decide(
         mut self,
         is_stuck: impl Future<Output = ()>,
@@ -321,7 +321,7 @@ impl Proposal {
         };
         let is_late = timeout(self.apply_timeout, applied).await.is_err();
         let Progress { running_version, problem, .. } = self.progress.borrow().clone();
-        // If only new backends are missing, this node waits for others.
+        // A timeout is no fault of this node if it runs the version, and only waits for peers to add new backends.
         let is_missing = is_late && (running_version < version || problem.is_some());
         let problem = is_missing.then(|| problem.unwrap_or_else(|| "it still applies the change".to_owned()));
         Ok((version, durable, problem))

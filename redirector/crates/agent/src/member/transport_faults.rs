@@ -1,4 +1,4 @@
-//! What the transport shows: certificates, and connections to peers.
+//! Reports the transport's problems to `redirector status`: an expiring or invalid certificate, and unreachable peers.
 
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;

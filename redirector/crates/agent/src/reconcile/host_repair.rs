@@ -1,5 +1,5 @@
-//! Puts back what other programs undo on this host. Network managers remove addresses and routes that they do not know,
-//! and `sysctl --system` resets settings. The host filter has its own watch.
+//! Restores host settings that other programs undo. Network managers remove unknown addresses and routes, and `sysctl
+//! --system` resets sysctls. The nftables rules are restored elsewhere, by `FilterWatch`.
 
 use std::time::Duration;
 

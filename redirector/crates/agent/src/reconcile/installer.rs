@@ -46,7 +46,7 @@ use crate::error::ApplyError;
 use crate::event_log::EventLog;
 use crate::event_log::counters::CounterWatch;
 
-/// The data plane of this host. It continues without this value.
+/// The agent's handle on the data plane. Maps and programs are pinned, so forwarding continues after it is dropped.
 pub(crate) struct DataPlane {
     pub(crate) maps: Maps,
     /// What the maps should hold.
@@ -55,7 +55,7 @@ pub(crate) struct DataPlane {
     pub(crate) is_new: bool,
     /// Whether the last change was written only in part.
     is_incomplete: bool,
-    /// The same for the last change of the overlay.
+    /// Whether the last write of the overlay (the runtime state of backends) has failed.
     is_overlay_incomplete: bool,
     /// The tables of the last configuration that was checked.
     checked: Mutex<Option<Checked>>,
@@ -72,7 +72,7 @@ pub(crate) struct DataPlane {
     attachments: Attachments,
     pub(crate) timer: Timer,
     pub(crate) log: BpfLog,
-    /// Keeps other agents from the directory.
+    /// Lock on `directory`, so that only one agent manages the data plane.
     _lock: File,
 }
 
@@ -174,6 +174,7 @@ impl DataPlane {
         if config.node.local_clients {
             local_clients::create_veth(&directory).context("cannot set up `local_clients`")?;
         }
+
         let all = routes::interfaces(config, &present).await?;
         host_addresses::check_interfaces(config, &all)?;
         host_addresses::check_ports(config, &all)?;
@@ -185,6 +186,7 @@ impl DataPlane {
         }
         let mut desired = compile(&routed.config, key, &links(all.clone()), &present)?;
         desired.routes = routed.routes;
+
         let wanted = nics(config, &all);
         let claim = attach::claim(&directory, &wanted)?;
         let is_new = !attach::is_attached(&directory)?;
@@ -194,6 +196,7 @@ impl DataPlane {
             load::remove_program_array(&directory)?;
             opened = load::open(load::OBJECT, &directory, config)?;
         }
+
         let mode = claim.mode();
         let mut loader = Loader::new(load::OBJECT, &directory, mode, Some(opened))?;
         let mut programs = Vec::new();
@@ -210,6 +213,7 @@ impl DataPlane {
         let timer = loader.timer()?;
         loader.install(installed | ProgramSet::needed_by(&desired))?;
         loader.unpin_outdated()?;
+
         reconciler::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
         reconciler::adopt_overlay(&mut desired, present, Time::now());
         let refreshed_by_agent = next_hops::resolve(&next_hops::added(&BTreeMap::new(), &desired.neighbours)).await;
@@ -221,6 +225,7 @@ impl DataPlane {
         host_setup::keep_local_vips(&directory, &desired.local_vips())?;
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();
+
         claim.hand_over(&directory, &programs)?;
         if !config.node.local_clients {
             local_clients::remove(&directory).context("cannot undo `local_clients`")?;
@@ -332,7 +337,8 @@ impl DataPlane {
         let known = self.desired.vips.iter().filter(|(_, vip)| vip.id == 0).map(|(address, _)| *address);
         let has_changed = |(name, known): (&String, &HostInterface)| now.get(name).is_some_and(|link| link != known);
         let is_same = known.eq(own.iter().copied()) && !self.desired.host_interfaces.iter().any(has_changed);
-        Ok((!is_same || has_new || self.routes.has_changed || self.desired.lacks_vlan(&now)).then_some(own))
+        let is_stale = !is_same || has_new || self.routes.has_changed || self.desired.lacks_vlan(&now);
+        Ok(is_stale.then_some(own))
     }
 
     /// Replaces the desired tables, and writes them to the maps. `refreshed_by_agent` are the new next hops that the
@@ -355,11 +361,11 @@ impl DataPlane {
         self.host_filter.keep(&self.directory, &desired.host_filter).await;
         host_setup::keep_arp_settings(&self.directory, &desired.arp_interfaces)?;
         host_setup::keep_route_lookups(&self.directory, &desired.node.snat_sources)?;
-        // Before a new VIP is on `lo`, where local clients would reach this node's server.
+        // Must precede adding a new VIP to `lo`, or local clients would bypass the balancer and reach the local server.
         if desired.local_clients != self.desired.local_clients {
             self.local_clients.keep(&self.directory, desired.local_clients.as_ref()).await;
         }
-        // Until the maps have changed, packets for the earlier VIPs pass too.
+        // Keep the old VIPs on the host too, since XDP passes their packets up until the maps have changed.
         let local_vips = desired.local_vips();
         let earlier = self.desired.local_vips();
         if !local_vips.is_subset(&earlier) {
@@ -382,7 +388,7 @@ impl DataPlane {
         Ok(())
     }
 
-    /// Writes the overlay if it has replaced one `before`, or if the last write has failed.
+    /// Writes the overlay's changes since `before`. After a failed write, writes the whole overlay again.
     pub(crate) fn write_overlay(&mut self, before: Option<&Overlay>) {
         let result = match before {
             _ if self.is_overlay_incomplete => overlay::write_all(&mut self.maps, &self.desired),
@@ -524,6 +530,7 @@ impl DataPlane {
     /// Logs when XDP selects another interface for a peer.
     pub(crate) fn log_reroutes(&self, counters: &mut CounterWatch) {
         for (&node, first) in &self.desired.peers {
+            // A peer with only one path cannot be rerouted.
             if self.desired.peer_paths.range((node, 0)..=(node, u8::MAX)).nth(1).is_none() {
                 continue;
             }

@@ -1,8 +1,8 @@
-//! Resets the connections of a backend that is dead, or has stopped being the active one of its pool. XDP resets a
-//! connection only at its next packet, which a subscriber may never send.
+//! Sends TCP resets for the connections of a backend that is unreachable or fenced. XDP resets a connection only on its
+//! next packet, which an idle client may never send.
 //!
-//! A database keeps the locks of a session until it learns that the client has gone. If it was unreachable, it must learn
-//! that when it is back, however long that takes.
+//! The backend needs the resets too: a database holds the locks of a session until its connection ends. So the resets
+//! are repeated when an unreachable backend responds again, however late.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use redirector_policy::backend::overlay::Overlay;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 
-/// Checks time out within this time if the first resets could not reach the backend.
+/// If the first resets could not reach a backend, its health checks time out within this time.
 const CHECK_TIME: Duration = Duration::from_secs(5);
 
 /// The backends whose resets may have to be repeated.
@@ -30,7 +30,7 @@ struct ResetBackend {
 }
 
 impl BackendResets {
-    /// Starts the resets for the backends whose connections have ended since the overlay `before`. `directory` has the pinned maps.
+    /// Starts resets for the backends that have failed since the overlay `before`. `directory` has the pinned maps.
     pub(super) fn start(&mut self, directory: &Path, desired: &DesiredTables, before: &Overlay) {
         let backends = desired.overlay.reset_since(before);
         let resets = match Tickler::start(directory, desired, &backends) {

@@ -191,7 +191,7 @@ impl Handle {
     pub(crate) fn serve_status(&self, status: Status, caller: Caller) {
         let responder = caller.responder(&status);
         if status == Status::Clock {
-            // Each further step would blur the time.
+            // Respond at once: a queueing delay would distort the peer's estimate of the clock offset.
             return responder.send(&moment::now().into());
         }
         let agent = self.clone();

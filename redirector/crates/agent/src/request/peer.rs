@@ -1,4 +1,4 @@
-//! Requests between agents, and the gate that each one passes. [`redirector_policy::access`] has the table of roles.
+//! RPC between agents. The `Gate` authorizes each request by its sender's role: see [`redirector_policy::access`].
 //!
 //! ```text
 //! call(query) ═══► Gate::admit ─► the handler of that request ─► Responder ═══► the query's reply

@@ -1,4 +1,4 @@
-//! The check of a new binary, before anything changes. The old agent starts it, and the new binary does it.
+//! Preflight check of an upgrade: the old agent runs the new binary with `upgrade --dry-run`, before anything changes.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -89,7 +89,7 @@ fn copy_unless_own(store: &Store, named: Option<&Path>) -> Result<Option<Digest>
     Ok((new != digest(Path::new(OWN_BINARY)).context("cannot read the running binary")?).then_some(new))
 }
 
-/// Checks a path that has come through the cluster. It must not let another host run any program here.
+/// Checks a path that came from the Raft log, so that another host cannot make this one run an arbitrary program.
 pub(super) fn check_trust(path: &Path) -> Result<()> {
     let has_name = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"redirector"));
     ensure!(path.is_absolute() && has_name, "{} is no absolute path of a file `redirector…`", path.display());

@@ -1,4 +1,4 @@
-//! The guard, which runs a new binary as its child, and the choice of the binary after a start.
+//! The upgrade guard runs the new binary as its child, and rolls back if that fails. Also picks the binary at a start.
 //!
 //! The guard is the old binary, so a roll-back needs nothing of the new one. If the guard is killed or the host
 //! reboots, the record on disk lets the next start return to the old binary.
@@ -58,8 +58,10 @@ pub async fn launch(file: &Path, agent: impl Future<Output = Result<Ending>>) ->
 }
 
 fn find_substitute(store: &Store) -> Result<Option<Ending>> {
-    let lock = store.read().trial.map(|_| store.lock()).transpose();
-    let _lock = lock.context("an upgrade of this member is running")?;
+    let _lock = match store.read().trial {
+        Some(_) => Some(store.lock().context("an upgrade of this member is running")?),
+        None => None,
+    };
     let substitute = store.substitute(Path::new(OWN_BINARY)).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot use the record of the last upgrade, running the installed binary");
         None
@@ -116,7 +118,7 @@ async fn run_trial(
         attach::unload(&node.pin_dir).context("cannot unload the old data plane")?;
     }
     let mut command = process::command(&store.binary(&trial.new), Role::OnTrial);
-    // The guard speaks to systemd. Otherwise the child's end would be the end of the service.
+    // Only the guard notifies systemd. Otherwise a stopping child would stop the whole service.
     command.env_remove("NOTIFY_SOCKET").stdout(Stdio::piped());
     kill_with_parent(&mut command);
     let mut child = Command::from(command).kill_on_drop(true).spawn().context("cannot start the new binary")?;
@@ -130,7 +132,7 @@ async fn run_trial(
 
 async fn watch(child: &mut Child, trial: &Trial, signals: &mut ProcessSignals) -> Result<Option<Verdict>> {
     let mut lines = BufReader::new(child.stdout.take().context("the new binary has no output")?).lines();
-    // It validates itself in three steps, and is watched in two.
+    // A trial has three steps that `timeout` limits, and two that last for `watch`.
     let deadline = Time::now() + trial.timeout.saturating_mul(3) + trial.watch.saturating_mul(2) + COMMIT_TIME;
     let mut ticks = interval(TICK);
     let mut last_keepalive = Time::now();

@@ -1,4 +1,5 @@
-//! This member's part of a rolling upgrade. The leader advances the upgrade based on the reports of this module.
+//! This member's part of a rolling upgrade. The leader gives one member at a time its *turn*. The new binary then runs
+//! *on trial*, as the child of a *guard* process that keeps it or rolls back.
 //!
 //! ```text
 //! old agent ─ exec ─► guard, of the old binary ─ exec ─► agent of the binary that has won
@@ -17,7 +18,7 @@
 //! | `process.rs` | how these processes start each other |
 //! | `store.rs` | copies of binaries, and the record that outlives a reboot |
 //!
-//! Two releases share the record, the output of the check, and the lines to the guard. These formats may only grow.
+//! Both releases read the record, the check's output and the messages to the guard: keep these formats compatible.
 
 mod check;
 mod guard;
@@ -73,7 +74,8 @@ impl Upgrade {
 
     /// Returns whether [`Self::update`] has something to do.
     pub(super) fn is_due(&self, state: &ClusterState) -> bool {
-        self.own_turn(state).is_some() || !matches!(&self.work, Work::OwnTurn(work) if work.is_idle())
+        let is_idle = matches!(&self.work, Work::OwnTurn(work) if work.is_idle());
+        self.own_turn(state).is_some() || !is_idle
     }
 
     /// Takes the next step. It waits for nothing, and must be called about twice a second while it is due.
@@ -90,7 +92,7 @@ impl Upgrade {
         self.report.clone()
     }
 
-    /// Returns the guard, if the agent must now stop and start it.
+    /// Returns the command that execs the guard, if the agent must stop for it now.
     pub(super) fn restart(&self) -> Option<Ending> {
         match &self.work {
             Work::OwnTurn(work) => work.guard().map(|binary| Ending::replace(binary, Role::Guard)),

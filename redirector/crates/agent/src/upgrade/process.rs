@@ -8,10 +8,10 @@ use std::{env, path};
 
 use redirector_base::process::own_binary;
 
-/// Has the [`Role`] of a process that an upgrade has started.
+/// Environment variable with the [`Role`] of a process that an upgrade has started.
 const ROLE_ENV: &str = "REDIRECTOR_UPGRADE_ROLE";
 
-/// Has the path from which the first process was started.
+/// Environment variable with the path of the installed binary, from which the first process was started.
 const INSTALLED_ENV: &str = "REDIRECTOR_INSTALLED";
 
 /// What follows when an agent has stopped.

@@ -26,7 +26,7 @@ pub(super) const FORMAT: &str = "1";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
-    /// It lasts until the turn is over.
+    /// Kept until this member's turn in the rolling upgrade is over.
     pub(super) trial: Option<Trial>,
     pub(super) substitute: Option<Substitute>,
 }
@@ -40,7 +40,7 @@ pub(super) struct Trial {
     pub(super) asked_at: LogIndex,
     pub(super) old: Digest,
     pub(super) new: Digest,
-    /// Whether the two cannot use each other's maps.
+    /// Whether the two binaries have incompatible BPF map layouts.
     pub(super) changes_layout: bool,
     pub(super) watch: Duration,
     pub(super) timeout: Duration,
@@ -107,11 +107,11 @@ impl Store {
         Ok(digest)
     }
 
-    /// Stores a trial, and lets each start from `installed` run the `winner`. Returns the path at which that is.
+    /// Stores a trial, and makes later starts of `installed` run `winner`. Returns the path of `winner`.
     pub(super) fn choose(&self, trial: Trial, winner: &Digest, installed: &Path) -> io::Result<PathBuf> {
         let (substitute, path) = match digest(installed) {
             Ok(digest) if digest == *winner => (None, installed.to_owned()),
-            // A missing file cannot be started.
+            // If the installed binary is missing, no start can need a substitute.
             other => (other.ok().map(|installed| Substitute { installed, copy: winner.clone() }), self.binary(winner)),
         };
         self.write(&Record { trial: Some(trial), substitute })?;
@@ -136,7 +136,7 @@ impl Store {
     /// Stores a record, and removes all copies but its substitute.
     fn write_and_prune(&self, record: &Record) -> io::Result<()> {
         let written = self.write(record);
-        // On a full disk, the next record needs the space of the copies.
+        // Prune even if the write failed: on a full disk, this frees the space for the next attempt.
         let needed = record.substitute.as_ref().map(|substitute| self.0.join(&substitute.copy.0));
         for entry in fs::read_dir(&self.0)? {
             let path = entry?.path();

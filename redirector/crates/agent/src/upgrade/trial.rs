@@ -1,4 +1,5 @@
-//! The steps of an agent on trial. It validates itself, and asks its guard to keep it or to bring the old binary back.
+//! The new agent of an upgrade, *on trial* as the child of the guard process. It validates itself with test packets and
+//! drop counters, then asks the guard, on standard output, to keep it or to roll back.
 
 use std::io::{self, Write as _};
 use std::time::Duration;
@@ -89,6 +90,7 @@ impl OnTrial {
     ) -> Option<TurnReport> {
         let turn = turn.filter(|turn| turn.id == self.trial.turn);
         let mut observed = self.observe(state, turn, condition, packet_test);
+        // This agent has not yet replayed the log up to the state that started the trial.
         if state.index < self.trial.asked_at {
             observed.step = Some(Step::Restarting);
             observed.not_ready = Some("it does not get the committed state".to_owned());

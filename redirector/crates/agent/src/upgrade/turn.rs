@@ -1,5 +1,5 @@
-//! The steps of an agent without a guard. The old agent checks the new binary and starts the guard. The agent after the
-//! guard reports the verdict.
+//! This member's turn in a rolling upgrade, before and after the trial of the new binary. Before it, the old agent
+//! checks the new binary and execs the guard. After it, the next agent reports the guard's verdict to the leader.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub(super) struct OwnTurn {
     event_log: EventLog,
     /// The turn that the attempt belongs to.
     turn: Option<LogIndex>,
-    /// States before this one are ignored.
+    /// Log index of the state that started the trial. Older states, seen during log replay, are ignored.
     asked_at: LogIndex,
     attempt: Attempt,
     /// Slow work, and the attempt that follows from it. There is one at a time, since each uses the store.

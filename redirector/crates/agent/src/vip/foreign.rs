@@ -1,7 +1,7 @@
 //! Distinguishes members from hosts outside the cluster that answer for a VIP.
 //!
-//! Such a host is known by its MAC address, which is not that of a member. The maps have the members' addresses on the
-//! interfaces over which this node forwards to them. Their agents report the others.
+//! A foreign host is recognized by its MAC address. The maps have the members' MACs on the interfaces over which this
+//! node forwards to them. The members' agents report their other MACs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ pub(super) fn known_interfaces(config: &Config) -> BTreeSet<String> {
 pub(super) fn is_holder(maps: &Maps, reported: &ReportedMacs, mac: Mac, vip: IpAddr, is_managed: bool) -> bool {
     let word = mac_word(mac);
     let is_peer = if is_managed {
-        // A controller may have assigned the address of a host before that joined. Only its report shows this.
+        // The controller may have assigned a host's own address as a VIP before it joined. Only its report shows that.
         reported.get(&mac).is_some_and(|(_, own)| !own.contains(&vip))
     } else {
         reported.contains_key(&mac) || !matches!(maps.peer_macs.get(&word, 0), Err(aya::maps::MapError::KeyNotFound))

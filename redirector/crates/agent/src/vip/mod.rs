@@ -261,8 +261,8 @@ impl Vips {
     /// Stops, and withdraws the routes unless this node is the last to serve. The node keeps its VIPs, because XDP
     /// still answers for them.
     pub(crate) async fn end(mut self) {
-        // The site would have no route. A syncing peer announces none until this agent is back, since XDP still replies
-        // to its heartbeats.
+        // Otherwise no node would have a route: a syncing peer announces none until this agent is back, since XDP still
+        // replies to that peer's heartbeats.
         if self.view.is_last_to_serve() {
             if self.announces {
                 tracing::warn!("keeping the routes to VIPs: no other node serves");

@@ -1,4 +1,4 @@
-//! Thread that drives the [`AddressHolder`]: it writes maps and sends and receives frames.
+//! The VIP thread: runs the [`AddressHolder`] state machine, writes held VIPs to the maps, and does ARP and ND I/O.
 //!
 //! It sleeps until a new view, a frame from a neighbour or a timer wakes it up. It is a thread instead of a tokio task,
 //! so that the agent's other work does not delay the first announcement.
@@ -185,8 +185,8 @@ pub(super) fn start(
 ) -> anyhow::Result<VipHandle> {
     let maps = Maps::open(&settings.pins)?;
     let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-    // The standard receiver spins while a sender is in the middle of a send. At real-time priority, it would starve that
-    // sender. This one sleeps.
+    // The receiver of `std::sync::mpsc` spins while a sender is in the middle of a send. At real-time priority, it
+    // would starve that sender. The receiver of tokio sleeps.
     let (sender, inputs) = unbounded_channel();
     let mut vip_thread = VipThread::new(settings, maps, event_log, changes)?;
     vip_thread.configure_floating(floating);
@@ -281,7 +281,7 @@ impl VipThread {
         match input {
             VipInput::View(view) => {
                 if self.holder.view().is_none() {
-                    // The agent has started. This ends the longer time that its floating VIPs have for that.
+                    // The first view: the agent has started, so end the startup grace period of the floating VIPs.
                     self.rewrite_held_vips();
                 }
                 self.handle(AddressInput::View(view));
@@ -436,12 +436,12 @@ impl VipThread {
         }
     }
 
-    /// Does something on the segment of a VIP. After an error, the segment's sockets are opened again. A node in a
-    /// drill does nothing.
+    /// Runs `action` on the packet sockets of a VIP's interface, and reopens them after an error. No-op in a drill.
     fn on_segment(&mut self, what: &str, vip: IpAddr, action: impl FnOnce(&mut Segment) -> io::Result<()>) {
-        let Some(name) = self.settings.interfaces.get(&vip).filter(|_| !self.holder.is_in_drill()).cloned() else {
+        if self.holder.is_in_drill() {
             return;
-        };
+        }
+        let Some(name) = self.settings.interfaces.get(&vip).cloned() else { return };
         let result = if self.segments.contains_key(&name) { Ok(()) } else { self.open_segment(&name) };
         let Err(error) = result.and_then(|()| self.segments.get_mut(&name).map_or(Ok(()), action)) else {
             self.failing.remove(&name);

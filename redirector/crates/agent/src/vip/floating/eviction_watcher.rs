@@ -18,7 +18,7 @@ use redirector_dataplane::maps::held_vips::Evictions;
 use redirector_dataplane::program::{host_setup, load};
 use redirector_types::time::Time;
 
-/// Time between two looks at the maps.
+/// Interval at which the maps are polled.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The agent's end of the watcher.

@@ -1,4 +1,5 @@
-//! Asks the peers about their local checks, while that of a VIP group with `last_resort` fails on this node.
+//! `last_resort` keeps a floating VIP up when its health check fails on every node. While the check fails here, this
+//! module polls the peers for their results, and decides whether this node may hold the VIP anyway.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -6,8 +6,7 @@
 //! VIP thread:  views, replies to probes ─► a state machine for each group ─► addresses, HELD4, HELD6, frames
 //! ```
 //!
-//! They are not in the [`HolderPlan`](redirector_policy::vip_plan::HolderPlan): a move breaks all their connections, so they stay where
-//! they are.
+//! The [`HolderPlan`](redirector_policy::vip_plan::HolderPlan) leaves them out, since a move breaks their connections.
 
 pub(crate) mod eviction_watcher;
 mod last_resort;
@@ -67,7 +66,7 @@ impl LocalCheck {
         self.results.as_ref()?.failure().filter(|_| self.result() == CheckResult::Unhealthy)
     }
 
-    /// A replica fails the probe that asks for the primary. That is no fault.
+    /// Returns the failure, unless it only shows that the local server is a healthy replica instead of the primary.
     fn fault(&self) -> Option<CheckFailure> {
         self.failure().filter(|failure| !self.has_one_active || !failure.verdict.does_server_respond())
     }
@@ -84,11 +83,12 @@ struct VipSubnet {
 impl VipSubnet {
     fn of(vip: &VipConfig, config: &Config) -> Self {
         let address = vip.address.address();
-        // While a network manager renews this node's address, the VIP would become the primary one of the subnet. The
-        // kernel would later remove both together.
+        // In the node's own subnet, add the VIP as a host address. With the subnet's prefix, it would become the
+        // primary address while a network manager renews the node's, and the kernel would later remove both together.
         let own = config.members.iter().find(|member| member.id == config.node.id);
-        let is_foreign = |length: &u8| own.is_none_or(|own| !Prefix::around(address, *length).contains(own.address));
-        let length = vip.prefix_length.filter(is_foreign).unwrap_or(vip.address.length());
+        let is_other_subnet =
+            |length: &u8| own.is_none_or(|own| !Prefix::around(address, *length).contains(own.address));
+        let length = vip.prefix_length.filter(is_other_subnet).unwrap_or(vip.address.length());
         Self { interface: vip.interface_on(config).to_owned(), address, length }
     }
 
