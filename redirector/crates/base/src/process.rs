@@ -18,7 +18,7 @@ const GROUPS_MAX: usize = 65_536;
 
 /// Returns a path that starts this program.
 pub fn own_binary() -> PathBuf {
-    // The link also works if a package has replaced the file, but the process is called `exe` then.
+    // `/proc/self/exe` also works after an upgrade has replaced the file, but it names the process `exe`.
     std::env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into())
 }
 

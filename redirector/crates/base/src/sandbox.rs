@@ -1,7 +1,7 @@
 //! A PID namespace for an application. One signal ends all its processes, also those that have left their group.
 //!
-//! The namespace's init process is `cat`, which waits for the end of a pipe. So the application is an ordinary process: it
-//! is a child of the caller, and signals have their usual effect on it. This needs `CAP_SYS_ADMIN`.
+//! The namespace's init process is `cat`, which blocks on a pipe. So the application is not PID 1: it is an ordinary
+//! child of the caller, and signals have their usual effect on it. This needs `CAP_SYS_ADMIN`.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
@@ -76,7 +76,7 @@ fn start_init() -> io::Result<Child> {
     namespace::create_processes()?;
     let mut init = Command::new("cat");
     init.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
-    // The end of the pipe is not enough: it stays open while a thread of the killed parent hangs on a dead disk.
+    // EOF on the pipe is not enough: the pipe stays open while a thread of the killed parent hangs on a dead disk.
     kill_with_parent(&mut init);
     // SAFETY: between fork and exec, the closure makes two system calls and allocates nothing.
     unsafe {

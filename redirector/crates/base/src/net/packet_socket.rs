@@ -109,7 +109,7 @@ impl PacketSocket {
         // If the option fails, frames pass the queueing discipline, which is only slower.
         let _ = enable(&socket, libc::SOL_PACKET, libc::PACKET_QDISC_BYPASS);
         if interface == crate::netlink::loopback::LOOPBACK {
-            // With `local_clients`, the kernel would route a frame for a VIP to XDP.
+            // Without this mark, the routing rules of `local_clients` would send a frame for a VIP to XDP.
             socket.set_mark(fwmark::TO_OWN_SERVER)?;
         }
         Ok(Self { socket, interface })

@@ -51,7 +51,8 @@ impl TooBigListener {
     pub fn open() -> io::Result<Self> {
         // Routers put no options and no extension headers before these errors.
         let v4 = open(libc::ETH_P_IP, (9, ICMP), (20, KIND_V4))?;
-        Ok(Self([v4, open(libc::ETH_P_IPV6, (6, ICMPV6), (40, KIND_V6))?]))
+        let v6 = open(libc::ETH_P_IPV6, (6, ICMPV6), (40, KIND_V6))?;
+        Ok(Self([v4, v6]))
     }
 
     /// Returns the errors that have arrived since the last call.
@@ -72,6 +73,7 @@ impl TooBigListener {
 /// and the value expected there.
 fn open(ethertype: i32, protocol: (u32, u8), kind: (u32, u16)) -> io::Result<Socket> {
     const EQUALS: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
+    // Classic BPF: the opcode, the instructions to skip if a comparison fails, and the operand.
     let steps = [
         (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, protocol.0),
         (EQUALS, 3, protocol.1.into()),

@@ -85,6 +85,7 @@ pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Err
     message.attributes.push(NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed));
     let manage = request("maintain a neighbour entry", RouteNetlinkMessage::NewNeighbour(message));
     let mut result = connection.query(manage, |_| None::<()>).await;
+    // If the kernel rejects `Managed`, fall back to resolving the address once.
     if result.as_ref().is_err_and(|error| error.is_rejected_with(&[libc::EINVAL, libc::EOPNOTSUPP])) {
         result = connection.query(resolve_once, |_| None::<()>).await;
     }

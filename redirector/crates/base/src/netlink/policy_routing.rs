@@ -87,7 +87,7 @@ fn parse_first_rule(message: Message<'_>) -> Option<ListedRule> {
             _ => {}
         }
     }
-    // The list omits the priority 0. In a request, that would let the kernel choose one.
+    // A dump omits priority 0. Add it, or the kernel would choose another one when the rule is added again.
     Some(ListedRule { rule, body: [message.body, &wire::encode(&RuleAttribute::Priority(0))].concat() })
 }
 

@@ -168,13 +168,13 @@ impl Segment {
         self.read_claims(|frame| frame.starts_with(&self.mac) && !packet::is_arp_request(frame))
     }
 
-    fn read_claims(&self, counts: impl Fn(&[u8]) -> bool) -> Vec<AddressClaim> {
+    fn read_claims(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<AddressClaim> {
         let mut claimed = Vec::new();
         for mut socket in [&self.arp, &self.ip6] {
             let mut frame = [0u8; FRAME_MAX];
             while let Ok(len) = socket.read(&mut frame) {
                 let sender = std::array::from_fn(|byte| frame[6 + byte]);
-                let address = packet::claimed_address(&frame[..len], self.mac).filter(|_| counts(&frame[..len]));
+                let address = packet::claimed_address(&frame[..len], self.mac).filter(|_| is_wanted(&frame[..len]));
                 let is_broadcast = frame[0] & GROUP_BIT != 0;
                 claimed.extend(address.map(|address| AddressClaim { address, sender, is_broadcast }));
             }

@@ -201,6 +201,7 @@ impl Batch {
             .number(NFTA_SET_ID, self.sets);
         self.create(libc::NFT_MSG_NEWSET, &set);
 
+        // An interval is two elements: its first address, and the address after its last.
         let mut elements = Vec::new();
         for range in ranges {
             elements.push(set_element(family, *range.start()));
