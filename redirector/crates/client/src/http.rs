@@ -1,4 +1,4 @@
-//! As much of HTTP as the supervisor's responses need.
+//! A minimal blocking HTTP client for the supervisor's Unix socket.
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -31,7 +31,7 @@ impl Connection {
         Ok((head, body))
     }
 
-    /// Returns the body of an endless response. With HTTP/1.0, it has no chunks.
+    /// Requests a streaming response, and returns its body. HTTP/1.0 avoids chunked encoding.
     pub(crate) fn into_stream(mut self, path: &str) -> io::Result<BufReader<UnixStream>> {
         self.0.get_mut().write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
         match self.read_head()?.status {
