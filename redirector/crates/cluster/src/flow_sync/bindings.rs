@@ -1,4 +1,6 @@
-//! Resolves conflicts between the source NAT bindings of two replicas. Pure functions.
+//! Resolves conflicts between two nodes' replicas of a flow with source NAT. Pure functions.
+//!
+//! A flow's [`Binding`] names its source port, and the node that has allocated that port (its *member*).
 
 use std::cmp::Reverse;
 
@@ -24,7 +26,7 @@ pub(super) struct BindingClaim {
 }
 
 impl BindingClaim {
-    /// Whether the node has allocated the port. It then knows the port's latest flow.
+    /// Whether the claim comes from the node that has allocated the port, and so knows the port's latest flow.
     fn is_of_allocator(&self) -> bool {
         self.node.0 == self.binding.member()
     }
@@ -41,8 +43,9 @@ pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision
             return MergeDecision::Keep;
         }
     }
-    // Their connection is the client's previous one, unless this SYN was a duplicate. The handshake will show.
-    // A younger connection cannot be the previous one: the client has repeated its SYN, and that node has served it.
+    // During our handshake, the peer's connection is probably the client's previous one, unless our SYN was a
+    // duplicate. The end of the handshake settles that. If the peer's connection is younger, it cannot be the previous
+    // one: the client has retransmitted its SYN, and the peer has served it.
     let may_be_previous = theirs.age >= mine.age && !theirs.binding.succeeds(mine.binding);
     if mine.is_opening && mine.age <= IN_USE_WITHIN_S && may_be_previous {
         return MergeDecision::Unclear;
@@ -58,7 +61,7 @@ pub(super) fn merge(mine: &BindingClaim, theirs: &BindingClaim) -> MergeDecision
 /// Ranks a claim against its rival. The first criterion that differs decides.
 fn strength(claim: &BindingClaim, other: &BindingClaim) -> impl Ord + use<> {
     let is_younger = claim.age + CLOCK_SKEW_S < other.age;
-    // The generation wraps if a client reconnects several times during a partition.
+    // Recent packets outrank the binding's generation, which wraps if a client reconnects often during a partition.
     let is_in_use = claim.idle <= IN_USE_WITHIN_S.min(other.idle + CLOCK_SKEW_S);
     // Ages are too coarse for a client that reconnects at once, and its FIN may not have been replicated.
     let is_successor = claim.binding.succeeds(other.binding);
@@ -70,7 +73,7 @@ fn strength(claim: &BindingClaim, other: &BindingClaim) -> impl Ord + use<> {
 /// Returns whether a peer's flow takes over a source port that another flow holds on this node. One of the two flows is
 /// outdated.
 pub(super) fn takes_port(holder: &BindingClaim, theirs: &BindingClaim) -> bool {
-    theirs.is_of_allocator() || !holder.is_of_allocator() && theirs.age < holder.age
+    theirs.is_of_allocator() || (!holder.is_of_allocator() && theirs.age < holder.age)
 }
 
 #[cfg(test)]

@@ -38,7 +38,7 @@ pub struct FlowBytes {
 
 impl Default for FlowBytes {
     fn default() -> Self {
-        // The spare buckets add half of the table.
+        // The flow table has one spare bucket for every two main buckets.
         let of = |record: usize| (size_of::<u64>() + record) * 3 / 2 + replicated_flows::FLOW_BYTES;
         Self { ipv4: of(size_of::<FlowRecord4>()), ipv6: of(size_of::<FlowRecord6>()) }
     }

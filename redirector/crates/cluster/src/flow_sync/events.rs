@@ -69,7 +69,7 @@ impl Ring {
 
     /// Sleeps until there is an event, or `stop` is readable.
     pub(super) fn wait(&self, stop: &OwnedFd) {
-        // After a signal, the caller only looks at the ring once more.
+        // An interrupted poll is harmless: the caller finds the ring empty, and waits again.
         let _ = poll(&mut [PollFd::new(&self.ring, PollFlags::IN), PollFd::new(stop, PollFlags::IN)], None);
     }
 
@@ -86,7 +86,7 @@ impl Ring {
         let mut lost = 0;
         while let Some(bytes) = self.ring.next() {
             events = events.saturating_add(1);
-            // A wake-up costs more than an event. But the ring may not become empty for a long time.
+            // Waking the sender costs more than an event. But under load the ring may never drain, so wake it at times.
             if events.is_multiple_of(EVENTS_PER_WAKEUP) {
                 waker.wake();
             }
@@ -97,7 +97,7 @@ impl Ring {
             };
             // A flow that is gone needs no copy.
             let Some(flow) = tables.of_event(hash_key, &event) else { continue };
-            // The event of its end follows, and one copy reports both.
+            // The flow has closed since this event. The event of its close follows, and one copy covers both.
             if flow.entry.is_closed() && !event.entry.is_closed() {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! What identifies this node in batches.
+//! The identity of this node in flow replication. Peers learn from its *incarnation* when it may have lost their flows.
 
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_types::node::NodeId;
@@ -19,7 +19,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Takes the next incarnation if headless forwarding ends with this change of the view. Returns whether it did.
+    /// Increments the incarnation if headless forwarding ends with this change of the view. Returns whether it did.
     ///
     /// Headless forwarding deletes the copies of flows whose clients close or reconnect. The peers have recorded these
     /// copies, and would not send them again.

@@ -37,13 +37,11 @@ impl FlowKey {
         Self { src, dst, sport, dport, protocol, v6 }
     }
 
-    /// Returns the 5-tuple.
     pub(crate) fn tuple(&self) -> Tuple {
         let Self { src, dst, sport, dport, protocol, .. } = *self;
         Tuple { src, dst, sport, dport, protocol }
     }
 
-    /// Returns whether the flow is IPv6.
     pub(crate) fn v6(&self) -> bool {
         self.v6
     }
@@ -53,7 +51,7 @@ impl FlowKey {
         FlowHash::of(key, &self.tuple(), self.v6).slot(mask)
     }
 
-    /// Returns the slot that the flow has if its service is scheduled.
+    /// Returns the slot that all flows of the VIP's [scheduled](redirector_ebpf::pipeline::schedule) services share.
     pub(crate) fn slot_of_vip(&self, key: &HashKey, mask: u32) -> u32 {
         FlowHash::default().with_slot_of_vip(DestinationHash::of(key, &self.tuple(), self.v6)).slot(mask)
     }

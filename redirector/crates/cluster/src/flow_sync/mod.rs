@@ -8,9 +8,9 @@
 //!                          (scanned for missing and outdated copies)
 //! ```
 //!
-//! [`replicated_flows`] records per flow what each peer has acknowledged. Everything else is sent again. So the system tolerates
-//! lost events, full queues, damaged batches and reconnecting peers: a scan of the flow table finds what is missing.
-//! Until the scan is done, the sender does not report the peer as in sync.
+//! [`replicated_flows`] records per flow what each peer has acknowledged. Everything else is sent again. So replication
+//! tolerates lost events, full queues, damaged batches and reconnecting peers: a *full sync* scans the flow table for
+//! what a peer lacks. Until it is done, the sender does not report the peer as in sync.
 //!
 //! - [`placement`] decides which node needs a copy, and which of two conflicting claims on a flow wins.
 //! - `pace` decides how long events gather in the ring.

@@ -1,4 +1,4 @@
-//! Decides how long flow events gather before the agent reads them. Without I/O.
+//! Decides how long flow events are coalesced in the ring buffer before the agent reads them. Without I/O.
 //!
 //! A connection without a copy may break with its node, so copies should leave at once. But a batch costs far more CPU
 //! time than a flow in it, and a short connection that ends while its events gather needs fewer copies, or none.
@@ -9,11 +9,11 @@ use redirector_types::time::Time;
 
 use super::shared::FLUSH_INTERVAL;
 
-/// Events gather for this long while the agent has time to spare. With two wake-ups, a copy then leaves within 5 ms.
+/// Coalescing delay under light load. With two thread wake-ups, a copy then leaves within 5 ms.
 const PROMPT: Duration = Duration::from_millis(3);
-/// The agent has time to spare up to this many events per second, divided by the number of its peers.
+/// The load is light up to this rate of events, divided by the number of peers.
 const PROMPT_EVENTS_PER_S: u32 = 4_000;
-/// A burst may use up the events of this much time at once.
+/// Burst tolerance: the load is still light if the events of this much time arrive at once.
 const BURST: Duration = Duration::from_millis(250);
 /// This many events fill a batch, so a longer wait saves nothing. The ring buffer holds eight times as many.
 const GATHERED_MAX: u32 = 4_096;
@@ -21,7 +21,7 @@ const GATHERED_MAX: u32 = 4_096;
 /// The recent rate of flow events.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// When the events so far would have ended at the highest prompt rate (GCRA).
+    /// The theoretical arrival time of GCRA, for the rate [`PROMPT_EVENTS_PER_S`].
     busy_until: Time,
     last_read: Time,
     /// Time in which [`GATHERED_MAX`] events arrive, at the rate of the last read.

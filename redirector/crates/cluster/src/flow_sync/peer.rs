@@ -1,4 +1,4 @@
-//! State of one peer: its waiting flows, the one batch in flight, and its sync state.
+//! The sender's state for one peer: its queue of flows, the one batch in flight, and its sync state.
 //!
 //! ```text
 //!                connected            scan done, all delivered
@@ -32,9 +32,9 @@ const BACKOFF: Duration = Duration::from_millis(50);
 const PAUSE_AFTER_REJECTION: Duration = Duration::from_secs(5);
 /// Time for a peer that has returned to install the committed configuration. That may take an election.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
-/// Interval at which flows are sent again that the peer has missed.
+/// Interval between retries of a *missed* flow: one that could not be sent, or that the peer could not store.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Retries of a missed flow. They outlast a handshake that blocks its replica. Then the refresh rounds take over.
+/// Retries of a missed flow: enough to outlast a conflicting handshake on the peer. Then the refresh rounds resend it.
 const RETRIES: u8 = 16;
 /// Most flows that wait for a retry. A peer with a full table misses all flows, and must not get each of them many times.
 const MISSED_MAX: usize = 1024;
@@ -96,7 +96,7 @@ pub(super) struct FullSync {
     credit: Duration,
     credited_at: Option<Time>,
     /// Set at the end of the scan: the peer is in sync after this many of its flows are delivered.
-    until: Option<u64>,
+    delivery_target: Option<u64>,
     /// Whether the missed flows have been queued again after the scan.
     has_retried: bool,
 }
@@ -107,7 +107,7 @@ impl FullSync {
         self.credit = (self.credit + passed).min(CREDIT_MAX);
     }
 
-    /// Takes the credit for one flow, at `flows_per_second` flows per second. Returns whether there was enough.
+    /// Takes the credit for one flow at this rate. Returns whether there was enough.
     pub(super) fn take_credit(&mut self, flows_per_second: u32) -> bool {
         let cost = Duration::from_secs(1) / flows_per_second.max(1);
         if self.credit < cost {
@@ -118,7 +118,7 @@ impl FullSync {
     }
 
     pub(super) fn is_scanning(&self) -> bool {
-        self.until.is_none()
+        self.delivery_target.is_none()
     }
 }
 
@@ -134,7 +134,7 @@ pub(super) struct Peer {
     pub(super) generation: u16,
     pub(super) pending: VecDeque<Pending>,
     pending_max: usize,
-    /// Whether the pending flows must not wait for others.
+    /// Whether the pending flows are sent at once, without waiting for a fuller batch.
     pub(super) is_urgent: bool,
     /// Flows queued so far. Those that are neither pending nor in flight count as delivered.
     queued: u64,
@@ -241,7 +241,7 @@ impl Peer {
         debug_assert!(self.connected, "a full sync of a disconnected peer would never end");
         self.counters.full_syncs += 1;
         self.full_sync = Some(FullSync::default());
-        // The scan finds them again.
+        // The scan finds the missed flows again.
         self.missed.clear();
         self.sync_again = false;
         self.last_status = None;
@@ -296,7 +296,7 @@ impl Peer {
 
     pub(super) fn end_scan(&mut self, now: Time) {
         if let Some(full_sync) = &mut self.full_sync {
-            full_sync.until = Some(self.queued);
+            full_sync.delivery_target = Some(self.queued);
         }
         self.finish_sync_if_delivered(now);
     }
@@ -304,13 +304,15 @@ impl Peer {
     /// Marks the peer in sync after all flows found by the scan are delivered, and the missed ones were sent again.
     pub(super) fn finish_sync_if_delivered(&mut self, now: Time) {
         let delivered = self.queued - (self.pending.len() + self.in_flight()) as u64;
-        let is_delivered = |full_sync: &FullSync| full_sync.until.is_some_and(|until| delivered >= until);
-        let Some(full_sync) = self.full_sync.filter(is_delivered) else { return };
+        let Some(full_sync) = self.full_sync else { return };
+        if full_sync.delivery_target.is_none_or(|target| delivered < target) {
+            return;
+        }
         // A peer that counts as in sync resets the connections that it has no flow for. So it gets the missed flows
         // once more first.
         if !self.missed.is_empty() && !full_sync.has_retried {
             self.retry(now);
-            self.full_sync = Some(FullSync { until: Some(self.queued), has_retried: true, ..full_sync });
+            self.full_sync = Some(FullSync { delivery_target: Some(self.queued), has_retried: true, ..full_sync });
             return;
         }
         self.full_sync = None;
@@ -327,7 +329,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn is_free(&self, now: Time) -> bool {
+    pub(super) fn can_send(&self, now: Time) -> bool {
         self.connected && self.flight.is_none() && now >= self.paused_until
     }
 
@@ -338,9 +340,9 @@ impl Peer {
 
     /// Returns whether a batch is due: it is urgent, the first flow has waited long enough, or there are enough flows
     /// to fill a batch.
-    pub(super) fn is_batch_due(&self, now: Time, flush: Duration, full: usize) -> bool {
+    pub(super) fn is_batch_due(&self, now: Time, flush: Duration, flows_per_batch: usize) -> bool {
         let is_due = |first: &Pending| self.is_urgent || self.full_sync.is_some() || now >= first.since() + flush;
-        self.pending.len() >= full || self.pending.front().is_some_and(is_due)
+        self.pending.len() >= flows_per_batch || self.pending.front().is_some_and(is_due)
     }
 
     pub(super) fn finish_batch(&mut self, sequence: u64) -> Option<InFlightBatch> {

@@ -1,4 +1,6 @@
 //! Decides which nodes need a copy of a flow, and which of two conflicting claims on a flow wins. Pure functions.
+//!
+//! A flow hashes to a [`Slot`], which lists up to four nodes by *rank*. The first live one is the flow's owner.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,8 +28,8 @@ pub struct View {
     /// Whether all ranks of a slot need its flows, instead of the first two. While slots move, a later rank may need
     /// them to become the owner.
     pub to_all_ranks: bool,
-    /// Services whose flows also go to nodes outside the ranks, as extra replicas. A node that hears no owner serves
-    /// all packets itself, and the Maglev tables do not tell the backends of these flows.
+    /// Services whose flows also go to nodes outside the ranks, as *extra replicas*. A node that reaches no owner
+    /// serves all packets itself, and cannot derive the backends of these flows from the Maglev tables.
     pub extra_replica_services: BTreeSet<u16>,
     /// Whether this node returns from isolation. It is then in no rank of `slots`, although it still serves.
     pub is_returning: bool,
@@ -51,7 +53,7 @@ impl View {
         (self.slots.len() as u32).saturating_sub(1)
     }
 
-    /// Returns whether a slot has all its owners without `node`. Its copies of the slot's flows are extra replicas.
+    /// Returns whether all ranks of a slot are filled by other nodes, and `node` is not its previous owner either.
     pub(crate) fn is_outside(&self, slot: u32, node: NodeId) -> bool {
         let Some(slot) = self.slots.get(slot as usize) else { return false };
         slot.previous != node.0 && slot.ranks.iter().all(|rank| ![0, node.0].contains(rank))
@@ -95,7 +97,6 @@ impl SlotSet {
         Self(words)
     }
 
-    /// Returns whether the set contains a slot.
     pub(super) fn contains(&self, slot: u32) -> bool {
         self.0.get(slot as usize / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
     }
@@ -158,10 +159,14 @@ pub(super) enum MergeDecision {
 /// A copy does not decide, unless its flow is in use. The node that chose the backend decides, and then sends the
 /// result to the nodes with copies. A copy on this node yields to a flow in use, because this node may be the owner.
 pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
+    if mine.backend == theirs.backend {
+        return merge_states(mine, theirs);
+    }
+
     // Version 0 means a choice without contact to an owner. The node may have restarted and forgotten its earlier
     // choice, so the two count as different choices.
     let is_same_choice = mine.origin == theirs.origin && (mine.version == 0) == (theirs.version == 0);
-    if mine.backend != theirs.backend && is_same_choice {
+    if is_same_choice {
         if theirs.node == theirs.origin {
             return MergeDecision::Update;
         }
@@ -170,15 +175,13 @@ pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
         }
         return if is_later_choice(mine, theirs) { MergeDecision::Keep } else { MergeDecision::Update };
     }
-    if mine.backend == theirs.backend {
-        return merge_states(mine, theirs);
-    }
+
     let decides = |claim: &FlowClaim| !claim.is_copy || claim.idle <= IN_USE_WITHIN_S;
     match (decides(mine), decides(theirs)) {
         (false, _) if theirs.node == mine.origin => return MergeDecision::Update,
-        // If our copy's choice is in use too, the node that made it learns about the conflict and sends the flow again.
+        // If our backend is in use too, the origin of our copy learns of the conflict and sends the flow again.
         (false, true) if theirs.idle <= IN_USE_WITHIN_S => return MergeDecision::ConflictLost,
-        // This node may serve the flow from its copy. The owner then takes it for idle, and may have yielded.
+        // This node may be serving the flow from its copy. The owner then sees the flow as idle, and may have yielded.
         (true, false) if mine.idle <= IN_USE_WITHIN_S => return MergeDecision::ConflictWon,
         (true, true) => {}
         _ => return MergeDecision::Keep,

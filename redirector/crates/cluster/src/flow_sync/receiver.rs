@@ -27,7 +27,7 @@ use super::wire::{Batch, BatchError, BatchStatus, FlowCopy, Header, Response, So
 
 const SECOND: u64 = 1_000_000_000;
 
-/// A handshake that has not ended after this time is taken for lost. A client repeats its SYN then (RFC 6298, section 2.1).
+/// A handshake times out after this time, when the client retransmits its SYN (RFC 6298, section 2.1).
 const HANDSHAKE_TIME_MS: u64 = 1000;
 
 /// A flow for which this node and a peer had chosen different backends. The conflict is resolved.
@@ -91,14 +91,14 @@ enum FlowOutcome {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Room {
     Ample,
-    /// Handshakes may be forged, and must not take the room of real connections.
+    /// All but flows that have only sent a handshake. These may be forged, and must not crowd out real connections.
     Scarce,
     Exhausted,
 }
 
 impl Room {
     fn admits(self, state: FlowState) -> bool {
-        self == Self::Ample || self == Self::Scarce && state != FlowState::HANDSHAKE_ONLY
+        self == Self::Ample || (self == Self::Scarce && state != FlowState::HANDSHAKE_ONLY)
     }
 }
 
@@ -160,6 +160,13 @@ impl FlowReceiver {
             return BatchOutcome { response, decided: Vec::new(), rejected: None };
         }
         self.replicas.note_incarnation(from, header.incarnation);
+        self.store_batch(&batch, flows, names, now)
+    }
+
+    /// Stores the flows of a valid batch, and records its sequence number and sync status.
+    fn store_batch(&mut self, batch: &Batch, flows: &impl Flows, names: &Registry, now: Time) -> BatchOutcome {
+        let header = batch.header;
+        let from = header.sender;
         let id = |kind, name: &String| names.id(kind, name).map(|id| id as u16);
         let services: Vec<_> = batch.services.iter().map(|name| id(kind::SERVICE, name)).collect();
         let backends: Vec<_> = batch.backends.iter().map(|name| id(kind::BACKEND, name)).collect();
@@ -168,9 +175,8 @@ impl FlowReceiver {
         let mut decided = Vec::new();
         let room = self.room_for_extra_replicas(flows);
         self.lacks_extra_replicas &= room == Room::Exhausted;
-        for (place, copy) in batch.flows.iter().enumerate() {
-            let names = (services[usize::from(copy.service)], backends[usize::from(copy.backend)]);
-            let outcome = match names {
+        for (index, copy) in batch.flows.iter().enumerate() {
+            let outcome = match (services[usize::from(copy.service)], backends[usize::from(copy.backend)]) {
                 _ if !room.admits(copy.state) && self.is_new_extra_replica(&header, copy, flows) => {
                     self.lacks_extra_replicas |= copy.state != FlowState::HANDSHAKE_ONLY;
                     FlowOutcome::Missed
@@ -178,7 +184,7 @@ impl FlowReceiver {
                 (Some(service), Some(backend)) if !copy.source.binding.is_bound() => {
                     self.apply_flow(from, copy, service, backend, flows, now)
                 }
-                // Until this node knows the members, it would take another member's claim for an unused one.
+                // Until this node knows the members of source NAT, their claims in the port table would look unused.
                 (Some(service), Some(backend)) if self.view.snat_sources.of(copy.source.binding.member()).is_some() => {
                     self.apply_bound_flow(from, copy, service, backend, flows, now)
                 }
@@ -191,7 +197,7 @@ impl FlowReceiver {
             match outcome {
                 FlowOutcome::Accepted => {}
                 FlowOutcome::ConflictResolved => decided.push(ResolvedConflict { key: copy.key, reported_by: from }),
-                FlowOutcome::Missed => missed.push(place as u16),
+                FlowOutcome::Missed => missed.push(index as u16),
             }
         }
         self.counters.batches += 1;
@@ -203,7 +209,7 @@ impl FlowReceiver {
     }
 
     fn room_for_extra_replicas(&self, flows: &impl Flows) -> Room {
-        // A node that returns is in no rank, so it would take the flows of its own slots for extra replicas.
+        // A node that returns from isolation is in no rank, so the flows of its own slots would count as extra.
         if self.view.extra_replica_services.is_empty() || self.view.is_returning {
             return Room::Ample;
         }
@@ -266,12 +272,12 @@ impl FlowReceiver {
         let outcome = self.apply_flow(from, copy, service, backend, flows, now);
         let Some(flow) = connection().filter(|flow| flow.entry.is_assured()) else { return outcome };
 
-        // Requests and replies may pass different nodes. So the older state may be the one with the backend's FIN.
+        // Merge the end flags: with asymmetric routing, only the older state may have the backend's FIN.
         let end_flags = binding.end_flags() | before.map_or(0, |flow| flow.binding().end_flags());
         let Some(flow) = ports.end(&flow, end_flags) else { return FlowOutcome::Missed };
         let sources = &self.view.snat_sources;
-        let has_port = before.is_some() && ports.refresh(&flow, place) || ports.take(&flow, place, sources, seen);
-        if !has_port {
+        let keeps_port = before.is_some() && ports.refresh(&flow, place);
+        if !keeps_port && !ports.take(&flow, place, sources, seen) {
             return FlowOutcome::Missed;
         }
         if member == self.own.node.0
@@ -284,7 +290,7 @@ impl FlowReceiver {
         if connection().is_some() { outcome } else { FlowOutcome::Missed }
     }
 
-    /// Returns whether a peer's flow gets its port on this node. Another flow may have it, and then one is outdated.
+    /// Returns whether a peer's flow gets its port on this node. If another flow holds it, one of the two is outdated.
     fn gets_port(&self, from: NodeId, copy: &FlowCopy, ports: &Ports<'_>, now: Time) -> bool {
         let member = copy.source.binding.member();
         let fingerprint = FlowHash::of(&self.own.hash_key, &copy.key.tuple(), copy.key.v6()).flow_bits();
@@ -321,30 +327,12 @@ impl FlowReceiver {
             FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.source.binding };
         let last = last_packet_ns(idle, now);
         let entry = |tag| replica_entry(tag, backend, copy.state, idle, flows.idle(), now);
-        let theirs = FlowClaim {
-            backend,
-            idle: u64::from(copy.idle_s),
-            version: copy.version,
-            node: from,
-            origin: copy.origin,
-            is_copy: self.is_copy_of_present_origin(copy.origin, from, self.own.node, copy),
-            is_closed: matches!(copy.state, FlowState::Closing | FlowState::Reset),
-            is_handshake_only: copy.state == FlowState::HANDSHAKE_ONLY,
-        };
+        let theirs = self.peer_claim(from, copy, backend);
+
         // The flow table calls `should_replace` only if it has the flow already.
         let merged = Cell::new(MergeDecision::Update);
         let should_replace = |flow: &Flow| {
-            let my_origin = self.replicas.origin(&copy.key, flow.entry);
-            let mine = FlowClaim {
-                node: self.own.node,
-                origin: my_origin.node,
-                version: my_origin.version(flow.record.version),
-                is_copy: self.is_copy_of_present_origin(my_origin.node, self.own.node, from, copy),
-                backend: flow.entry.backend(),
-                idle: flow.entry.idle_s(now.as_nanos()),
-                is_closed: flow.entry.state() == FlowState::Closing,
-                is_handshake_only: flow.entry.is_handshake_only(),
-            };
+            let mine = self.own_claim(from, copy, flow, now);
             let by_binding = merge_bindings(self.own.node, flow, &peer_binding(from, copy), now);
             merged.set(by_binding.unwrap_or_else(|| merge_claims(&mine, flow, &theirs, now)));
             matches!(merged.get(), MergeDecision::Update | MergeDecision::ConflictLost)
@@ -386,6 +374,35 @@ impl FlowReceiver {
         }
     }
 
+    /// Returns the claim of the peer that has sent `copy`. `backend` is the id on this node.
+    fn peer_claim(&self, from: NodeId, copy: &FlowCopy, backend: u16) -> FlowClaim {
+        FlowClaim {
+            backend,
+            idle: u64::from(copy.idle_s),
+            version: copy.version,
+            node: from,
+            origin: copy.origin,
+            is_copy: self.is_copy_of_present_origin(copy.origin, from, self.own.node, copy),
+            is_closed: matches!(copy.state, FlowState::Closing | FlowState::Reset),
+            is_handshake_only: copy.state == FlowState::HANDSHAKE_ONLY,
+        }
+    }
+
+    /// Returns this node's claim on a `flow` for which a peer has sent `copy`.
+    fn own_claim(&self, from: NodeId, copy: &FlowCopy, flow: &Flow, now: Time) -> FlowClaim {
+        let origin = self.replicas.origin(&copy.key, flow.entry);
+        FlowClaim {
+            node: self.own.node,
+            origin: origin.node,
+            version: origin.version(flow.record.version),
+            is_copy: self.is_copy_of_present_origin(origin.node, self.own.node, from, copy),
+            backend: flow.entry.backend(),
+            idle: flow.entry.idle_s(now.as_nanos()),
+            is_closed: flow.entry.state() == FlowState::Closing,
+            is_handshake_only: flow.entry.is_handshake_only(),
+        }
+    }
+
     /// Returns whether node `at` has only a copy of the flow, while the node that chose the backend can decide for
     /// itself. That is so if `origin` is connected and gets this flow from `other`, the node with the other claim.
     fn is_copy_of_present_origin(&self, origin: NodeId, at: NodeId, other: NodeId, copy: &FlowCopy) -> bool {
@@ -424,7 +441,7 @@ fn merge_claims(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim, now: Time) ->
     match merge(mine, theirs) {
         // The SYN may have been lost, and its retransmission served by the peer. This entry would then break that
         // connection. So it wins only once its handshake has ended.
-        MergeDecision::ConflictWon if is_syn_before(flow, theirs, now) => {
+        MergeDecision::ConflictWon if is_superseded_syn(flow, theirs, now) => {
             let may_end_here = flow.entry.idle(now.as_nanos()) < HANDSHAKE_TIME_MS;
             if may_end_here { MergeDecision::Unclear } else { MergeDecision::ConflictLost }
         }
@@ -433,7 +450,7 @@ fn merge_claims(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim, now: Time) ->
 }
 
 /// Returns whether this node has seen only the SYN of a flow, and the peer's open connection has had a packet since.
-fn is_syn_before(flow: &Flow, theirs: &FlowClaim, now: Time) -> bool {
+fn is_superseded_syn(flow: &Flow, theirs: &FlowClaim, now: Time) -> bool {
     let age_s = now.as_nanos().saturating_sub(flow.record.since) / SECOND;
     // The peer's idle time is truncated to seconds, and may be one too long.
     !flow.entry.is_assured() && flow.state() == FlowState::SynSent && !theirs.is_closed && theirs.idle <= age_s + 1

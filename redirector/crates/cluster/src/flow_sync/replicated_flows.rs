@@ -1,7 +1,7 @@
 //! Records which copy of each flow every peer has. So the sender can skip flows that a peer already has, for example
 //! because it sent them.
 //!
-//! Sender and receiver use this map at the same time, so it consists of parts with their own locks.
+//! Sender and receiver use this map at the same time, so it is sharded, with a lock for each shard.
 
 use std::array;
 use std::hash::BuildHasher as _;
@@ -43,7 +43,7 @@ impl PeerCopy {
 
     /// Combines a backend's id on this node with a binding. The whole binding would cost 27 more bytes for each flow.
     pub(crate) fn digest(backend: u16, binding: Binding) -> u16 {
-        // Fibonacci hashing, so that a neighbouring port does not make up for a neighbouring backend.
+        // Fibonacci hashing, so that a neighbouring port does not cancel out a neighbouring backend id.
         backend ^ (binding.0.wrapping_mul(0x9e37_79b9) >> 16) as u16
     }
 
@@ -142,12 +142,10 @@ impl ReplicatedFlows {
         }
     }
 
-    /// Returns the number of flows.
     pub(crate) fn len(&self) -> usize {
         self.parts.iter().map(DashMap::len).sum()
     }
 
-    /// Returns whether the flow is recorded.
     pub(crate) fn contains(&self, key: &FlowKey) -> bool {
         self.part(key).contains_key(key)
     }
@@ -166,7 +164,7 @@ impl ReplicatedFlows {
         let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
         if flow.backend != backend {
             flow.backend = backend;
-            // Also if the earlier choice was this node's: a peer whose agent has restarted takes its replica for its own.
+            // Even if this node made the earlier choice too: a restarted peer counts its replica as its own choice.
             flow.origin = NodeId::NONE;
         }
         flow.round = self.round.load(Ordering::Relaxed);
@@ -207,11 +205,10 @@ impl ReplicatedFlows {
         let generation = self.generation(node);
         let Some(mut flow) = self.part(key).get_mut(key) else { return };
         let earlier = flow.copies.iter().position(|copy| copy.node == node);
-        let unused = flow
-            .copies
-            .iter()
-            .position(|copy| copy.node == NodeId::NONE || copy.generation != self.generation(copy.node));
-        flow.copies[earlier.or(unused).unwrap_or(0)..].rotate_left(1);
+        let is_unused = |copy: &NodeCopy| copy.node == NodeId::NONE || copy.generation != self.generation(copy.node);
+        let unused = flow.copies.iter().position(is_unused);
+        let dropped = earlier.or(unused).unwrap_or(0);
+        flow.copies[dropped..].rotate_left(1);
         flow.copies[MAX_COPIES - 1] = NodeCopy::new(node, replica, generation);
     }
 

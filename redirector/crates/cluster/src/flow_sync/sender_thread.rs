@@ -36,7 +36,7 @@ const DORMANT_AFTER: Duration = Duration::from_millis(100);
 /// Longest tick interval of a dormant thread. Any change wakes it earlier.
 const DORMANT_TICK: Duration = Duration::from_secs(1);
 
-/// A dormant thread ticks once more for each so many flows. Otherwise its part of the refresh round would delay new ones.
+/// A dormant thread adds a tick per this many flows. Otherwise one tick would scan so many that new flows are delayed.
 const FLOWS_PER_DORMANT_TICK: usize = 20_000;
 
 /// Most events to handle before other work.
@@ -47,7 +47,7 @@ const CONNECTIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for reading names and idle timeouts again without a notice of change.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// At shed level 3, a full sync is this many times slower.
+/// A full sync is this many times slower while the node is overloaded (shed level 3).
 const SHED_SLOWDOWN: u32 = 8;
 
 /// Shortest interval between two equal warnings.
@@ -108,8 +108,8 @@ impl SenderThread {
     }
 
     pub(super) fn run(mut self) {
-        let mut next = Time::now();
-        let mut active_at = next;
+        let mut next_tick = Time::now();
+        let mut active_at = next_tick;
         self.shared.waker.register();
         while !self.shared.is_stopping() {
             let has_events = !self.changed.is_empty();
@@ -125,20 +125,20 @@ impl SenderThread {
             if has_input {
                 self.send();
                 // Flows may wait now, or the response may have started a full sync.
-                next = next.min(Time::now() + self.tick_interval(active_at));
+                next_tick = next_tick.min(Time::now() + self.tick_interval(active_at));
             } else {
-                self.shared.waker.wait(next);
+                self.shared.waker.wait(next_tick);
             }
             if self.shared.has_work.swap(false, Relaxed) {
                 active_at = Time::now();
-                next = next.min(active_at + TICK);
+                next_tick = next_tick.min(active_at + TICK);
             }
-            if Time::now() >= next {
+            if Time::now() >= next_tick {
                 self.tick();
                 if !self.sender.is_idle() || self.sender.has_undelivered_flows() {
                     active_at = Time::now();
                 }
-                next = Time::now() + self.tick_interval(active_at);
+                next_tick = Time::now() + self.tick_interval(active_at);
             }
         }
     }
@@ -207,11 +207,11 @@ impl SenderThread {
             self.update_connections();
         }
         // The counters do not match a slot table that is not applied yet.
-        let next = self.shared.next_view.lock();
-        if next.is_none() {
+        let next_view = self.shared.next_view.lock();
+        if next_view.is_none() {
             *self.shared.peers.lock() = self.sender.counters(Time::now());
         }
-        drop(next);
+        drop(next_view);
         if self.names_read.elapsed() >= SETTINGS_INTERVAL || self.shared.has_new_names.swap(false, Relaxed) {
             self.names_read = Time::now();
             self.shared.reload_settings();

@@ -12,7 +12,7 @@ use super::key::FlowKey;
 
 /// Flow tables of a node.
 pub trait Flows {
-    /// Number of positions, including empty ones.
+    /// Returns the number of positions (*places*) for flows in the tables of both families, including empty ones.
     fn places(&self) -> u64;
 
     /// Returns the flow at a position.
@@ -54,7 +54,7 @@ pub struct Mapped<'a> {
     pub hash_key: HashKey,
     /// Idle timeouts in seconds, by flow state.
     pub idle: [u32; 8],
-    /// Decides which flow yields in a full table.
+    /// Returns the backend that a flow would reach without its entry. A full table evicts flows that need no entry.
     pub backend_by_hash: Box<BackendByHash<'a>>,
 }
 

@@ -25,7 +25,7 @@ pub fn sync_status(peers: &BTreeMap<NodeId, PeerCounters>, received: ReceiverSta
 /// Decides which nodes need copies of flows, and remembers the last decision.
 #[derive(Debug, Default)]
 pub struct SyncTargets {
-    /// The last view without its slots, and their digest. That is cheap to compare.
+    /// The last view, with a digest in place of its slots, so that it is cheap to compare.
     seen: Option<(View, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! Runs replication: three threads (ring buffer, sender, inbox) and their shared state.
+//! Starts and stops the threads of flow replication: one reads XDP's events, one sends batches, one receives them.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -89,13 +89,14 @@ pub fn start(
         has_work: AtomicBool::new(false),
         waker: ThreadWaker::default(),
     });
-    // A bounded queue would allocate all its memory now. The reader keeps the limit.
+    // A bounded channel would allocate all its memory now. So `Ring::drain` enforces the limit instead.
     let (events, changed) = channel::unbounded();
     let (conflicts, decided) = bounded(CONFLICTS_MAX);
     let (stop_inbox, stopped) = oneshot::channel();
     let waiting = changed.clone();
     let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(|errno| StartError::Thread(errno.into()))?);
     let sender = SenderThread::new(shared.clone(), changed, decided);
+    // If a thread cannot start, dropping this stops the earlier ones.
     let mut replication = Replication {
         shared: shared.clone(),
         threads: Vec::new(),

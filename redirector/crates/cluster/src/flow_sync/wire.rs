@@ -1,4 +1,4 @@
-//! Flow batches and their responses, encoded with `postcard` in a [frame](redirector_policy::codec) whose key is the cluster's id.
+//! Wire format of flow batches and responses: `postcard` in a [frame](redirector_policy::codec) keyed by cluster id.
 
 #[cfg(test)]
 mod tests;
@@ -171,7 +171,7 @@ impl FlowCopy {
     fn has_valid_binding(&self) -> bool {
         let Source { binding, place } = self.source;
         let is_valid_port = binding.port() >= CHECK_PORTS.end && Places::is_valid(place);
-        !binding.is_bound() || NodeId(binding.member()).is_valid() && is_valid_port
+        !binding.is_bound() || (NodeId(binding.member()).is_valid() && is_valid_port)
     }
 
     /// Returns whether an assured flow of this protocol can have this state.
@@ -202,16 +202,16 @@ impl Batch {
         batch.header.cluster = cluster;
         let services = batch.services.len();
         let backends = batch.backends.len();
-        let mut flows = batch.flows.iter();
+        let flows = &batch.flows;
         for (is_valid, what) in [
             (batch.header.sender.is_valid(), "node id"),
             (batch.services.iter().chain(&batch.backends).all(|name| is_valid_name(name)), "name"),
-            (flows.clone().all(FlowCopy::has_valid_state), "state"),
-            (flows.clone().all(|flow| usize::from(flow.service) < services), "service"),
-            (flows.clone().all(|flow| usize::from(flow.backend) < backends), "backend"),
-            (flows.clone().all(|flow| flow.idle_s <= IDLE_MAX_S), "idle time"),
-            (flows.clone().all(FlowCopy::has_valid_binding), "binding"),
-            (flows.all(|flow| flow.origin.is_valid()), "origin"),
+            (flows.iter().all(FlowCopy::has_valid_state), "state"),
+            (flows.iter().all(|flow| usize::from(flow.service) < services), "service"),
+            (flows.iter().all(|flow| usize::from(flow.backend) < backends), "backend"),
+            (flows.iter().all(|flow| flow.idle_s <= IDLE_MAX_S), "idle time"),
+            (flows.iter().all(FlowCopy::has_valid_binding), "binding"),
+            (flows.iter().all(|flow| flow.origin.is_valid()), "origin"),
         ] {
             if !is_valid {
                 return Err(BatchError::Invalid(what));
@@ -232,7 +232,6 @@ impl Response {
         if response.node.is_valid() { Ok(Self { cluster, ..response }) } else { Err(BatchError::Invalid("node id")) }
     }
 
-    /// Encodes the response.
     pub(crate) fn write(&self) -> Vec<u8> {
         codec::seal(Kind::FlowsResponse, self.cluster.into(), self)
     }
@@ -290,7 +289,6 @@ impl BatchWriter {
         Self { header, services, backends, flows, size: BATCH_OVERHEAD_BYTES, limit: limit.min(BATCH_BYTES_MAX) }
     }
 
-    /// Sets whether the receiver is in sync.
     pub(crate) fn set_in_sync(&mut self, is_in_sync: bool) {
         self.header.is_in_sync = is_in_sync;
     }

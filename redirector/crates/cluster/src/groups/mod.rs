@@ -1,4 +1,7 @@
-//! A voter's part in standby groups: it grants leases, and proposes changes of the groups' records.
+//! A Raft voter's part in standby groups: it grants leases, and proposes changes of the groups' records.
+//!
+//! A *standby group* runs an application on several nodes, each *instance* under a *supervisor*. Only the instance with
+//! the [lease](redirector_policy::lease) is active.
 //!
 //! ```text
 //! supervisor ─ datagram ─► transport ─► service ─► voter ─► response

@@ -1,4 +1,4 @@
-//! Connects the [`GroupVoter`] to the transport and to consensus.
+//! Serves the lease requests of [standby groups](super): connects the [`GroupVoter`] to the transport and to consensus.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

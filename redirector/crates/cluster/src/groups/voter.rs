@@ -1,4 +1,4 @@
-//! Responds to supervisors from the committed state, without I/O. The simulation runs the same code.
+//! Handles the lease requests of [standby groups](super), without I/O. The simulation runs the same code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time between two calls of [`GroupVoter::poll`].
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A supervisor finds its own agent within this time, also after a restart of the agent.
+/// A supervisor connects to its own agent within this time, also after a restart of the agent.
 const CONNECT_TIME: Duration = Duration::from_secs(5);
 
 /// What a request needs from consensus.
@@ -62,8 +62,8 @@ pub struct GroupVoter {
     pending: BTreeMap<(String, NodeId), PendingChange>,
     /// By group: the revision that this node's instance last wanted to change, and the term in which it first did.
     first_terms: BTreeMap<String, (u64, u64)>,
-    /// For each group that is active on this node, the number of polls since its supervisor's last request. Elapsed
-    /// time would not do: an agent that was paused would take a live supervisor for dead.
+    /// For each group that is active on this node, the number of polls since its supervisor's last request. With
+    /// elapsed time instead, an agent that was paused would declare a live supervisor dead.
     missed_polls: BTreeMap<String, u32>,
 }
 
@@ -98,7 +98,8 @@ impl GroupVoter {
             self.pending.retain(|(group, _), _| self.views.contains_key(group));
         }
         let votes = matches!(status.role, Role::Follower | Role::Candidate | Role::Leader);
-        self.is_current = votes && (self.is_current || status.has_quorum && status.applied >= status.last);
+        let has_caught_up = status.has_quorum && status.applied >= status.last;
+        self.is_current = votes && (self.is_current || has_caught_up);
         // A failover must not wait for a backoff that the previous leader has caused.
         if self.leader != status.leader {
             self.pending.clear();
@@ -134,11 +135,13 @@ impl GroupVoter {
         if !view.hosts.contains_key(&from) {
             return Some((response, None));
         }
+
+        // Ignore a change that would fail on the committed record.
         let change = change.filter(|change| view.record.clone().apply(0, from, change).is_ok());
         let rival = change.as_ref().and_then(|change| self.rival(&group, view, from, &change.step, now));
         if is_current {
             let must_yield = rival.is_some() && rival == self.leader && self.state.withholds_grants(self.me);
-            // The holder may know of a longer lease before this member does. A refusal could end its lease.
+            // The holder may know of a longer lease time before this member does. Cap it: a denial could end the lease.
             let renewal = renewal.map(|it| Renewal { lease: it.lease.min(view.record.longest_lease()), ..it });
             response.grant = renewal.filter(|it| !must_yield && self.voter.grants(&group, view, from, *it, now));
             response.is_holder_unreachable = self.voter.is_holder_unreachable(&group, view, now);
@@ -177,10 +180,11 @@ impl GroupVoter {
         tasks
     }
 
-    /// Returns the [rival](ClusterState::rival) of an instance, if this member hears the rival's instance.
+    /// Returns the [rival](ClusterState::rival) of an instance, if the rival has sent a request recently.
     fn rival(&self, group: &str, view: &View, from: NodeId, step: &Step, now: Time) -> Option<NodeId> {
         let rival = self.state.rival(self.me, &view.record, from, step)?;
-        (now - self.requests.get(group)?.get(&rival)?.at < view.lease / 2).then_some(rival)
+        let last_request = self.requests.get(group)?.get(&rival)?;
+        (now - last_request.at < view.lease / 2).then_some(rival)
     }
 
     /// Returns how this member helps to commit a change. An instance repeats its request until it sees the result.
@@ -218,8 +222,8 @@ impl GroupVoter {
             *known_revision = revision;
             *first_term = self.term;
         }
-        // A leader that has died with the holder has been unreachable for most of a lease. Each further one gets more
-        // time, or slow nodes would depose each other before either has committed the change.
+        // A leader that has died with the holder has been unreachable for most of a lease. Each later leader gets
+        // more time, or slow nodes would depose each other before either has committed the change.
         let elections = self.term.saturating_sub(*first_term) as usize;
         (lease * 2 / 3).div_duration_f32(TICK) as usize * (1 + elections)
     }
@@ -232,11 +236,10 @@ impl GroupVoter {
 
     /// Returns the groups for which this member is a voter, but does not renew the lease.
     pub fn ungranted_leases(&self, now: Time) -> BTreeSet<String> {
-        let voted = self.views.iter().filter(|(_, view)| view.voters.contains_key(&self.me));
-        voted
-            .filter(|(group, view)| !self.voter.has_granted(group, view, now))
-            .map(|(group, _)| group.clone())
-            .collect()
+        let is_voter = |view: &View| view.voters.contains_key(&self.me);
+        let ungranted =
+            self.views.iter().filter(|(group, view)| is_voter(view) && !self.voter.has_granted(group, view, now));
+        ungranted.map(|(group, _)| group.clone()).collect()
     }
 
     /// Returns all groups, with what their instances have reported to this member.

@@ -28,12 +28,12 @@ fn weights(config: &Config) -> BTreeMap<NodeId, u32> {
     config.members.iter().map(|member| (member.id, member.weight)).collect()
 }
 
-fn weight(config: &Config) -> u32 {
+fn own_weight(config: &Config) -> u32 {
     weights(config).get(&config.node.id).copied().unwrap_or(1)
 }
 
 /// Returns the address of this agent. Without a `[[member]]`, only its port is known.
-fn address(config: &Config) -> String {
+fn own_address(config: &Config) -> String {
     let own = config.voters().find(|(id, _)| *id == config.node.id);
     SocketAddr::new(own.map_or(Ipv4Addr::UNSPECIFIED.into(), |(_, own)| own), config.cluster.agent_port).to_string()
 }
@@ -98,8 +98,8 @@ pub fn machine(config: &Config, incarnation: u64, seed: u128) -> node::RaftConfi
         node: config.node.id,
         name: config.node.name.clone(),
         peers: others(config).into_iter().collect(),
-        address: address(config),
-        weight: weight(config),
+        address: own_address(config),
+        weight: own_weight(config),
         witness: config.is_witness(),
         incarnation,
         seed,
@@ -138,8 +138,8 @@ pub fn genesis(
     sizes: BTreeMap<String, u32>,
     incarnation: u64,
 ) -> Genesis {
-    let address = address(config);
-    let weight = weight(config);
+    let address = own_address(config);
+    let weight = own_weight(config);
     let content = Content::of(config, text);
     let me = config.node.id;
     let slots = config.cluster.slots;
@@ -147,7 +147,7 @@ pub fn genesis(
         let member = Member::voter(address, weight, disk, incarnation);
         let mut state = ClusterState::genesis(me, member, slots, content);
         state.config.version = version;
-        // A restored cluster does not know which hosts had its source addresses.
+        // A restored cluster does not know which hosts had its source NAT addresses.
         if version > ConfigVersion::FIRST {
             state.mark_sources_used(|_, _| true);
         }
@@ -177,6 +177,7 @@ pub fn genesis_of(
         if ranks.len() == state.slots.len() {
             let ClusterState { members, slots, .. } = &mut state;
             for (slot, ranks) in slots.iter_mut().zip(ranks) {
+                // Drop the nodes that are not members, and close the gaps.
                 let present = ranks.into_iter().filter(|id| members.contains_key(id));
                 let mut kept = Ranks::default();
                 kept.iter_mut().zip(present).for_each(|(rank, id)| *rank = id);

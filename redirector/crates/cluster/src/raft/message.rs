@@ -125,7 +125,6 @@ pub(crate) fn node_of(raft_id: u64) -> NodeId {
 }
 
 impl Envelope {
-    /// Encodes the message.
     pub(crate) fn seal(&self, cluster: u32) -> Vec<u8> {
         codec::seal(Kind::Message, cluster.into(), self)
     }
@@ -152,7 +151,6 @@ impl Snapshot {
         codec::seal_for(self.state.cluster_version, Kind::Snapshot, self.index(), self)
     }
 
-    /// Decodes a snapshot.
     pub(crate) fn open(index: u64, bytes: &[u8]) -> Result<Self, FrameError> {
         let snapshot: Self = codec::open(Kind::Snapshot, index, bytes)?;
         if snapshot.index() == index && snapshot.is_valid() { Ok(snapshot) } else { Err(FrameError::Foreign) }
@@ -230,7 +228,10 @@ impl RaftMessage {
         let snapshot = match &self.snapshot {
             Some(sealed) => {
                 let snapshot: Snapshot = codec::open(Kind::Snapshot, codec::key(sealed)?, sealed).ok()?;
-                Some(snapshot.is_valid().then(|| snapshot.to_raft(sealed))?)
+                if !snapshot.is_valid() {
+                    return None;
+                }
+                Some(snapshot.to_raft(sealed))
             }
             None => None,
         };

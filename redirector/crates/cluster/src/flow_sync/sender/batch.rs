@@ -29,9 +29,9 @@ impl FlowSender {
         now: Time,
     ) -> Option<Outgoing> {
         debug_assert!(peer.flight.is_none(), "a peer has at most one batch in flight");
-        let full = self.limits.batch_bytes / IPV4_FLOW_BYTES;
+        let flows_per_batch = self.limits.batch_bytes / IPV4_FLOW_BYTES;
         if !peer.needs_status(self.sync_status(peer), self.keepalive, now)
-            && !peer.is_batch_due(now, self.limits.flush_interval, full)
+            && !peer.is_batch_due(now, self.limits.flush_interval, flows_per_batch)
         {
             return None;
         }
@@ -85,14 +85,15 @@ impl FlowSender {
         while let Some(waiting) = peer.pending.pop_front() {
             let key = waiting.key;
             let Some(flow) = flows.find(&key).filter(|flow| is_replicated(flows, flow, now)) else { continue };
-            let wanted = waiting.is_correction
+            let is_wanted = waiting.is_correction
                 || peer.wanted.contains(self.slot(&key))
                 || self.view.extra_replica_services.contains(&flow.record.service);
             let replica = self.replicas.replica_at(&key, to);
             // A new connection from a reused port may look like the peer's copy of the previous one, but have a later
             // version. Without that version, the peer's next choice of a backend could lose against this one.
             let may_be_reopened = waiting.changed.is_some() && flow.entry.is_open();
-            if !wanted || !may_be_reopened && !needs_update(flows, &flow, replica, now) {
+            let is_needed = is_wanted && (may_be_reopened || needs_update(flows, &flow, replica, now));
+            if !is_needed {
                 continue;
             }
             if replica.is_none() && !waiting.is_correction && self.has_ended_unreplicated(&flow, flows, names, now) {
@@ -124,7 +125,7 @@ impl FlowSender {
 }
 
 fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, port_place: u32, now: Time) -> FlowCopy {
-    // Otherwise the peer would keep the flow as half-closed. With source NAT, the binding shows the reset.
+    // Sent as `Closing`, a reset flow would stay on the peer as half-closed. With source NAT, the binding shows resets.
     let is_reset = flow.entry.is_reset() && !flow.record.binding.is_bound();
     FlowCopy {
         key,

@@ -35,9 +35,9 @@ use super::wire::{BatchStatus, Response};
 /// An active flow is sent again this many times per idle timeout, so that its replicas do not expire.
 const REFRESHES_PER_TIMEOUT: u64 = 4;
 
-/// Peers learn the time of a flow's last packet once it has been idle for this many seconds. The owner may not have seen
-/// that packet, and must know it in time to tickle the client after five minutes.
-const PAUSE_S: u64 = 240;
+/// A flow is sent again after this many idle seconds, so that peers learn the time of its last packet. The owner may
+/// not have seen that packet, and needs its time to send the client a tickle ACK after five idle minutes.
+const IDLE_UPDATE_S: u64 = 240;
 
 /// Bounds on the sender's delay, rate and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,6 +223,7 @@ impl FlowSender {
         peer.set_incarnation(response.incarnation, now);
         self.replicas.note_incarnation(from, response.incarnation);
         self.restart_outdated_syncs();
+
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if response.status == BatchStatus::UnknownNames {
             peer.handle_unknown_names(now);
@@ -294,8 +295,8 @@ impl FlowSender {
             self.release_port(&key, flows, names, now);
         }
         let mut peers = std::mem::take(&mut self.peers);
-        let free = peers.iter_mut().filter(|(_, peer)| peer.is_free(now));
-        let batches = free.filter_map(|(&to, peer)| self.batch(to, peer, flows, names, now)).collect();
+        let ready = peers.iter_mut().filter(|(_, peer)| peer.can_send(now));
+        let batches = ready.filter_map(|(&to, peer)| self.batch(to, peer, flows, names, now)).collect();
         self.peers = peers;
         batches
     }
@@ -316,11 +317,11 @@ fn needs_update(flows: &impl Flows, flow: &Flow, replica: Option<PeerCopy>, now:
     let Some(replica) = replica else { return true };
     let limit = u64::from(flows.idle()[usize::from(flow.entry.state_bits() & 7)]);
     let idle = flow.entry.idle(now.as_nanos());
-    let behind = replica.idle(now).saturating_sub(idle);
+    let lag_s = replica.idle(now).saturating_sub(idle);
     // The replica of a flow that has become idle falls no further behind, but would expire before the flow does.
-    let expires_early = behind > CLOCK_SKEW_S && (idle >= PAUSE_S || replica.idle(now) >= limit / 2);
+    let expires_early = lag_s > CLOCK_SKEW_S && (idle >= IDLE_UPDATE_S || replica.idle(now) >= limit / 2);
     replica.digest != PeerCopy::digest(flow.entry.backend(), flow.binding())
         || replica.state != flow.entry.state_bits()
-        || behind >= (limit / REFRESHES_PER_TIMEOUT).max(1)
+        || lag_s >= (limit / REFRESHES_PER_TIMEOUT).max(1)
         || expires_early
 }

@@ -23,7 +23,7 @@ impl FlowSender {
         let end = (full_sync.scan_cursor + POSITIONS_PER_TICK).min(flows.places());
         // Half of the queue stays free, so that a full sync does not crowd out new flows.
         while full_sync.scan_cursor < end && peer.pending.len() < self.limits.pending / 2 {
-            if let Some((key, flow)) = find_assured(flows, full_sync.scan_cursor, now)
+            if let Some((key, flow)) = replicated_flow_at(flows, full_sync.scan_cursor, now)
                 && self.is_in_full_sync(peer, &key, &flow)
             {
                 self.replicas.record_local(key, flow.entry.backend());
@@ -54,7 +54,7 @@ impl FlowSender {
         // One sender is enough for an extra replica. But the owners of a VIP get the packets of its scheduled flows, and
         // after an isolation only the node that opened such a flow has it.
         let may_own_vip = peer.wanted.contains(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask()));
-        self.view.owner(slot) == self.own.node || may_own_vip && self.is_own_choice(key, flow)
+        self.view.owner(slot) == self.own.node || (may_own_vip && self.is_own_choice(key, flow))
     }
 
     /// Checks part of the flow table, so that each flow is checked a few times within the shortest idle timeout. Sends
@@ -87,7 +87,7 @@ impl FlowSender {
     /// Continues the refresh round up to this position.
     fn refresh_until(&mut self, end: u64, flows: &impl Flows, now: Time) {
         while self.scan_cursor < end {
-            if let Some((key, flow)) = find_assured(flows, self.scan_cursor, now)
+            if let Some((key, flow)) = replicated_flow_at(flows, self.scan_cursor, now)
                 && !self.was_ignored(&key, &flow)
             {
                 self.refresh_flow(flows, key, &flow, now);
@@ -110,8 +110,8 @@ impl FlowSender {
             return;
         }
         self.replicas.record_local(key, flow.entry.backend());
-        let is_outside = self.view.is_outside(slot, self.own.node);
 
+        let is_outside = self.view.is_outside(slot, self.own.node);
         if is_outside && !self.owns_scheduled_vip(&key, flow) && !self.is_own_choice(&key, flow) {
             return;
         }
@@ -137,7 +137,7 @@ impl FlowSender {
         self.replicas.origin(key, flow.entry).node == self.own.node
     }
 
-    /// Returns whether this node owns the flow's VIP as a whole. It may then be the only node that sees the flow's packets.
+    /// Returns whether this node owns the slot of the flow's VIP. It may then be the only node that sees its packets.
     fn owns_scheduled_vip(&self, key: &FlowKey, flow: &Flow) -> bool {
         self.view.extra_replica_services.contains(&flow.record.service)
             && self.view.owner(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask())) == self.own.node
@@ -150,7 +150,7 @@ impl FlowSender {
 }
 
 /// Returns the flow at a flow table position, if it is replicated.
-fn find_assured(flows: &impl Flows, place: u64, now: Time) -> Option<(FlowKey, Flow)> {
+fn replicated_flow_at(flows: &impl Flows, place: u64, now: Time) -> Option<(FlowKey, Flow)> {
     let flow = flows.at(place).filter(|flow| is_replicated(flows, flow, now))?;
     Some((FlowKey::new(&flow.record.tuple, flow.v6), flow))
 }

@@ -30,8 +30,8 @@ impl FlowSender {
         self.has_own_finished_binding(flow) && !flow.binding().has(Binding::ABORTED) && !self.replicas.contains(key)
     }
 
-    /// Returns whether a connection has ended before any peer got it, so that none needs it. Only source NAT sees both FINs:
-    /// any other closed flow may be half-closed.
+    /// Returns whether a connection has ended before it was replicated, so that no peer needs it. This needs source
+    /// NAT, where the node sees both FINs: any other closed flow may be half-closed.
     pub(super) fn has_ended_unreplicated(&self, flow: &Flow, flows: &impl Flows, names: &Registry, now: Time) -> bool {
         if !self.has_own_finished_binding(flow) || flow.binding().has(Binding::ABORTED) {
             return false;
@@ -59,7 +59,7 @@ impl FlowSender {
         let ports = flows.ports(now)?;
         // A peer that was disconnected must learn that the flow has ended, even if its port is free again.
         let has_port = |place: &u32| {
-            ports.is_held_by(flow, *place) || binding.has(Binding::ENDED) && ports.state_of(flow, *place).is_some()
+            ports.is_held_by(flow, *place) || (binding.has(Binding::ENDED) && ports.state_of(flow, *place).is_some())
         };
         let place = flow.port_place(&self.own.hash_key, sources, names).filter(has_port)?;
         if binding.member() != self.own.node.0 || binding.is_finished() {

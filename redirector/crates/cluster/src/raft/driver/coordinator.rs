@@ -1,5 +1,6 @@
-//! Runs consensus on one node, without I/O, threads or clocks. Feeds the Raft node and the planner, sends this node's
-//! report to the leader, and returns each result to its proposer. The thread carries inputs and outputs.
+//! Runs consensus on one node, without I/O, threads or clocks: drives the Raft node, sends this node's report to the
+//! leader, and returns each result to its proposer. On the leader, it also runs the [`Planner`], which turns the
+//! reports of all nodes into proposals.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -164,8 +165,8 @@ impl<D: Disk, A> Coordinator<D, A> {
         }
     }
 
-    /// Proposes the change of a standby group that a voter has forwarded. That voter could commit the same as the
-    /// leader.
+    /// Proposes the change of a standby group that a voter has forwarded. This grants the voter no new power: it
+    /// could commit the same change as the leader.
     fn propose_forwarded(&mut self, from: NodeId, payload: &[u8]) {
         let is_voter = self.raft.state().voters().any(|voter| voter == from);
         match codec::open(Kind::Ask, self.cluster.into(), payload) {
@@ -239,20 +240,22 @@ impl<D: Disk, A> Coordinator<D, A> {
     /// Sends the report to the leader. If this node leads, also proposes the planner's steps. Call it periodically.
     pub fn round(&mut self, now: Time) {
         let status = self.raft.status();
-        // At rest, a repeated report leaves with the response to a Raft heartbeat, so both ends wake only once.
-        if !self.reported.is_some_and(|(to, _)| Some(to) == status.leader && self.raft.rests_with(to)) {
+        // While Raft rests (see `node::rest`), reports go with the Raft heartbeat responses, so both ends wake once.
+        let is_resting = self.reported.is_some_and(|(to, _)| Some(to) == status.leader && self.raft.rests_with(to));
+        if !is_resting {
             self.send_report(&status, now);
         }
         self.yield_leadership(&status, now);
+
         let state = self.raft.state();
         let config = &self.config;
         self.planner.timeouts = config.timeouts;
-        // Another version may list more members.
+        // Remove members only by the committed configuration: another version may list more of them.
         let is_current = config.version == state.config.version;
         let may_leave = is_current && !config.awaits_confirmation;
         let is_removed = |id: &&NodeId| may_leave && **id != self.node && !config.allowed_members.contains(id);
         let has_all_services = is_current && config.managed_revision == state.managed.revision;
-        let view = PlannerInput {
+        let input = PlannerInput {
             state,
             removed_members: state.members.keys().filter(is_removed).copied().collect(),
             status: &status,
@@ -262,7 +265,7 @@ impl<D: Disk, A> Coordinator<D, A> {
             service_pools: has_all_services.then_some(&config.service_pools),
             times: &config.times,
         };
-        for (concern, command) in self.planner.plan(&view, now) {
+        for (concern, command) in self.planner.plan(&input, now) {
             let proposal = self.raft.propose(&command);
             self.waiting.insert(proposal, Waiting::Planner(concern));
         }
@@ -326,8 +329,7 @@ impl<D: Disk, A> Coordinator<D, A> {
         }
     }
 
-    /// Sends the report to the leader, unless the leader got the same one less than [`REPORT_INTERVAL`] ago. The leader may be
-    /// this node.
+    /// Sends the report to the leader, which may be this node. An unchanged report waits for [`REPORT_INTERVAL`].
     fn send_report(&mut self, status: &RaftStatus, now: Time) {
         if self.reported.is_some_and(|(to, at)| Some(to) == status.leader && now - at < REPORT_INTERVAL) {
             return;

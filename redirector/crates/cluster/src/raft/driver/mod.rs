@@ -43,7 +43,7 @@ use super::log::redb::File;
 use super::node::{BootstrapError, Counters, Event, ProposalError, RaftConfig, RaftNode, RecoverError};
 pub use super::node::{CommitResult, ProposeError};
 
-/// Consensus has stalled after this time without progress. By then, a node that has lost its link has found that out.
+/// Consensus has stalled after this time without progress. An isolated node has detected that by then.
 const STALL_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Length of a Raft tick.
@@ -124,17 +124,17 @@ pub fn start(
     let ConsensusSettings { machine: config, file, breaker, planner } = settings;
     let me = config.node;
     let cluster = config.cluster;
-    let machine = RaftNode::new(config, BreakerDisk::new(File::new(file), breaker, peers.is_some()))?;
+    let raft = RaftNode::new(config, BreakerDisk::new(File::new(file), breaker, peers.is_some()))?;
     let (transport, inbox) = peers.unzip();
     let (calls, waiting) = bounded(QUEUE_LENGTH);
     let waker = ThreadWaker::default();
-    let (publish_state, state) = watch::channel(Arc::clone(machine.state()));
-    let overview = ConsensusOverview { me, status: machine.status(), counters: machine.counters().clone() };
+    let (publish_state, state) = watch::channel(Arc::clone(raft.state()));
+    let overview = ConsensusOverview { me, status: raft.status(), counters: raft.counters().clone() };
     let (publish_overview, overview) = watch::channel(overview);
     let (events, early_events) = broadcast::channel(64);
     let last_progress = Arc::new(AtomicCell::new(Time::now()));
     let thread = Thread {
-        coordinator: Coordinator::new(machine, planner),
+        coordinator: Coordinator::new(raft, planner),
         transport: transport.clone(),
         state: publish_state,
         overview: publish_overview,
@@ -318,8 +318,8 @@ impl Handle {
         }
     }
 
-    /// Creates a cluster with this node as its only member, unless a peer is already a member of one. `clustered_peers` are peers
-    /// that are in a cluster by their heartbeats. Those that have lost their Raft logs ask to join one.
+    /// Creates a cluster with this node as its only member, unless a peer is in a cluster already. `clustered_peers`
+    /// report a cluster in their heartbeats. They do not count if they have lost their Raft logs and ask to join.
     ///
     /// # Errors
     /// Fails if this node or a peer is in a cluster already, [`wait_for_peers`] fails, the log cannot be written, or
@@ -331,8 +331,8 @@ impl Handle {
             sleep(HELLO_TIMEOUT).await;
         }
         self.call_node(move |node| {
-            let joins = |id: &NodeId| node.join_candidates().any(|(candidate, _)| candidate == *id);
-            match clustered_peers.into_iter().find(|id| node.state().index == LogIndex::NONE && !joins(id)) {
+            let asks_to_join = |id: &NodeId| node.join_candidates().any(|(candidate, _)| candidate == *id);
+            match clustered_peers.into_iter().find(|id| node.state().index == LogIndex::NONE && !asks_to_join(id)) {
                 Some(other) => Err(BootstrapError::Elsewhere(other)),
                 None => node.bootstrap(genesis),
             }
@@ -361,8 +361,7 @@ impl Handle {
         self.call(move |thread| thread.coordinator.with_node(|node| node.refetch(from)));
     }
 
-    /// Passes leadership to another node, if this one leads, but not to one that is `leaving`. Call it before a stop or an
-    /// upgrade.
+    /// If this node leads, transfers leadership to a node that is not `leaving`. Call it before a stop or an upgrade.
     pub fn resign(&self, leaving: BTreeSet<NodeId>) {
         // If the queue is full, the others elect a leader after their timeout.
         self.call(move |thread| thread.coordinator.with_node(|node| node.resign(&leaving)));

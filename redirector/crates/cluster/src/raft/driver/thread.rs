@@ -64,7 +64,7 @@ impl Thread {
                     self.run_effects();
                 }
                 Err(TryRecvError::Empty) => {
-                    // A round shares the wake-up of a tick that cannot be deferred.
+                    // Sleep through idle ticks. If a tick needs a wake-up anyway, the next round runs with it.
                     next_round = next_round.min(next_tick + TICK * self.coordinator.idle_ticks());
                     waker.wait(next_round);
                 }

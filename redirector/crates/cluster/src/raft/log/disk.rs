@@ -1,4 +1,4 @@
-//! Storage of records. A disk knows only keys and bytes; the log interprets and checks them.
+//! Key-value storage below the Raft log. A [`Disk`] knows only keys and bytes; the log interprets and checks them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -61,7 +61,7 @@ pub(crate) struct BreakerDisk<D> {
 
 impl<D: Disk> BreakerDisk<D> {
     /// Wraps a disk. If `has_peers` is false, writes succeed while the disk fails, and reach it later. No other node
-    /// relies on them, and a full disk must not keep this one from taking out backends.
+    /// relies on them, and a full disk must not keep a single node from marking backends down.
     pub(crate) fn new(disk: D, breaker: Arc<Breaker>, has_peers: bool) -> Self {
         Self { disk, breaker, unwritten: (!has_peers).then(VecDeque::new) }
     }

@@ -1,7 +1,7 @@
 //! The Raft log. Raft reads it from memory; every change is on disk before Raft goes on.
 //!
-//! At start each record is checked. Each entry has a second record with its term and checksum ([`EntryChecksum`]). If one of the
-//! two is damaged, the other still shows what was there:
+//! At start each record is checked. Each entry has a second record with its term and checksum: an [`EntryChecksum`],
+//! stored as [`Kind::Mark`]. If one of the two is damaged, the other still shows what was there:
 //! - A damaged [`EntryChecksum`] is written again from the entry.
 //! - A damaged entry is fetched from a peer, and recognised by its checksum.
 //!
@@ -81,7 +81,6 @@ pub struct EntryChecksum {
 }
 
 impl EntryChecksum {
-    /// Computes it for an entry.
     pub(crate) fn of(entry: &Entry) -> Self {
         Self { term: entry.term, checksum: crc32c::crc32c(&codec::seal(Kind::Entry, entry.index, entry)) }
     }
@@ -97,7 +96,6 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Returns whether nothing is damaged.
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.snapshot.is_none()
     }
@@ -268,9 +266,11 @@ impl<D: Disk> Log<D> {
     /// since this node may have acknowledged them to a leader.
     pub(crate) fn adopt(&mut self, snapshot: Snapshot, damage: &mut Damage) -> io::Result<()> {
         let index = snapshot.index();
-        let own = raft::Storage::term(self, index).ok().or(damage.entries.get(&index).map(|checksum| checksum.term));
-        let follows = own == Some(snapshot.term);
+        let damaged_term = damage.entries.get(&index).map(|checksum| checksum.term);
+        let own_term = raft::Storage::term(self, index).ok().or(damaged_term);
+        let follows = own_term == Some(snapshot.term);
         let is_kept = |at: &u64| follows && *at > index;
+
         let mut batch = Batch::default();
         let position = replaced_by(&snapshot, self.position, &mut batch);
         let last = if follows { self.position.last } else { index };

@@ -1,4 +1,4 @@
-//! Records on disk, in one `redb` file.
+//! The [`Disk`] of a real node: the records of the Raft log, in one `redb` file.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -16,7 +16,7 @@ const RECORDS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("records")
 /// Cache size of `redb` in bytes. It is small, since the log keeps its entries in memory anyway.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// Space that the file owns beyond its end. That is enough for more than a thousand changes of standby groups.
+/// Space preallocated beyond the end of the file: enough for more than a thousand changes of standby groups.
 const RESERVE_BYTES: u64 = 2 << 20;
 
 /// A file of records.

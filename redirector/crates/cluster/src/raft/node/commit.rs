@@ -83,13 +83,14 @@ impl<D: Disk> Running<D> {
         }
     }
 
-    /// Replaces the committed state by that of another node, after applying this node's log up to its own index. Voters
-    /// and learners are Raft's and stay.
+    /// Replaces the committed state by another node's snapshot. First replays this node's log on that snapshot, up to
+    /// the applied index. Voters and learners belong to Raft, and do not change.
     pub(super) fn install_state(&mut self, own: &mut NodeCommon, from: NodeId, sealed: &[u8]) {
-        let opened = codec::key(sealed).and_then(|index| Snapshot::open(index, sealed).ok());
-        let Some(Snapshot { mut state, .. }) = opened.filter(|theirs| theirs.index() <= own.state.index.0) else {
+        let Some(snapshot) = codec::key(sealed).and_then(|index| Snapshot::open(index, sealed).ok()) else { return };
+        if snapshot.index() > own.state.index.0 {
             return;
-        };
+        }
+        let mut state = snapshot.state;
         for index in state.index.0 + 1..=own.state.index.0 {
             match self.log().entry(index).map(|entry| replay_entry(&mut state, entry)) {
                 Some(Ok(())) => {}
@@ -122,9 +123,9 @@ impl<D: Disk> Running<D> {
 
     /// Takes a snapshot when one is due, and drops the entries well before it.
     pub(super) fn compact(&mut self, own: &mut NodeCommon) {
-        let kept = self.log().snapshot().map_or(0, Snapshot::index);
-        let is_due = own.state.index.0 >= kept + own.config.snapshot_every
-            || self.log().needs_compaction() && own.state.index.0 > kept;
+        let snapshot_index = self.log().snapshot().map_or(0, Snapshot::index);
+        let is_due = own.state.index.0 >= snapshot_index + own.config.snapshot_every
+            || (self.log().needs_compaction() && own.state.index.0 > snapshot_index);
         if self.unwritten.is_some() || self.stopped.is_some() || !is_due {
             return;
         }

@@ -1,4 +1,4 @@
-//! Functions of a Raft node that do not depend on its phase.
+//! What a Raft node does in every [`Phase`]: opens its log, tracks other clusters, and reports disk failures.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,10 +19,16 @@ const ANNOUNCEMENT_VALID_TICKS: u64 = 8 * RETRY_TICKS;
 impl NodeCommon {
     /// Returns a node that recently said it is a member of a cluster.
     pub(super) fn bootstrapped_peer(&self) -> Option<NodeId> {
-        self.bootstrapped.iter().find(|(_, (at, _))| self.tick - at <= ANNOUNCEMENT_VALID_TICKS).map(|(&node, _)| node)
+        self.recent_announcements().next().map(|(node, _)| node)
     }
 
-    /// Returns whether a node votes or learns in this node's cluster. Others may be members by the configuration only.
+    /// Returns the nodes that have recently announced a cluster, with their disk UUIDs.
+    fn recent_announcements(&self) -> impl Iterator<Item = (NodeId, u128)> {
+        let recent = self.bootstrapped.iter().filter(|(_, (at, _))| self.tick - at <= ANNOUNCEMENT_VALID_TICKS);
+        recent.map(|(&node, &(_, disk))| (node, disk))
+    }
+
+    /// Returns whether a node is a voter or learner in this node's cluster. A member need not have joined Raft yet.
     pub(super) fn has_joined(&self, node: NodeId) -> bool {
         self.state.members.get(&node).is_some_and(|member| member.membership.is_some())
     }
@@ -35,8 +41,8 @@ impl NodeCommon {
 
     /// Returns the nodes that are in a cluster without this node. Their disks are not those that have joined here.
     pub(super) fn rivals(&self) -> BTreeSet<NodeId> {
-        let current = self.bootstrapped.iter().filter(|(_, (at, _))| self.tick - at <= ANNOUNCEMENT_VALID_TICKS);
-        current.filter(|(node, (_, disk))| !self.is_disk_of(**node, *disk)).map(|(&node, _)| node).collect()
+        let foreign = self.recent_announcements().filter(|&(node, disk)| !self.is_disk_of(node, disk));
+        foreign.map(|(node, _)| node).collect()
     }
 
     /// Handles a node's message that it is a member of a cluster. If this node is in a cluster without it, there are

@@ -14,7 +14,7 @@ pub(crate) fn conf_change(state: &ClusterState, command: &Command) -> Option<Con
             (ConfChangeType::AddLearnerNode, raft_id(*id, *disk))
         }
         Command::Promote { id, disk } => (ConfChangeType::AddNode, raft_id(*id, *disk)),
-        // raft-rs makes a voter a learner by this change too.
+        // In raft-rs, adding a voter as a learner demotes it.
         Command::Demote { id, disk } => (ConfChangeType::AddLearnerNode, raft_id(*id, *disk)),
         Command::RemoveDisk { id, disk } => (ConfChangeType::RemoveNode, raft_id(*id, *disk)),
         Command::Leave(id) => (ConfChangeType::RemoveNode, raft_id(*id, membership(id)?.disk)),

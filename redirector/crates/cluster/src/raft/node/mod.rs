@@ -101,7 +101,7 @@ struct NodeCommon {
     rest: Rest,
     join_candidates: BTreeMap<NodeId, JoinCandidate>,
     is_disk_failing: bool,
-    /// Nodes that said that they are members of a cluster, when, and their disks.
+    /// Nodes that have announced a cluster, each with the tick of the announcement and its disk UUID.
     bootstrapped: BTreeMap<NodeId, (u64, u128)>,
     /// Nodes in other clusters that were reported already.
     reported_rivals: BTreeSet<NodeId>,
@@ -110,7 +110,7 @@ struct NodeCommon {
     /// The members that have responded to the last survey.
     surveyed: BTreeMap<NodeId, SurveyResponse>,
     /// Peers reported for a newer format: the format, and the tick of the report.
-    newer: BTreeMap<NodeId, (u8, u64)>,
+    reported_formats: BTreeMap<NodeId, (u8, u64)>,
 }
 
 enum Phase<D: Disk> {
@@ -185,15 +185,14 @@ impl<D: Disk> RaftNode<D> {
 
     /// Counts a rejected message. A newer format is also reported as an event, but not for each message.
     pub(crate) fn reject(&mut self, from: NodeId, error: FrameError) {
-        let Self { own, .. } = self;
+        let own = &mut self.own;
         own.counters.reject(error);
-        if let FrameError::Newer { found, known } = error {
-            let is_reported =
-                own.newer.get(&from).is_some_and(|&(of, at)| of == found && own.tick - at < NEWER_FORMAT_INTERVAL);
-            if !is_reported {
-                own.newer.insert(from, (found, own.tick));
-                own.out.push(Action::Event(Event::Newer { from, found, known }));
-            }
+        let FrameError::Newer { found, known } = error else { return };
+        let last = own.reported_formats.get(&from);
+        let is_reported = last.is_some_and(|&(format, at)| format == found && own.tick - at < NEWER_FORMAT_INTERVAL);
+        if !is_reported {
+            own.reported_formats.insert(from, (found, own.tick));
+            own.out.push(Action::Event(Event::Newer { from, found, known }));
         }
     }
 
@@ -240,7 +239,7 @@ impl<D: Disk> RaftNode<D> {
             (Body::Unsupported(version), Phase::Running(running))
                 if self.own.state.members.is_empty() || self.own.is_disk_of(from, envelope.disk) =>
             {
-                running.require(&self.own, version);
+                running.stop_unless_supported(&self.own, version);
             }
             (Body::Begun, _) => self.own.handle_cluster_announcement(from, envelope.disk),
             (Body::Raft(message), Phase::Running(running)) => {
@@ -345,11 +344,11 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    /// Sets how many ticks ago the peers' agents were last active, so that Raft can rest.
+    /// Sets how many ticks ago the peers' agents were last active, so that Raft heartbeats can be skipped: see `rest`.
     pub(crate) fn set_agent_ages(&mut self, ages: impl Iterator<Item = (NodeId, u64)>) {
         let NodeCommon { rest, state, tick, .. } = &mut self.own;
         rest.active_at.clear();
-        // The failover of a standby group replaces a leader that is late with a single Raft heartbeat.
+        // No rest with standby groups: their failover replaces a leader that is late with a single Raft heartbeat.
         if state.groups.is_empty() {
             rest.active_at.extend(ages.map(|(peer, age)| (peer, tick.saturating_sub(age))));
         }
@@ -392,7 +391,6 @@ impl<D: Disk> RaftNode<D> {
         std::mem::take(&mut self.own.out)
     }
 
-    /// Returns the configuration.
     pub(crate) fn config(&self) -> &RaftConfig {
         &self.own.config
     }
@@ -458,7 +456,7 @@ impl<D: Disk> RaftNode<D> {
     fn check_stopped(&mut self) {
         let Phase::Running(running) = &mut self.phase else { return };
         if !self.own.state.members.is_empty() {
-            running.require(&self.own, self.own.state.cluster_version);
+            running.stop_unless_supported(&self.own, self.own.state.cluster_version);
         }
         if let Some(why) = running.stopped.take() {
             running.expire_proposals(&mut self.own, 0);

@@ -131,6 +131,6 @@ pub(super) fn respond<D: Disk>(
     let entries: Vec<Entry> = entries.map(Entry::from).collect();
     let kept_from = raft::Storage::first_index(log).unwrap_or(0);
     let needs_snapshot = snapshot.is_some() || wanted.iter().any(|&index| index < kept_from);
-    let snapshot = needs_snapshot.then(take_snapshot).flatten().map(|snapshot| snapshot.seal());
+    let snapshot = if needs_snapshot { take_snapshot().map(|snapshot| snapshot.seal()) } else { None };
     Body::Fetched { entries, commit, snapshot }
 }

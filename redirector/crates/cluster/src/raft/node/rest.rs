@@ -1,7 +1,7 @@
-//! Lets Raft rest while the nodes' own heartbeats show that their agents run.
+//! *Rest*: the leader skips Raft heartbeats while the nodes' own heartbeats show that their agents run.
 //!
 //! The leader then sends one in four Raft heartbeats to a follower that has its whole log. On both sides, the other
-//! agent's activity stands in for the three that are left out, and never for more:
+//! agent's activity substitutes for the three skipped Raft heartbeats, and never for more:
 //!
 //! ```text
 //! ms after the last Raft message    0 ──────────────── 300 ──────── 400
@@ -71,7 +71,7 @@ impl<D: Disk> Running<D> {
     /// Returns whether the leader leaves out the Raft heartbeat that is now due for a Raft id.
     pub(super) fn skips_heartbeat(&self, own: &NodeCommon, to: u64) -> bool {
         let last = self.raft().raft_log.last_index();
-        // Raft repeats lost entries and commits only with its heartbeats.
+        // A follower that lags needs every heartbeat: Raft retransmits entries and the commit index only with them.
         let is_current = self.raft().prs().get(to).is_some_and(|peer| peer.matched.min(peer.committed_index) == last);
         let interval = if is_current && own.rest.includes(node_of(to), own.tick) {
             RESTING_HEARTBEAT

@@ -1,4 +1,4 @@
-//! Reproducible random numbers.
+//! Seeded random numbers for election timeouts and disk UUIDs, so that a simulation can repeat a run.
 
 /// A SplitMix64 generator.
 #[derive(Default)]

@@ -35,6 +35,7 @@ pub(super) struct Running<D: Disk> {
     pub(super) voters: Vec<u64>,
     pub(super) learners: Vec<u64>,
     election_timeout: usize,
+    /// Term, role and elapsed ticks after the last step. A new term or role, or a reset timer, draws a new timeout.
     timeout_drawn_for: (u64, StateRole, usize),
     /// This node's proposals without a result, by log index.
     pub(super) pending: BTreeMap<u64, Pending>,
@@ -110,8 +111,8 @@ impl<D: Disk> Running<D> {
         (self.raft().raft_log.last_term(), self.raft().raft_log.last_index())
     }
 
-    /// Returns the leader. raft-rs never forgets the last one on a learner, which starts no elections. So there, only a
-    /// leader that was heard lately counts.
+    /// Returns the leader, unless it has timed out. On a learner, which starts no elections, raft-rs would remember a
+    /// dead leader forever.
     pub(super) fn leader(&self) -> Option<NodeId> {
         let is_lost = self.raft().state != StateRole::Leader && self.raft().pass_election_timeout();
         Some(node_of(self.raft().leader_id)).filter(|&node| node != NodeId::NONE && !is_lost)
@@ -175,7 +176,7 @@ impl<D: Disk> Running<D> {
 
     /// Returns whether this is a witness that should take the lead, and pass it to a node that has lost the leader.
     fn should_lead_for(&self, own: &NodeCommon, node: NodeId) -> bool {
-        // After this time, the witness grants pre-votes, and a second candidate would split the votes.
+        // After the election timeout, the witness grants pre-votes, and a second candidate would split the votes.
         let hears_leader = self.raft().election_elapsed < ELECTION;
         hears_leader && self.leader().is_some_and(|leader| own.state.should_take_lead(own.config.node, leader, node))
     }
@@ -418,8 +419,7 @@ impl<D: Disk> Running<D> {
         }
     }
 
-    /// Stops this node unless it supports a cluster version.
-    pub(super) fn require(&mut self, own: &NodeCommon, version: ClusterVersion) {
+    pub(super) fn stop_unless_supported(&mut self, own: &NodeCommon, version: ClusterVersion) {
         if let Err(error) = own.config.versions.check(version) {
             self.stopped = Some(error.to_string());
         }
@@ -442,8 +442,8 @@ impl<D: Disk> Running<D> {
         }
     }
 
-    /// Asks peers to add this disk, while it is neither voter nor learner. If the node has left, they tell it to join
-    /// with a new log.
+    /// Asks peers to add this disk, while it is neither voter nor learner. If this node was removed, they respond that
+    /// it must join with a new log.
     pub(super) fn send_hello(&self, own: &mut NodeCommon) {
         let id = self.raft().id;
         if self.voters.contains(&id) || self.learners.contains(&id) {

@@ -43,7 +43,6 @@ impl Counters {
 }
 
 impl<D: Disk> RaftNode<D> {
-    /// Returns the status.
     pub(crate) fn status(&self) -> RaftStatus {
         let applied = self.own.state.index;
         let without_raft = |role| RaftStatus { role, commit: applied, applied, last: applied, ..RaftStatus::default() };
@@ -69,7 +68,6 @@ impl<D: Disk> RaftNode<D> {
         }
     }
 
-    /// Returns the counters.
     pub(crate) fn counters(&self) -> &Counters {
         &self.own.counters
     }

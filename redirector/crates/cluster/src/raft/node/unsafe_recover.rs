@@ -95,7 +95,7 @@ impl<D: Disk> RaftNode<D> {
             |id: &NodeId| surveyed.get(id).is_some_and(|response| tick - response.tick <= SURVEY_VALID_TICKS);
         let voters: Vec<NodeId> = state.voters().collect();
         let reachable: Vec<NodeId> = voters.iter().copied().filter(|id| *id == me || is_fresh(id)).collect();
-        // A quorum can remove members without any loss.
+        // With a quorum, members can be removed the safe way.
         if reachable.len() * 2 > voters.len() {
             return Err(RecoverError::HasQuorum(reachable));
         }
@@ -104,17 +104,17 @@ impl<D: Disk> RaftNode<D> {
             return Err(RecoverError::Reachable(id));
         }
         let others = || state.members.keys().copied().filter(|id| *id != me && !lost.contains(id));
-        // Its log may be longer, or it may form a quorum with the lost nodes.
+        // An unreachable member may have a longer log, or may form a quorum with the lost nodes.
         if let Some(id) = others().find(|id| !is_fresh(id)) {
             return Err(RecoverError::Unreachable(id));
         }
-        let own = running.end_of_log();
+        let own_end = running.end_of_log();
         // Recovery from a shorter log would drop committed changes.
-        if let Some(id) = others().find(|id| surveyed[id].end_of_log > own) {
+        if let Some(id) = others().find(|id| surveyed[id].end_of_log > own_end) {
             return Err(RecoverError::Ahead(id));
         }
-        // Two operators may run it on two nodes at the same time.
-        let is_first = |id: &NodeId| *id < me && !state.members[id].is_witness() && surveyed[id].end_of_log == own;
+        // Two operators may start a recovery on two nodes at once. With equal logs, the lower id wins.
+        let is_first = |id: &NodeId| *id < me && !state.members[id].is_witness() && surveyed[id].end_of_log == own_end;
         if let Some(id) = others().find(is_first) {
             return Err(RecoverError::Same(id));
         }
@@ -122,7 +122,7 @@ impl<D: Disk> RaftNode<D> {
             return Err(RecoverError::NotReady);
         }
         let mut recovered = ClusterState::clone(state);
-        for index in state.index.0 + 1..=own.1 {
+        for index in state.index.0 + 1..=own_end.1 {
             let entry = running.log().entry(index).ok_or(RecoverError::NotReady)?;
             replay_entry(&mut recovered, entry).map_err(|_| RecoverError::Newer(index))?;
         }
