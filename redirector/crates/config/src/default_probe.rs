@@ -29,8 +29,8 @@ impl PoolConfig {
 }
 
 impl ProbeConfig {
-    /// Returns the probe of a DNS server that has no configured one. It goes where the clients' queries go, asks for a name
-    /// that needs no recursion (RFC 6761, section 6.3), and accepts any response.
+    /// Returns the probe of a DNS server that has no configured one. It goes where the clients' queries go, asks for a
+    /// name that needs no recursion (RFC 6761, section 6.3), and accepts any response.
     pub fn default_dns(pool: &PoolConfig, backend_port: Option<u16>) -> Self {
         let port = backend_port.unwrap_or(DNS_PORT);
         let request =
@@ -65,7 +65,8 @@ pub fn probe_advice(config: &Config) -> Vec<String> {
 }
 
 fn advice_for(service: &ServiceConfig, pool: &PoolConfig) -> Option<String> {
-    if pool.probes().next().is_some() || pool.group.is_some() || service.is_dns() && pool.allows_default_probe() {
+    let has_default_probe = service.is_dns() && pool.allows_default_probe();
+    if pool.probes().next().is_some() || pool.group.is_some() || has_default_probe {
         return None;
     }
     let database = DATABASES.iter().find(|(port, _)| {

@@ -130,14 +130,14 @@ fn part_with(text: &str, kind: ObjectKind, name: &str) -> Option<Range<usize>> {
         _ => (kind, name),
     };
     let mut end = 0;
-    let mut comments = 0;
+    let mut comments_start = 0;
     for Part { table, text } in text::parts(text)? {
         let start = end;
         end += text.len();
         if table == kind.name() && text.contains(name) && has_object(text, kind, name) {
-            return Some(comments..end);
+            return Some(comments_start..end);
         }
-        comments = start + end_of_fields(text);
+        comments_start = start + end_of_fields(text);
     }
     None
 }

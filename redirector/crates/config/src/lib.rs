@@ -2,6 +2,7 @@
 //!
 //! This crate owns the file's schema, its defaults and its rules. It uses no map, no socket and no network. It reports
 //! all errors of a file at once, each with its place and its fix.
+//! *Per-node* tables, such as `[node]`, stay on their host. The cluster replicates *shared* ones, such as `[[pool]]`.
 //!
 //! ```text
 //! text ─► toml (syntax, spans) ─► parse (types, ranges, unknown fields) ─► Config ─► validate (rules across tables)
@@ -104,7 +105,7 @@ pub fn load_own(path: &Path) -> Result<Config, Diagnostics> {
 pub fn load_node(path: &Path) -> Result<NodeConfig, Diagnostics> {
     let text = text_of(path)?;
     let node = text::table_alone(&text, "node");
-    // The id depends on whether `[cluster]` has a certificate.
+    // The node's id depends on whether `[cluster]` has a certificate. So try both tables first, then `[node]` alone.
     let with_cluster =
         node.zip(text::table_alone(&text, "cluster")).map(|(node, cluster)| format!("{node}\n{cluster}"));
     match with_cluster.as_deref().into_iter().chain(node).find_map(|tables| parse_node(path, tables).ok()) {
@@ -163,8 +164,8 @@ pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool),
 
 /// Reads the settings that all nodes share from any node's configuration, and replaces those of `own`: members,
 /// witnesses, VIPs, services, pools, limits, timeouts, replication, shedding and health. Ignores the tables of a single
-/// node in `text`, so it reads no file. A text without `[[member]]` keeps the members and witnesses of `own`. Checks the
-/// result as a whole.
+/// node in `text`, so it reads no file. A text without `[[member]]` keeps the members and witnesses of `own`. Checks
+/// the result as a whole.
 ///
 /// # Errors
 /// The text is not TOML, or its shared settings are invalid, or conflict with each other or with those of the node.

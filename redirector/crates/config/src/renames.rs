@@ -68,7 +68,7 @@ impl Config {
 }
 
 impl<'a> NamedObjects<'a> {
-    /// Returns each pool that differs in `next`, as it is here and there. It may have a new name there.
+    /// Returns the old and the new version of each pool that differs in `next`. It follows renames.
     pub fn changed_pools(self, next: Self) -> impl Iterator<Item = (&'a PoolConfig, &'a PoolConfig)> {
         let pools: HashMap<_, _> = next.pools.iter().map(|pool| (&*pool.name, pool)).collect();
         // The search reads all services, and most changes rename nothing.
@@ -101,11 +101,9 @@ fn is_same_pool(old: &PoolConfig, new: &PoolConfig) -> bool {
         return false;
     }
     let has_same_dns_name = old.dns.is_some() && old.dns == new.dns;
-    has_same_dns_name
-        || old
-            .backends
-            .iter()
-            .any(|old| new.backends.iter().any(|new| old.address == new.address && old.dns == new.dns))
+    let has_common_backend =
+        old.backends.iter().any(|old| new.backends.iter().any(|new| old.address == new.address && old.dns == new.dns));
+    has_same_dns_name || has_common_backend
 }
 
 /// Pairs the name of each removed object with that of the first added object for which `is_same` holds.

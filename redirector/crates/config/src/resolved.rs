@@ -1,8 +1,10 @@
-//! Backends that DNS has given: further ones by the name of a pool, and configured ones by their own names. The answers are
-//! no part of a configuration version: a node adds them to the configuration when it computes its tables.
+//! Backend addresses that are not part of a configuration version. A node adds them when it computes its tables.
 //!
-//! A backend with another address or port is another backend in the tables, so that open connections stay with the old one.
-//! That also holds after an edit. So the first address of an edited backend is kept here: only there it has its plain name.
+//! - **DNS answers.** A pool's `dns` name adds backends. A backend's own DNS name gives its address.
+//! - **First addresses.** If an edit changes a backend's address or port, the original ones are remembered here.
+//!
+//! Open connections must stay with the old address when it changes. So each address is a separate backend in the
+//! tables, named like `db1@10.0.0.7`. Only a backend at its first configured address has the plain name `db1`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -16,7 +18,7 @@ use super::{
     BackendConfig, BackendState, Config, Mode, NamedObjects, Objects, PoolConfig, Renames, ServiceConfig, validate,
 };
 
-/// Ends the name of an entry that is no answer, but an edited backend with its first address and port.
+/// Suffix of an entry that holds the first address and port of an edited backend, and not a DNS answer.
 const FIRST: &str = "@first";
 
 /// A host in a DNS answer.
@@ -45,7 +47,7 @@ impl ResolvedBackends {
         self.of(pool).iter().filter_map(|first| Some((first.name.strip_suffix(FIRST)?, first))).collect()
     }
 
-    /// Returns these backends with new answers. Only the names and backends that `pools` have keep theirs.
+    /// Returns a copy with new DNS answers. Drops the entries of DNS names and backends that are no longer in `pools`.
     pub fn updated(&self, answers: &BTreeMap<String, Vec<BackendConfig>>, pools: &[Arc<PoolConfig>]) -> Self {
         let mut updated = BTreeMap::new();
         for pool in pools {
@@ -68,7 +70,7 @@ impl ResolvedBackends {
         Self(Arc::new(pools.collect()))
     }
 
-    /// Keeps the first address and port of each backend that a change gives other ones.
+    /// Remembers the first address and port of each backend whose address or port differs in `next`.
     #[must_use]
     pub fn with_first_addresses(mut self, before: &Objects, next: &Objects) -> Self {
         // A node with a new address is still the host that has the connections.
@@ -120,7 +122,7 @@ impl ResolvedBackends {
                 Some(_) => resolved.iter().find(|answer| answer.dns.is_some() && answer.name == backend.name)?.address,
             };
             let port = moved_from.filter(|first| first.port != backend.port).map(|_| backend.port.unwrap_or(0));
-            // The one active backend stays active, and no connection may stay with a former primary.
+            // With `one_active` the name stays: the backend remains active, and no connection stays at the old address.
             let name = if pool.one_active { backend.name.clone() } else { name_at(&backend.name, address, port) };
             Some(Cow::Owned(BackendConfig { name, ..backend.with_address(address) }))
         });
@@ -131,11 +133,11 @@ impl ResolvedBackends {
     /// Returns a configuration whose pools have [these backends](Self::backends_of).
     pub fn add_to<'a>(&self, config: &'a Config) -> Cow<'a, Config> {
         let mut complete = Cow::Borrowed(config);
-        for (index, pool) in
-            config.pools.iter().enumerate().filter(|(_, pool)| pool.uses_dns() || self.0.contains_key(&pool.name))
-        {
-            Arc::make_mut(&mut complete.to_mut().pools[index]).backends =
-                self.backends_of(pool).map(Cow::into_owned).collect();
+        for (index, pool) in config.pools.iter().enumerate() {
+            if pool.uses_dns() || self.0.contains_key(&pool.name) {
+                let backends = self.backends_of(pool).map(Cow::into_owned).collect();
+                Arc::make_mut(&mut complete.to_mut().pools[index]).backends = backends;
+            }
         }
         complete
     }
@@ -143,7 +145,8 @@ impl ResolvedBackends {
 
 /// Returns whether an edit has given a backend another address or port. A DNS name may stand for the same address.
 fn has_moved(old: &BackendConfig, new: &BackendConfig) -> bool {
-    old.port != new.port || old.address != new.address && old.dns.is_none() && new.dns.is_none()
+    let has_fixed_addresses = old.dns.is_none() && new.dns.is_none();
+    old.port != new.port || (has_fixed_addresses && old.address != new.address)
 }
 
 /// Returns the name in the tables of a configured backend whose address is from DNS, or was edited.
@@ -190,7 +193,7 @@ impl DnsName {
     }
 }
 
-/// Returns whether a configured backend replaces one from DNS. So an operator can drain that, or give it a weight.
+/// Returns whether a configured backend overrides one from DNS. This lets an operator drain it or set its weight.
 fn is_configured(pool: &PoolConfig, resolved: &BackendConfig) -> bool {
     let is_same = |backend: &BackendConfig| (backend.address, backend.port) == (resolved.address, resolved.port);
     pool.backends.iter().any(|backend| backend.name == resolved.name || is_same(backend))
@@ -208,15 +211,15 @@ impl DnsRecord {
     }
 }
 
-/// Returns the backends of a pool for a DNS answer, sorted by name. Leaves out those that `check` would reject, and returns
-/// why. The name of a `configured` backend gives that backend once for each address.
+/// Returns the backends of a pool for a DNS answer, sorted by name. Leaves out those that `check` would reject, and
+/// returns why. The name of a `configured` backend gives that backend once for each address.
 pub fn backends_of_records(
     config: &Config,
     pool: &PoolConfig,
     configured: Option<&BackendConfig>,
     records: &[DnsRecord],
 ) -> (Vec<BackendConfig>, Vec<String>) {
-    // The other pools would only make each check slow.
+    // Each record is validated as the only backend of the only pool. With the other pools, that would be slow.
     let alone = |service: &ServiceConfig| ServiceConfig { pool: pool.name.clone(), canary: None, ..service.clone() };
     let services = config.services_using(|used| used.name == pool.name).map(alone).collect();
     let mut site = Config { services, ..config.clone() };

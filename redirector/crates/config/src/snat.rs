@@ -1,4 +1,4 @@
-//! What mode `snat` implies: each source address is a VIP that its member holds, and the services are stateful.
+//! Settings that mode `snat` implies: each source NAT address is a VIP that its member holds; services are stateful.
 
 use std::net::IpAddr;
 

@@ -159,8 +159,8 @@ fn is_indented(before: &str) -> bool {
     before.trim_end_matches([' ', '\t']).as_bytes().last().is_none_or(|byte| *byte == b'\n')
 }
 
-/// Returns the names of the top-level tables without parsing the text, which takes long for a large one. `None` if only a
-/// parser can find them.
+/// Returns the names of the top-level tables without parsing the text, which takes long for a large one. `None` if only
+/// a parser can find them.
 pub(super) fn tables(text: &str) -> Option<Vec<&str>> {
     let parts = parts(text)?;
     let (first, tables) = parts.split_first()?;

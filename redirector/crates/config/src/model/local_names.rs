@@ -1,8 +1,8 @@
 //! Maps the interface names in the shared tables to this node's interfaces, since hosts name their NICs differently.
 //! The first matching rule applies:
 //!
-//! 1. A name is the `[[interface]]` with this `alias`, or the one with this `name` and no alias.
-//! 2. The `interface` of any member is the interface by which this node reaches its peers, or its only one.
+//! 1. The name maps to the `[[interface]]` with this `alias`, or with this `name` and no alias.
+//! 2. The `interface` of any member maps to this node's interface to its peers, or to its only interface.
 
 use std::sync::Arc;
 

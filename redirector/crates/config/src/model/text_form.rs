@@ -1,5 +1,5 @@
-//! Values that are serialised as the text that the file has for them, such as `30s`. So a dry run shows what an operator
-//! has written, and the file's parsers read them back.
+//! Values that are serialised as the text that the file has for them, such as `30s`. So a dry run shows what an
+//! operator has written, and the file's parsers read them back.
 
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer};

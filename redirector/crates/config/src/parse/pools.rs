@@ -123,11 +123,13 @@ fn backend_probe<'a>(
         }
         (probe::probe(table), table.has("port"))
     });
-    let (mut own, names_port) = match written {
-        Some((own, names_port)) => (own?, names_port),
-        None => (pool_probe.filter(|_| port.is_some())?.clone(), probe_table?.has("port")),
+    let (mut own, has_probe_port) = match written {
+        Some((own, has_probe_port)) => (own?, has_probe_port),
+        // With neither a probe nor a port of its own, the backend uses the pool's probe as it is.
+        None if port.is_none() => return None,
+        None => (pool_probe?.clone(), probe_table?.has("port")),
     };
-    if let Some(port) = port.filter(|_| !names_port) {
+    if !has_probe_port && let Some(port) = port {
         own.request.set_port(port);
     }
     if own.target == ProbeTarget::Vip && pool_probe.is_none_or(|probe| probe.target != ProbeTarget::Vip) {

@@ -1,8 +1,8 @@
 //! Typed reading of TOML. A getter that finds an invalid value reports the error and returns `None`, so reading goes
 //! on.
 //!
-//! A [`Reader`] reads one table. Each getter also records the name of its field, so [`Reader::finish`] knows which fields
-//! are unknown without a second list of names. In tests the getters also record their types, for the guide.
+//! A [`Reader`] reads one table. Each getter also records the name of its field, so [`Reader::finish`] knows which
+//! fields are unknown without a second list of names. In tests the getters also record their types, for the guide.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;

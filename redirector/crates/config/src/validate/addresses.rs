@@ -9,8 +9,8 @@ use crate::parse::diagnostic::DiagnosticCollector;
 use crate::parse::values::PLACEHOLDER_ADDRESS;
 use crate::{BackendConfig, Config, Forward, Mode, PathConfig, PoolConfig};
 
-/// Reports VIPs that are or cover an address of a node, witness, router, next hop or backend. XDP would take all packets
-/// to it.
+/// Reports VIPs that are or cover an address of a node, witness, router, next hop or backend. XDP would take all
+/// packets to it.
 pub(crate) fn check(config: &Config, errors: &DiagnosticCollector) {
     let reserved = addresses(config);
     for (index, vip) in config.vips.iter().enumerate() {
@@ -24,6 +24,7 @@ pub(crate) fn check(config: &Config, errors: &DiagnosticCollector) {
             }
             None => (format!("vip[{index}].address"), "write an address or a prefix that belongs to services only"),
         };
+        // The map is sorted: if the VIP covers any reserved address, it covers the first one from its start on.
         let next = reserved.range(vip.address.address()..).next();
         if let Some((address, owner)) = next.filter(|(address, _)| vip.address.contains(**address)) {
             let message = if vip.address.is_single() {

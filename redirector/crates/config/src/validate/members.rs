@@ -12,11 +12,11 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
     check_unique(errors, config.named_voters().map(|(_, name)| name), |i| voter_field(config, i, "name"), fix);
     let count = config.voters().count();
     // An invalid name or id has a placeholder value, which would cause misleading errors below.
-    let has_invalid_id = (0..count).any(|i| {
-        errors.has_error_at(&voter_field(config, i, "name")) || errors.has_error_at(&voter_field(config, i, "id"))
-    }) || ["node.name", "node.id"].iter().any(|field| errors.has_error_at(field));
+    let is_invalid = |index: usize, name: &str| errors.has_error_at(&voter_field(config, index, name));
+    let has_invalid_voter = (0..count).any(|index| is_invalid(index, "name") || is_invalid(index, "id"));
+    let has_invalid_id = has_invalid_voter || errors.has_error_at("node.name") || errors.has_error_at("node.id");
     if !has_invalid_id {
-        distinct_ids(config, errors);
+        check_distinct_ids(config, errors);
     }
     check_unique(errors, config.voters().map(|(_, address)| address), |i| voter_field(config, i, "address"), fix);
     for (index, member) in members.iter().enumerate() {
@@ -32,7 +32,7 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
         errors.report("node.name", format!("there is no [[member]] for this host, {name}"), fix);
     }
     if let Some(own) = members.iter().position(|member| member.id == id).filter(|_| !has_invalid_id) {
-        one_family_across_routers(members, own, errors);
+        check_family_across_routers(members, own, errors);
     }
     if let Some(first) = config.witnesses.first().filter(|_| members.is_empty()) {
         let fix = "add a [[member]] for each node, or remove the [[witness]]";
@@ -99,7 +99,7 @@ fn check_credentials(config: &Config, errors: &DiagnosticCollector) {
 }
 
 /// Reports members and witnesses that packets and certificates could not tell apart.
-fn distinct_ids(config: &Config, errors: &DiagnosticCollector) {
+fn check_distinct_ids(config: &Config, errors: &DiagnosticCollector) {
     let mut first = HashMap::new();
     for (index, (id, name)) in config.named_voters().enumerate() {
         if let Some(other) = first.insert(id, name) {
@@ -111,7 +111,7 @@ fn distinct_ids(config: &Config, errors: &DiagnosticCollector) {
 }
 
 /// Reports members across routers whose address has another family than this node's.
-fn one_family_across_routers(members: &[MemberConfig], own: usize, errors: &DiagnosticCollector) {
+fn check_family_across_routers(members: &[MemberConfig], own: usize, errors: &DiagnosticCollector) {
     let address = members[own].address;
     for (index, member) in members.iter().enumerate().filter(|(_, member)| member.forward == Forward::Udp) {
         let field = format!("member[{index}].address");

@@ -11,7 +11,7 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
     let names = services.iter().map(|service| &service.name);
     check_unique(errors, names, |i| format!("service[{i}].name"), "give it a name of its own");
 
-    // A reference to a VIP or pool is checked only if all of these could be read: it may mean the invalid one.
+    // If a VIP's address or a pool's name is invalid, references are not checked: they may refer to that very object.
     let vips: HashSet<_> = config.vips.iter().map(|vip| vip.address).collect();
     let has_invalid_vip =
         errors.has_any() && (0..config.vips.len()).any(|i| errors.has_error_at(&format!("vip[{i}].address")));

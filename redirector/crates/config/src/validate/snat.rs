@@ -32,7 +32,7 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
         errors.report("replication.enabled", message, "remove it, or use another mode than \"snat\" and no `source`");
     }
 
-    missing_sources(config, &needed, errors);
+    check_missing_sources(config, &needed, errors);
     let mut owners = HashMap::new();
     for (index, member) in config.members.iter().enumerate() {
         for &source in &member.sources {
@@ -40,7 +40,7 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
                 let message = format!("{source} is also the source address of {other}");
                 errors.report(&format!("member[{index}].source"), message, "give each member an address of its own");
             }
-            other_uses(config, member, source, errors);
+            check_other_uses(config, member, source, errors);
         }
     }
 }
@@ -55,7 +55,7 @@ fn needed_families(config: &Config) -> Vec<IpAddr> {
 
 /// Reports all missing source addresses in one error. It points at a service, because the text may have no
 /// `[[member]]`.
-fn missing_sources(config: &Config, needed: &[IpAddr], errors: &DiagnosticCollector) {
+fn check_missing_sources(config: &Config, needed: &[IpAddr], errors: &DiagnosticCollector) {
     let Some(service) = config.snat_services().next() else { return };
     let index = config.services.iter().position(|one| one.name == service.name).unwrap_or(0);
     let field = format!("service[{index}].pool");
@@ -97,7 +97,7 @@ fn families(addresses: &[IpAddr]) -> String {
 }
 
 /// Reports services and VIPs that would take the replies to a source address.
-fn other_uses(config: &Config, member: &MemberConfig, source: IpAddr, errors: &DiagnosticCollector) {
+fn check_other_uses(config: &Config, member: &MemberConfig, source: IpAddr, errors: &DiagnosticCollector) {
     let message = format!("{source} is the source address of {}, and gets the replies of backends", member.name);
     for (index, _) in config.services.iter().enumerate().filter(|(_, service)| service.vip == source.into()) {
         let fix = "give the service another VIP, or the member another source";

@@ -18,9 +18,9 @@ pub fn warnings(config: &Config, addresses: &[(IpAddr, u8)]) -> Vec<String> {
 
     let tunnels = config.pools.iter().filter(|pool| pool.mode.is_tunnel());
     let unchecked = tunnels.filter(|pool| pool.health.l4_check.is_none() && pool.probes().next().is_none());
-    let tunnels = unchecked.map(|pool| pool.name.as_str());
+    let unchecked = unchecked.map(|pool| pool.name.as_str());
     if config.cluster.path_heartbeat_key.is_none()
-        && let Some(pools) = listed(tunnels.collect())
+        && let Some(pools) = listed(unchecked.collect())
     {
         warnings.push(format!(
             "nobody notices a broken tunnel to the backends of {pools}: remove `l4_check = \"off\"`, or set \
@@ -59,10 +59,10 @@ fn reserved(vip: Prefix, address: IpAddr, length: u8) -> Option<(&'static str, P
     let network = Prefix::around(address, length);
     let (IpAddr::V4(vip), IpAddr::V4(first)) = (vip.address(), network.address()) else { return None };
     // Networks of one or two addresses have no such address (RFC 3021).
-    let hosts = u32::MAX.checked_shr(length.into()).filter(|hosts| *hosts > 1)?;
+    let host_mask = u32::MAX.checked_shr(length.into()).filter(|mask| *mask > 1)?;
     match vip.to_bits().checked_sub(first.to_bits())? {
         0 => Some(("network", network)),
-        offset if offset == hosts => Some(("broadcast", network)),
+        offset if offset == host_mask => Some(("broadcast", network)),
         _ => None,
     }
 }
