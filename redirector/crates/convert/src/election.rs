@@ -1,4 +1,4 @@
-//! Converts priorities and preemption to the order of the nodes, and finds what a weight can change in it.
+//! Converts VRRP priorities and preemption to an order of nodes, and finds whether a tracking weight causes failover.
 
 use std::cmp::Reverse;
 

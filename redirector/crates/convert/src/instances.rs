@@ -66,6 +66,7 @@ impl<'a> Group<'a> {
     /// Returns the line (`no_accept` or strict mode) that makes the master drop packets to the addresses.
     pub(super) fn no_accept_line(&self) -> Option<&'a Statement> {
         let instance = self.instances[0];
+        // The address owner always accepts packets (RFC 9568, section 6.1).
         if self.priority() == 255 {
             return None;
         }
@@ -111,6 +112,7 @@ pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
             None => groups.push(Group { id, node, sync_group, instances: vec![instance], interface, addresses }),
         }
     }
+
     let blocks = sync_groups.iter().copied().chain(entries.iter().map(|(_, entry)| *entry));
     for unused in blocks.filter(|block| block.outcome().is_none()) {
         unused.mark_lost("it names no vrrp_instance that is carried over");
@@ -141,10 +143,12 @@ fn address<'a>(entry: &'a Statement, default_interface: Option<&String>) -> Opti
     let address = entry.address(address)?;
     let prefix_length = length.parse().ok().filter(|length| *length < bits(address).1);
     let device = entry.option("dev").and_then(|name| interface_name(entry, name));
+    // The address, and perhaps `dev NAME`.
+    let carried_words = if device.is_some() { 3 } else { 1 };
     let mut options = entry.words[1..].chunks(2).map(|pair| pair[0].as_str());
     if options.any(|option| !["dev", "label", "brd", "broadcast", "scope"].contains(&option)) {
         entry.mark_changed("only the address and its `dev` are carried over");
-    } else if entry.words.len() > 1 + 2 * usize::from(device.is_some()) {
+    } else if entry.words.len() > carried_words {
         entry.mark_changed("the VIP has no label, scope or broadcast address");
     }
     entry.mark_used();

@@ -1,4 +1,4 @@
-//! Converts the text of keepalived's files to the text of ours. It opens no file itself.
+//! Converts keepalived configurations to Redirector's node and cluster files. It opens no file itself.
 //!
 //! ```text
 //! text ─ syntax ─ statements ─ members, lvs + checks, instances + vrrp + election + tracking, hooks ─ site ─ TOML
@@ -62,14 +62,12 @@ impl Converted {
     /// # Errors
     /// A node would reject its files. Returns all errors of the first such node.
     pub fn check(&self) -> Result<Vec<Config>, Diagnostics> {
-        let parse = |(text, id): (&String, usize)| {
-            redirector_config::merge(
-                CLUSTER_FILE,
-                &self.filled_cluster,
-                &redirector_config::parse(&node_file(id), text)?,
-            )
-        };
-        self.nodes.iter().zip(1..).map(parse).collect()
+        let mut configs = Vec::new();
+        for (text, id) in self.nodes.iter().zip(1..) {
+            let node = redirector_config::parse(&node_file(id), text)?;
+            configs.push(redirector_config::merge(CLUSTER_FILE, &self.filled_cluster, &node)?);
+        }
+        Ok(configs)
     }
 }
 
@@ -88,7 +86,7 @@ pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], k
     }
     let notes = notes::collect(&parsed);
     let report = notes::report(&notes);
-    let node_file = |index: usize| {
+    let node_text = |index: usize| {
         let (heading, hooks) = match parsed.nodes.get(index) {
             Some(node) => (format!("Converted from {}.", node.word(0)), hooks.get(index)),
             None => ("The file of this node was not converted. It has the hooks of lb1.".to_owned(), hooks.first()),
@@ -100,7 +98,7 @@ pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], k
     let fill = |text: String, id| text.replacen(UNKNOWN_ADDRESS, &format!("100::{id:x}"), 1);
     Converted {
         filled_cluster: (1..=site.members.len()).fold(cluster.clone(), fill),
-        nodes: (0..site.members.len().max(1)).map(node_file).collect(),
+        nodes: (0..site.members.len().max(1)).map(node_text).collect(),
         cluster,
         report: lines("", &report),
         losses: notes.iter().filter(|note| note.outcome == Outcome::Lost).count(),

@@ -24,11 +24,14 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
         let vips = floating.chain(services.iter().chain(&site.services).map(|service| service.vip)).collect();
         let mut server = VirtualServer { node, block, services, vips };
         let Some((pools, real_servers)) = server.pools(site) else { continue };
+
         server.services = translatable(site, &server.services, &lines, &pools);
         if server.services.first().is_none_or(|first| first.name() != first.pool) {
             block.mark_lost(SHARED_PORT_REASON);
             continue;
         }
+
+        // The file of another node usually has the same virtual server.
         let overlaps = |old: &&Service| server.services.iter().any(|new| overlap(old, new));
         let is_known = server.services.iter().all(|new| site.services.contains(new))
             && pools.iter().all(|new| site.pools.contains(new));
@@ -43,6 +46,7 @@ pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[G
                 site.pools.extend(pools.iter().cloned());
             }
         }
+
         if server.services.iter().any(|service| !groups.iter().any(|group| group.has(service.vip))) {
             block.mark_changed("no vrrp_instance has its address, so ports without a virtual_server are dropped");
         }
@@ -70,7 +74,8 @@ fn translatable(site: &Site, services: &[Service], lines: &[&Statement], pools: 
     let mut kept = Vec::new();
     for (service, line) in services.iter().zip(lines) {
         let sources = reply_sources(service, pools);
-        if service.port == 0 && has_own_port || sources.iter().any(|new| taken.iter().any(|old| overlap(old, new))) {
+        let is_taken = sources.iter().any(|new| taken.iter().any(|old| overlap(old, new)));
+        if is_taken || (service.port == 0 && has_own_port) {
             line.mark_lost(SHARED_PORT_REASON);
         } else {
             taken.extend(sources);
@@ -80,7 +85,7 @@ fn translatable(site: &Site, services: &[Service], lines: &[&Statement], pools: 
     kept
 }
 
-/// Returns a service as each of its NAT backends sees it.
+/// Returns the sources of a service's NAT replies: copies of the service with each backend's address and port.
 fn reply_sources(service: &Service, pools: &[Pool]) -> Vec<Service> {
     let backup = backup_name(&service.pool);
     let pools = pools.iter().filter(|pool| pool.mode == "nat" && (pool.name == service.pool || pool.name == backup));
@@ -178,7 +183,7 @@ fn range(entry: &Statement) -> Option<Vec<IpAddr>> {
     }
 }
 
-/// Returns the key and the value that stand for scheduler, persistence and `ops`.
+/// Returns the `hash` or `scheduler` setting that replaces keepalived's scheduler, persistence and `ops`.
 fn balancing(block: &Statement, protocol: &str) -> Option<(&'static str, &'static str)> {
     let algorithm = block.take("lb_algo|lvs_sched");
     let mut balancing = algorithm.and_then(|line| scheduler(block, line));

@@ -1,4 +1,4 @@
-//! Finds the addresses of the nodes. Only files for unicast VRRP have them.
+//! Deduces the addresses of the cluster's nodes from the keepalived files. Only unicast VRRP configurations name them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,6 +19,10 @@ impl NodeAddresses<'_> {
     fn has_peer(&self, address: IpAddr) -> bool {
         self.peers.iter().any(|(peer, _)| *peer == address)
     }
+
+    fn peer_count(&self) -> usize {
+        self.peers.iter().map(|(peer, _)| peer).collect::<BTreeSet<_>>().len()
+    }
 }
 
 /// Returns the address of each member, where it is known. The nodes with a file are first. `given` has priority.
@@ -29,6 +33,7 @@ pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<
     for (peer, _) in nodes.iter().flat_map(|node| &node.peers) {
         all_peers.extend(Some(*peer).filter(|peer| !all_peers.contains(peer)));
     }
+
     let mut members: Vec<Option<IpAddr>> = given.iter().copied().map(Some).collect();
     for node in nodes.iter().skip(given.len()) {
         // A node's own address is the one that other nodes list as a peer, but it does not.
@@ -37,13 +42,15 @@ pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<
         let address = node.own.first().map(|(address, _)| *address).or(deduced);
         members.push(address.filter(|address| !members.contains(&Some(*address))));
     }
-    // With several files, a peer may be a node whose address is unknown. It may also be given by another address.
-    let are_all_given =
-        nodes.iter().all(|node| node.peers.iter().map(|(peer, _)| peer).collect::<BTreeSet<_>>().len() < given.len());
+
+    // The remaining peers become members, unless they may be known nodes: given under another address, or with a file
+    // but no known address.
+    let are_all_given = nodes.iter().all(|node| node.peer_count() < given.len());
     if !are_all_given && (files == 1 || members.iter().all(Option::is_some)) {
         all_peers.retain(|peer| !members.contains(&Some(*peer)));
         members.extend(all_peers.into_iter().map(Some));
     }
+
     for (address, line) in nodes.iter().flat_map(|node| node.own.iter().chain(&node.peers)) {
         if members.contains(&Some(*address)) {
             line.mark_used()

@@ -1,4 +1,4 @@
-//! Names the lines that are not carried over as they are.
+//! Builds the conversion report: the keepalived lines that are lost, changed or not needed, each with the reason.
 
 use std::collections::BTreeSet;
 

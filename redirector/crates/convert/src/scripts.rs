@@ -1,4 +1,4 @@
-//! Scripts as the commands of probes, and the limits of probes.
+//! Turns keepalived's scripts into commands, chooses their user, and clamps their timing to what a probe allows.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The converted site: members, VIPs, services and pools.
+//! The converter's intermediate model, the *site*: members, VIPs, services and pools, before they are written as TOML.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::statement::{Location, Statement};
@@ -168,18 +169,21 @@ impl<'a> Parser<'a> {
     fn substitute(&self, line: &str) -> String {
         let mut line = line.to_owned();
         for _ in 0..REPLACEMENTS_MAX {
-            let found = line.match_indices('$').find_map(|(at, _)| {
-                let rest = &line[at + 1..];
-                let (name, length) = match rest.strip_prefix('{') {
-                    Some(braced) => braced.split_once('}').map(|(name, _)| (name, name.len() + 2))?,
-                    None => rest.split(char::is_whitespace).next().map(|name| (name, name.len()))?,
-                };
-                Some((at..at + 1 + length, self.definitions.get(name)?))
-            });
+            let found = line.match_indices('$').find_map(|(at, _)| self.variable_at(&line, at));
             let Some((range, value)) = found else { break };
             line.replace_range(range, value);
         }
         line
+    }
+
+    /// Returns the span and the value of the variable whose `$` is at an offset, if it is defined.
+    fn variable_at(&self, line: &str, at: usize) -> Option<(Range<usize>, &String)> {
+        let rest = &line[at + 1..];
+        let (name, length) = match rest.strip_prefix('{') {
+            Some(braced) => braced.split_once('}').map(|(name, _)| (name, name.len() + 2))?,
+            None => rest.split(char::is_whitespace).next().map(|name| (name, name.len()))?,
+        };
+        Some((at..at + 1 + length, self.definitions.get(name)?))
     }
 
     fn read_included(&mut self, directory: &Path, pattern: &str, location: &Location) {

@@ -1,4 +1,4 @@
-//! Converts what a VRRP group tracks to the probe of its floating VIP.
+//! Converts `track_script`, `track_process` and `track_interface` to the single `command` probe of a floating VIP.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ struct Tracked<'a> {
     weight: i32,
 }
 
-/// Returns one check that fails if a tracked thing fails for which keepalived moves the addresses.
+/// Combines all that a group tracks into one check, which fails when keepalived would fail over.
 pub(super) fn check(group: &Group<'_>, election: &Election<'_>, check_user: &mut Option<String>) -> Option<LocalCheck> {
     let all: Vec<Tracked<'_>> = group.blocks().flat_map(|block| tracked_in(group, block, check_user)).collect();
     let timing = all.first()?.timing;

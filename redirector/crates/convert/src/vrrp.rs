@@ -23,7 +23,7 @@ pub(super) fn add_vips(site: &mut Site, groups: &[Group<'_>]) {
     }
 }
 
-/// Finds the interfaces of other nodes that have the same use as one of the first node.
+/// Adds aliases for interfaces that carry the same virtual router as one of the first node, perhaps under another name.
 fn match_interfaces(site: &mut Site, peers: &[&Group<'_>]) {
     let first = peers[0];
     for group in peers.iter().filter(|group| first.id == 1 && group.id != 1) {
@@ -41,7 +41,7 @@ fn match_interfaces(site: &mut Site, peers: &[&Group<'_>]) {
     }
 }
 
-/// Adds the addresses of one virtual router. The first one without a service leads the others.
+/// Adds the VIPs of one virtual router. The first floating one is the `leader`, and the other floating ones follow it.
 fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
     let mut leader = None;
     let mut has_balanced = false;
@@ -75,6 +75,7 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
         site.interfaces.extend(interface.clone().filter(|name| !site.interfaces.contains(name)));
         site.vips.push(Vip { address: *address, interface, prefix_length: prefix_length(own, &role), role });
     }
+
     if has_balanced && !election.preempt {
         let reason = "a balanced VIP returns to the first of its `nodes`; only connections to its other ports break";
         election.line().mark_changed(reason);
