@@ -1,4 +1,4 @@
-//! Checks the VIPs of a configuration against the addresses of this host.
+//! Checks a configuration against this host's interfaces, addresses and sysctls, and finds the subnets of its VIPs.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
@@ -82,7 +82,7 @@ pub fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), Com
 /// # Errors
 /// [`CompileError::UnknownInterface`].
 pub fn check_interfaces(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
-    /// A host with containers has hundreds. Its NICs come first.
+    /// Most interfaces that the error lists. A host with containers has hundreds, and its NICs come first.
     const LISTED_MAX: usize = 16;
 
     let names = interfaces.iter().map(|interface| &interface.name);
@@ -155,7 +155,7 @@ pub fn check_forwarding(config: &Config) -> Result<(), CompileError> {
 fn check_accepted(config: &Config, accepts: impl Fn(IpAddr) -> bool) -> Result<(), CompileError> {
     let passes =
         config.vips.iter().filter(|vip| vip.default_action == DefaultAction::Pass || vip.icmp_echo == Echo::Pass);
-    // The agent itself puts these on `lo`, and gives the holder a floating VIP.
+    // The agent adds two kinds of VIPs to the host itself: these ones, and floating VIPs.
     let of_agent = passed_to_holder(config);
     let passes = passes.filter(|vip| vip.advertise != Advertise::Floating && !of_agent.contains(&vip.address));
     match passes.map(|vip| vip.address).find(|vip| !accepts(vip.address())) {

@@ -1,6 +1,5 @@
-//! Reads and writes whole array maps. The BPF library reads one element per system call, 16,384 calls for a slot table.
-//! Arrays that are replaced as a whole are created mappable and copied through memory. Others use the kernel's batch
-//! calls.
+//! Reads and writes whole maps. aya needs one system call per element: 16,384 calls for a slot table. Here, arrays that
+//! are replaced as a whole are copied through `mmap`. Other maps use the kernel's batch operations.
 
 use std::marker::PhantomData;
 use std::ops::Range;
@@ -59,7 +58,7 @@ fn mapped<V>(map: &MapData, count: usize, name: &'static str) -> Result<Option<M
 /// Fails if the array cannot be mapped into memory or read.
 pub fn read_array<V: Pod>(map: &MapData, count: u32, name: &'static str) -> Result<Vec<V>, MapsError> {
     if let Some(array) = mapped(map, count as usize, name)? {
-        // A table in use is never written.
+        // The copy cannot be torn: a table in use is replaced, never written.
         let mut values = Vec::with_capacity(array.count);
         while let Some(value) = array.read(values.len()) {
             values.push(value);

@@ -1,4 +1,4 @@
-//! Arrays in a map of maps that are created when they are needed, and never replaced.
+//! Maps the inner arrays of a BPF map of maps into this process. Flow and port tables grow by adding such arrays.
 
 use std::ops::Range;
 use std::path::Path;
@@ -80,7 +80,7 @@ impl<A: InnerArray> InnerArrays<A> {
                     new.push((index, batch::zeroed_array::<A::Value>(A::LENGTH, name, BPF_F_MMAPABLE)?));
                 }
             }
-            // The call waits for all CPUs, even if it adds nothing.
+            // The update waits for an RCU grace period, even if it adds nothing.
             if !new.is_empty() {
                 batch::replace_arrays(data, &new, name)?;
             }

@@ -1,4 +1,4 @@
-//! Creates maps of maps, which the BPF library cannot do for Linux 6.1.
+//! Creates maps of maps, which aya, the BPF library, cannot do for Linux 6.1.
 //!
 //! The library attaches type information (BTF) to the template of the inner maps, but not to inner maps created later.
 //! Linux 6.1 requires both to match ("Invalid argument"). So this module creates each map of maps with a template

@@ -37,7 +37,7 @@ pub(crate) struct Mapped<V> {
     /// Bytes before the first value.
     offset: usize,
     pub(crate) count: usize,
-    /// The kernel shares the values anyway, so any thread may use them: by atomic words, or by copies that are checked.
+    /// `Send` and `Sync` for any `V`: XDP shares the values anyway, so each access is atomic or a copy that is checked.
     values: PhantomData<fn() -> V>,
 }
 
@@ -127,7 +127,7 @@ impl<V: Pod> Mapped<V> {
         Some(value)
     }
 
-    /// Returns the last words of a value, which several writers change.
+    /// Returns the end of a value as atomic words, for fields that both XDP and the agent write.
     pub(crate) fn tail<W: Shared>(&self, index: usize) -> Option<&W> {
         const { assert!(size_of::<W>() <= size_of::<V>() && size_of::<V>() == Self::STRIDE) };
         // SAFETY: aligned words within the mapping, which lives as long as `self`. Any bytes are a valid `Pod`.

@@ -1,4 +1,4 @@
-//! Calls of `bpf(2)` that the BPF library lacks, and pins.
+//! Low-level access to BPF maps: pins, `mmap`, and the `bpf(2)` calls that aya lacks.
 
 pub mod batch;
 pub(crate) mod inner_arrays;

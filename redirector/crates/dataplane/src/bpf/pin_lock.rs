@@ -41,5 +41,7 @@ fn holder(file: &File) -> Option<u32> {
     let file = file.metadata().ok()?;
     // In proc_locks(5), the device and the inode follow the process id.
     let inode = format!(" {:02x}:{:02x}:{} ", major(file.dev()), minor(file.dev()), file.ino());
-    fs::read_to_string("/proc/locks").ok()?.split_once(&inode)?.0.rsplit(' ').next()?.parse().ok()
+    let locks = fs::read_to_string("/proc/locks").ok()?;
+    let (before_inode, _) = locks.split_once(&inode)?;
+    before_inode.rsplit(' ').next()?.parse().ok()
 }

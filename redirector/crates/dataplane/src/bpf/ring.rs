@@ -1,4 +1,4 @@
-//! Ring buffers on which a thread sleeps.
+//! BPF ring buffers by which a program in the kernel wakes a thread of the agent.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The agent's part of the [counts of open connections](redirector_ebpf::tables::load): replicas, and flows that have left
-//! the table.
+//! Keeps the [counts of open connections](redirector_ebpf::tables::load) per backend correct for changes that XDP does
+//! not count: replicas from peers, and deleted flows.
 
 use std::ops::Range;
 

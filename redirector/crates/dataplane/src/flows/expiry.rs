@@ -1,7 +1,7 @@
 //! Decides when the flow scan deletes flows with source NAT.
 //!
 //! If a TCP flow were just deleted, both ends would keep the connection open. So the node that has allocated its port
-//! resets both ends, and keeps the entry for a while as finished. The replicas then end too, which frees the port.
+//! resets both ends, and keeps the entry for a while as closed. The replicas then end too, which frees the port.
 //!
 //! A port is reserved by a *claim*, at a *place* (an index) in the [port table](redirector_ebpf::tables::snat).
 
@@ -65,7 +65,7 @@ impl SnatExpiry<'_> {
     pub(super) fn expire(&self, flow: &Flow, resets: &mut Vec<Reset>) -> bool {
         let has_lost_port = self.moved.contains(&flow.entry.backend()) && self.claim(flow).is_none();
         if has_lost_port {
-            // No packet can end it any more, and it would count against the backend's limit for hours.
+            // No FIN or RST can reach this flow any more, and it would count against the backend's limit for hours.
             resets.extend(self.abort(flow));
             return false;
         }
@@ -73,7 +73,7 @@ impl SnatExpiry<'_> {
         let is_expired = flow.entry.expired(&self.node.idle, self.now);
         let is_aborted = flow.binding().has(Binding::ABORTED);
         if is_aborted && !is_drained && self.is_unreachable(flow.entry) {
-            // Only its client has got a reset. The backend gets one when it is back.
+            // Only the client has been reset. Keep the entry, so that the backend is reset too when it is back.
             return flow.entry.idle(self.now) > self.node.idle[FlowState::Established as usize].into();
         }
 
@@ -122,7 +122,7 @@ impl SnatExpiry<'_> {
             && !self.may_live_on_lost_peer(flow)
     }
 
-    /// Returns whether a flow's source address is certainly on this node: it is its own, or no peer can have taken it.
+    /// Returns whether a flow's replies must arrive here: the source address is this node's, or no peer is alive.
     fn gets_replies(&self, flow: &Flow) -> bool {
         let mut members = self.node.snat_sources.0.iter().map(|source| source.member);
         flow.record.binding.member() == self.node.id

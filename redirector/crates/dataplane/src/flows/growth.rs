@@ -1,7 +1,8 @@
 //! Creates the flow and port tables that a configuration needs, and lets the flow tables grow.
 //!
 //! A flow table starts at a fraction of its configured size. It gets the full size long before a bucket overflows, since
-//! flows keep arriving while the memory is allocated.
+//! flows keep arriving while the memory is allocated. Each step adds a
+//! [generation](redirector_ebpf::tables::flow_layout) of buckets.
 
 use parking_lot::Mutex;
 use redirector_ebpf::tables::flow::{FlowEntry, WAYS};
@@ -58,8 +59,8 @@ impl<R: CompactRecord> Table<R> {
         }
         let old = self.layout();
         let new = old.grown(buckets_for(flows)).ok_or(MapsError::GrowthLimit { flows, size: self.capacity() })?;
-        // The current generation is about to become an old one. The filter does not cover its flows, so lookups would
-        // miss them.
+        // Clear the filter of tags that the old generations lack. The current generation is about to become an old one,
+        // and lookups would miss its flows.
         self.layout.shared(0).absent.iter().for_each(|word| word.store(0));
         for first in (old.segments()..new.segments()).step_by(SEGMENTS_AT_ONCE) {
             self.segments.create(first..new.segments().min(first + SEGMENTS_AT_ONCE))?;
@@ -74,7 +75,7 @@ impl<R: CompactRecord> Table<R> {
             return;
         }
         let mut absent = [u64::MAX; FILTER_WORDS];
-        // Twice, since a packet may have removed an entry that it is about to insert again.
+        // Scan twice, since a packet may have removed an entry that it is about to insert again.
         for (.., entry) in self.entries(older.clone()).chain(self.entries(older)) {
             let (word, bit) = filter_bit(entry.tag());
             absent[word] &= !bit;

@@ -16,7 +16,7 @@ use crate::flows::FlowTables;
 /// Time between two attempts for one table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What a flow needs in its table and for its replication, at most.
+/// Upper bound of the memory for one flow, in its table and for its replication.
 const BYTES_PER_FLOW: u64 = 256;
 
 /// A table cannot grow without the agent. So it keeps room for the new flows of this time.
@@ -25,7 +25,7 @@ const RESERVE_TIME: Duration = Duration::from_secs(300);
 /// Time constant of the average rate of new flows.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// Time between two samples for that rate. Even a closed flow stays longer.
+/// Time between two samples for that rate. Even a closed flow stays in the table for longer, so none is missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Buckets in a sample. At the rate that needs a larger table, they get about 60 flows in a window.
@@ -106,7 +106,7 @@ impl Growth {
         }
     }
 
-    /// Returns the event for an attempt that has ended. Only the first of many failures has one.
+    /// Returns the event for an attempt that has ended. Repeated failures are reported only once.
     fn finish_attempt(&mut self, v6: bool) -> Option<Event> {
         let result = self.attempt.try_join_next()?.ok()?.map_err(|error| format!("{error:#}"));
         let had_failed = std::mem::replace(&mut self.failure, result.clone().err()).is_some();

@@ -1,7 +1,8 @@
-//! Selects the idle connections of scheduled services whose clients are [asked](super::inquiry).
+//! Selects the idle connections of [scheduled](redirector_ebpf::pipeline::schedule) services whose clients get a
+//! [tickle ACK](super::inquiry).
 //!
-//! Without source NAT, a node does not see a backend's reset, and the client sends nothing after it. The connection would count
-//! for hours, and fill its backend.
+//! Without source NAT, a node does not see a backend's RST, and the client sends nothing after it. The dead connection
+//! would count against the backend's `max_connections` for hours.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use redirector_tables::desired::ids::Registry;
 use super::FlowTables;
 use super::inquiry::Doubt;
 
-/// The idle time after which a client is asked, in seconds.
+/// The idle time after which a client is tickled, in seconds.
 const IDLE_S: u64 = 300;
 /// The same for a backend that has reached three quarters of its `max_connections`.
 const NEARLY_FULL_IDLE_S: u64 = 2;
 
-/// That idle time for each backend of a scheduled service.
+/// The idle seconds before a tickle, for each backend of a scheduled service.
 pub(super) struct IdleConnections(BTreeMap<u16, u64>);
 
 impl IdleConnections {

@@ -1,7 +1,7 @@
-//! Asks clients whether their connections still exist.
+//! Probes whether clients still have their TCP connections, by *tickles*: ACKs to which a live socket must respond.
 //!
-//! A node that sees only the client's packets cannot tell a closed connection from a half-closed one, and no node can tell
-//! an idle client from one that has vanished. Where that [matters](Doubt), the owner sends the client a tickle:
+//! A node that sees only the client's packets cannot tell a closed connection from a half-closed one, and no node can
+//! tell an idle client from a dead one. Where that [matters](Doubt), the flow's owner tickles the client:
 //!
 //! | the client's socket | its response | the flow |
 //! |---|---|---|
@@ -75,7 +75,7 @@ pub(super) struct Candidate<'a> {
 /// The tickles of one connection. Times are monotonic seconds.
 #[derive(Clone, Copy, Debug)]
 struct Inquiry {
-    /// It starts again if one of these four changes.
+    /// The inquiry restarts if one of the first four fields changes.
     tag: u32,
     state: u8,
     doubt: Doubt,
@@ -119,7 +119,7 @@ impl Inquiry {
         self.is_current = true;
         self.scans_since_asked = self.scans_since_asked.saturating_add(1);
         if heard_at_s > self.heard_at_s {
-            // A packet without a tickle may be the connection's last one, so the pauses start again.
+            // An unsolicited packet may be the connection's last one, so the backoff restarts.
             self.responses = if self.unanswered == 0 { 0 } else { self.responses.saturating_add(1) };
             self.is_confirmed |= self.responses >= CONFIRMING_RESPONSES;
             self.unanswered = 0;
@@ -127,7 +127,7 @@ impl Inquiry {
         }
     }
 
-    /// Returns whether the last tickle is this old. It has left after its scan, so the next scan may miss the response.
+    /// Returns whether the last tickle is this old. It is sent after its scan, so the next scan may miss the response.
     fn has_waited(&self, wait_s: u64, now_s: u64) -> bool {
         self.scans_since_asked >= 2 && now_s >= self.asked_at_s + wait_s
     }
@@ -147,7 +147,7 @@ impl Inquiry {
 
     fn finding(&self, now_s: u64) -> Finding {
         let has_timed_out =
-            self.unanswered > ATTEMPTS || self.unanswered == ATTEMPTS && self.has_waited(RETRY_S, now_s);
+            self.unanswered > ATTEMPTS || (self.unanswered == ATTEMPTS && self.has_waited(RETRY_S, now_s));
         if has_timed_out && self.shows_responses {
             Finding::Unresponsive
         } else if self.is_confirmed {

@@ -1,4 +1,4 @@
-//! Inserts flows of other nodes into the flow table, and looks up single flows.
+//! Inserts replicas from peers into the [flow tables](super), by the same eviction rules as XDP. Also looks up flows.
 
 use std::ops::Range;
 
@@ -42,8 +42,8 @@ impl<R: CompactRecord> Table<R> {
     }
 
     fn find_in(&self, bucket: usize, tag: u32, key: &HashKey, tuple: &Tuple) -> Option<Flow> {
-        let fits = |way: &usize| self.word(bucket, *way).is_some_and(|word| FlowEntry(word.load()).tag() == tag);
-        let mut flows = (0..WAYS).filter(fits).filter_map(|way| self.flow(key, bucket, way));
+        let has_tag = |way: &usize| self.word(bucket, *way).is_some_and(|word| FlowEntry(word.load()).tag() == tag);
+        let mut flows = (0..WAYS).filter(has_tag).filter_map(|way| self.flow(key, bucket, way));
         flows.find(|flow| flow.record.tuple == *tuple)
     }
 
@@ -79,7 +79,8 @@ impl<R: CompactRecord> Table<R> {
             Victim::NONE => return Err(NoFreeWay::Full),
             victim => victim.confirm(bucket).ok_or(NoFreeWay::Contended)?,
         };
-        // Otherwise the nodes would keep replacing each other's handshakes.
+        // A replica must be worth more than the handshake that it evicts. Otherwise the nodes would keep replacing each
+        // other's handshakes.
         let is_no_better = old.is_handshake_only()
             && (new.is_handshake_only() || !new.is_open())
             && self.record(index * WAYS + way).is_some_and(|record| record.service == service);
@@ -106,7 +107,7 @@ impl<R: CompactRecord> Table<R> {
         (copy.backend_by_hash)(&self.record(bucket * WAYS + way)?, copy.v6)
     }
 
-    /// Evicts a redundant flow from one of the full buckets of a copy, if that needs its entry. Returns whether it did.
+    /// Evicts a flow that works without its entry, for a replica that does not. Returns whether it has evicted one.
     fn make_room(&self, key: &HashKey, new: FlowEntry, copy: &FlowInsert<'_>) -> bool {
         // A handshake may be forged, and a flood of them would evict all real flows.
         if new.is_handshake_only() || (copy.backend_by_hash)(copy.record, copy.v6) == Some(new.backend()) {

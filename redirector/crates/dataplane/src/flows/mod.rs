@@ -1,4 +1,7 @@
 //! The flow tables, mapped into memory, so that reading, sweeping and filling them needs no system call per flow.
+//!
+//! A [table](redirector_ebpf::tables::flow) consists of *buckets* with eight *ways*. Each way holds a one-word *entry*,
+//! identified by a *tag* from the flow's hash. The full 5-tuple is in a separate *record*.
 
 mod counts;
 mod expiry;
@@ -41,7 +44,7 @@ use super::bpf::read_pod;
 const CAS_ATTEMPTS: usize = 8;
 
 /// XDP writes a new entry before its record. So the record of an entry that is younger than this, in milliseconds, may
-/// still be that of the previous flow. Its stamp may be one round of the timer old.
+/// still be that of the previous flow. The clock for timestamps may lag by one round of the timer.
 const RECORD_DELAY_MS: u64 = 10 + IDLE_ROUND / 1_000_000;
 
 /// The flow tables of both address families, and the source ports of their flows.
@@ -173,7 +176,7 @@ impl FlowTables {
         if v6.values().sum::<f64>() > v4.values().sum() { v6 } else { v4 }
     }
 
-    /// Keeps the stamps of flows that may be idle for many hours from wrapping, in part `part` of `parts` of both tables.
+    /// Gives long-idle flows a coarser timestamp, so that it does not wrap. For part `part` of `parts` of a table.
     fn coarsen_stamps(&self, (part, parts): (usize, usize), idle: &[u32; 8], now: u64) {
         if idle.iter().any(|timeout_s| u64::from(*timeout_s) > FINE_TIMEOUT_MAX_S) {
             self.v4.part(part, parts).for_each(|buckets| self.v4.coarsen_stamps(buckets, idle, now));

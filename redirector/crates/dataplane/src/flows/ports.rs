@@ -1,4 +1,7 @@
-//! The agent's part of the port table of source NAT: the claims of replicas, and which peers have one.
+//! The agent's access to the [port table](redirector_ebpf::tables::snat) of source NAT.
+//!
+//! A *claim* reserves a node's (*member's*) source port for one flow, at a *place* (an index) in the table. The agent
+//! claims the ports of replicas, and records which peers have a replica of a flow with one of this node's ports.
 
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::flow::{FlowState, Timestamp};
@@ -74,8 +77,8 @@ impl FlowTables {
     /// Keeps the deadlines of unused ports from wrapping. It must run at least once a week.
     pub fn age_port_claims(&self, now_ns: u64) {
         let now_s = Timestamp::at(now_ns).seconds;
-        for claim in self.port_tables().flat_map(|table| (0..table.count).flat_map(|index| &table.shared(index).claims))
-        {
+        let places = self.port_tables().flat_map(|table| (0..table.count).map(|index| table.shared(index)));
+        for claim in places.flat_map(|place| &place.claims) {
             let state = claim.state();
             let aged = state.with_recent_deadline(now_s);
             if aged != state {
@@ -109,7 +112,7 @@ impl FlowTables {
         if !PortRange::is_booting(status, &node.idle, key.protocol, now_ns) {
             return usage(PortRange::MAIN);
         }
-        // The other boot ranges are unused.
+        // After a boot, ports come from one of the boot ranges. The others are unused, so it is the fullest one.
         let all = (0..BOOT_RANGES).map(|incarnation| usage(PortRange::boot(incarnation)));
         all.max_by_key(|usage| usage.used).expect("there are boot ranges")
     }
@@ -189,7 +192,7 @@ impl<'a> Ports<'a> {
         };
         let old = claim.state();
         let is_unchanged = seen.map_or(sources.of(old.member()).is_none(), |seen| seen == old);
-        // The replicas of the port's last flow and a quarantine must outlast this.
+        // Keep the old state if it records replicas of the port's last flow, or a quarantine.
         let is_kept = seen.is_some() && (old.has_replicas() || !old.has_flow());
         let base = if is_kept { old } else { ClaimState::new(member, self.now.seconds) };
         let new = base.with_flow(flow.v6, flow.index()).with_phase(Phase::OPEN);
@@ -219,7 +222,7 @@ impl<'a> Ports<'a> {
         self.change(flow, place, |state| state.with_replica(position, true).extended(remaining_s, self.now.seconds))
     }
 
-    /// Records that the peer at this position knows of the end of such a flow.
+    /// Records that the peer at this position has acknowledged the end of a flow with one of this node's ports.
     pub fn remove_replica(&self, flow: &Flow, place: u32, position: usize) {
         self.change(flow, place, |state| {
             let released = state.with_replica(position, false);

@@ -1,5 +1,5 @@
-//! A scan of the flow tables for everything that needs all flows: timeouts, migrations, drains, and ids that can be
-//! released. With millions of flows it takes long, so it is done in parts.
+//! The periodic scan of the flow tables. It expires idle flows, and finds out what migrations and drains still wait for
+//! and which removed backends are unused. With millions of flows it takes seconds, so it is done in parts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::hash_map::Entry;
@@ -54,7 +54,7 @@ pub struct ScanTask {
     draining: BTreeSet<u16>,
     /// Whether this node serves the flows of each slot.
     serves: Vec<bool>,
-    /// Whether each slot has a previous owner, which serves the packets that it receives.
+    /// Whether each slot has a previous owner. That node serves the packets that it receives, so this one misses them.
     has_previous_owner: Vec<bool>,
     is_replicated: bool,
 }
@@ -91,11 +91,12 @@ impl ScanTask {
     /// changes.
     #[must_use]
     pub fn following(self, last: &Self) -> Self {
-        let end = |registry: &Registry, id: &u16| {
+        let snat_target = |registry: &Registry, id: &u16| {
             let path = registry.first_path(*id)?;
             (path.kind == kind::SNAT).then_some((path.remote, path.remote_port))
         };
-        let has_moved = |id: &u16| end(&last.registry, id).is_some_and(|old| Some(old) != end(&self.registry, id));
+        let has_moved =
+            |id: &u16| snat_target(&last.registry, id).is_some_and(|old| Some(old) != snat_target(&self.registry, id));
         Self {
             moved: self.registry.backends.keys().copied().filter(has_moved).collect(),
             has_new_timeouts: self.node.idle != last.node.idle,
@@ -168,7 +169,7 @@ impl ScanTask {
             Some(pool_override) => Some(PoolId(pool_override.previous_pool)),
             None => self.catalog.services.get(&service).map(|service| service.pool),
         };
-        // A redispatch displaces flows in any pool. There may be thousands, so their tables are read only now.
+        // Any pool may have redispatched flows. There may be thousands of pools, so Maglev tables are read on demand.
         if let Some(pool) = pool_of_untracked {
             let read = || maps.maglev_entries(&maps.pool(pool.0)?);
             tables.entry(pool).or_insert_with(|| read().unwrap_or_default());
@@ -178,8 +179,9 @@ impl ScanTask {
         // A backend on a peer looks dead in a partition, while that peer still serves its connections.
         let is_on_peer = self.catalog.backends.get(&backend).is_some_and(|backend| backend.location == Location::Peer);
         let may_be_open = is_on_peer || self.overlay.state(backend).keeps_connections();
+        let is_needed = (is_displaced && may_be_open) || self.is_draining(backend);
         match (self.catalog.pool_of(backend), self.catalog.services.get(&service)) {
-            (Some(pool), Some(service)) if is_displaced && may_be_open || self.is_draining(backend) => {
+            (Some(pool), Some(service)) if is_needed => {
                 EntryNeed::Needed(pool.rules.with_service(service).migration_time())
             }
             _ => EntryNeed::Redundant,
@@ -211,10 +213,11 @@ impl ScanTask {
     fn slot(&self, flow: &Flow) -> u32 {
         let key = &self.node.hash_key;
         let hash = FlowHash::of(key, &flow.record.tuple, flow.v6);
-        let service = self.shared_slots.get(&flow.record.service);
-        service
-            .map_or(hash, |service| service.slot_hash(hash, key, &flow.record.tuple, flow.v6))
-            .slot(self.node.slot_mask)
+        let hash = match self.shared_slots.get(&flow.record.service) {
+            Some(service) => service.slot_hash(hash, key, &flow.record.tuple, flow.v6),
+            None => hash,
+        };
+        hash.slot(self.node.slot_mask)
     }
 
     /// Counts a flow of a scheduled service. Any active backend of its pool is right for it. If it were compared with
@@ -379,14 +382,7 @@ impl FlowScan {
         let deleted = flows.sweep(
             (*part, Self::PARTS),
             &node.hash_key,
-            |entry| {
-                is_counted[usize::from(entry.backend())]
-                    || rules.may_expire_early(entry)
-                    || rules.snat.is_due(entry)
-                    || has_sent_fin(entry)
-                    || idle.doubt(entry, time).is_some()
-                    || task.has_new_timeouts
-            },
+            |entry| is_counted[usize::from(entry.backend())] || rules.needs_record(entry),
             |entry, flow| rules.is_over(entry, flow, maps),
             |v6, entry, flow| {
                 result.kept.add(v6, entry);
@@ -397,7 +393,7 @@ impl FlowScan {
                 }
                 let is_open = match rules.inquire(&flow, inquiries, maps, result) {
                     Some(finding) => finding != Finding::Unresponsive,
-                    None => !entry.is_closed() || entry.is_assured() && entry.idle_s(time) < CLOSED_S,
+                    None => !entry.is_closed() || (entry.is_assured() && entry.idle_s(time) < CLOSED_S),
                 };
                 if is_counted[usize::from(entry.backend())] {
                     task.count(&flow, is_open, &rules.tables.borrow(), result);
@@ -462,6 +458,15 @@ struct FlowRules<'a> {
 }
 
 impl FlowRules<'_> {
+    /// Returns whether a rule may apply to an assured entry, so that its record must be read.
+    fn needs_record(&self, entry: FlowEntry) -> bool {
+        self.may_expire_early(entry)
+            || self.snat.is_due(entry)
+            || has_sent_fin(entry)
+            || self.idle.doubt(entry, self.snat.now).is_some()
+            || self.task.has_new_timeouts
+    }
+
     /// Returns whether an entry expires if it is redundant. Only then is its record read, which costs a cache miss.
     fn may_expire_early(&self, entry: FlowEntry) -> bool {
         FlowExpiry::is_in_doubt(entry)
@@ -499,7 +504,7 @@ impl FlowRules<'_> {
             && (flow.entry.is_assured() || bucket.is_some_and(|bucket| !bucket.is_half_assured()))
     }
 
-    /// Asks about a flow, and acts on the finding. `None` unless the flow is in doubt and this node serves it.
+    /// Tickles a flow's client, and acts on the finding. `None` unless the flow is in doubt and this node serves it.
     fn inquire(
         &self,
         flow: &Flow,
@@ -509,7 +514,7 @@ impl FlowRules<'_> {
     ) -> Option<Finding> {
         let SnatExpiry { flows, now, .. } = self.snat;
         let Some(doubt) = self.doubt(flow, inquiries, maps) else {
-            // The next connection from the same port inherits the record.
+            // Clear the half-closed mark, or the next connection from the same port would inherit it with the record.
             if flow.record.binding == Binding::HALF_CLOSED && self.task.serves(flow) {
                 flows.shared_record(flow.v6, flow.index())?.replace_binding(Binding::HALF_CLOSED, Binding::NONE);
             }
@@ -523,7 +528,7 @@ impl FlowRules<'_> {
         let candidate = Candidate { flow, doubt, shows_responses: self.shows_responses(flow) };
         let finding = inquiries.ask(candidate, tickles, now.into());
         match finding {
-            // No packet can end it any more, and it would keep its port for hours.
+            // No FIN or RST will end this flow, and it would keep its port for hours.
             Finding::Unresponsive if doubt == Doubt::Unanswered => result.resets.extend(self.snat.abort(flow)),
             Finding::Unresponsive
                 if self.task.may_be_half_closed(flow) && flow.entry.idle_s(now) > UNRESPONSIVE_CLOSE_S =>
@@ -551,7 +556,7 @@ impl FlowRules<'_> {
                 let need = task.need(flow, &mut self.tables.borrow_mut(), maps);
                 let is_over = entry.idle(time) > FlowExpiry { fill_percent, ..*self.expiry }.idle_limit_s(entry, need);
                 let is_open = !entry.is_closed() && !entry.expired(&task.node.idle, time);
-                self.has_dropped_open_flow.update(|before| before || is_open && is_over);
+                self.has_dropped_open_flow.update(|before| before || (is_open && is_over));
                 is_over
             }
             _ => {

@@ -41,7 +41,7 @@ pub struct FlowScanner {
     shared: Arc<Mutex<Shared>>,
 }
 
-/// What the thread shares with views, so that they need not map and walk the flow tables again.
+/// What the thread shares with status queries, so that they need not map and walk the flow tables again.
 #[derive(Clone)]
 pub struct Scanned {
     /// The scan thread's own handles of the maps.
@@ -92,7 +92,8 @@ impl FlowScanner {
     /// Takes the result of the last scan, and starts the next one if none runs. If `is_urgent`, scans are faster.
     pub fn exchange(&self, is_urgent: bool, task: impl FnOnce() -> ScanTask) -> Option<ScanResult> {
         let mut shared = self.shared.lock();
-        if shared.is_idle || is_urgent && !shared.is_urgent {
+        let becomes_urgent = is_urgent && !shared.is_urgent;
+        if shared.is_idle || becomes_urgent {
             self.thread.unpark();
         }
         shared.is_urgent = is_urgent;
@@ -119,13 +120,17 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
             claims_aged_at = Instant::now();
             maps.flows.age_port_claims(now());
         }
-        let task = task.map(|task| match last_task.replace(task.clone()) {
-            Some(last) => task.following(&last),
+        let Some(task) = task else {
+            thread::park_timeout(LONGEST_PAUSE);
+            continue;
+        };
+
+        let task = match last_task.replace(task.clone()) {
+            Some(previous) => task.following(&previous),
             None => task,
-        });
-        match task.map(|task| scan(task, maps, &mut inquiries, shared)) {
-            None => thread::park_timeout(LONGEST_PAUSE),
-            Some(Ok(result)) => {
+        };
+        match scan(task, maps, &mut inquiries, shared) {
+            Ok(result) => {
                 if let Some(result) = &result {
                     last.set(Scanned { maps: maps.clone(), flows: Arc::new(result.kept.clone()) });
                 }
@@ -134,9 +139,7 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
                     shared.lock().result = result.map(|result| ScanResult { is_incomplete, ..result });
                 }
             }
-            Some(Err(error)) => {
-                tracing::error!("cannot scan the flow tables, will retry: {}", with_causes(&error));
-            }
+            Err(error) => tracing::error!("cannot scan the flow tables, will retry: {}", with_causes(&error)),
         }
     }
 }
@@ -181,8 +184,8 @@ impl Losses {
         Self { unrecorded, evicted: count(Reason::FlowEvicted) }
     }
 
-    /// Returns whether a scan since the last call may have missed a flow. A bucket evicts its oldest flow, so that
-    /// needs a flood.
+    /// Returns whether a scan since the last call may have missed a flow. A bucket evicts its oldest flow first, so
+    /// evictions count only in a flood: more of them than there are buckets.
     fn update(&mut self, maps: &Maps) -> bool {
         let before = std::mem::replace(self, Self::read(maps));
         let (v4, v6) = maps.flows.capacity();

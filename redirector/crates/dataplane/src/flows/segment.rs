@@ -1,4 +1,4 @@
-//! Finds buckets and records in the segments of a flow table.
+//! Finds buckets and records in a flow table's [segments](redirector_ebpf::tables::flow_layout): its blocks of memory.
 
 use std::mem::offset_of;
 

@@ -1,4 +1,4 @@
-//! The flow table of one address family: finds, reads and sweeps its entries.
+//! The [flow table](super) of one address family: finds, reads and sweeps its entries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -117,9 +117,9 @@ impl<R: CompactRecord> Table<R> {
         // If a packet changes the record during the read, its hash does not match the entry.
         let record = self.record(bucket * WAYS + way)?;
         let bits = FlowHash::of(key, &record.tuple, self.v6).flow_bits();
-        let fits =
+        let is_consistent =
             tag_of(bits) == entry.tag() && self.generation_of(bucket)?.buckets_of(bits).contains(&(bucket as u32));
-        fits.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
+        is_consistent.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
     }
 
     /// Returns the entries of some buckets, with bucket and way. Most buckets are usually empty, so each is checked as
@@ -212,6 +212,7 @@ impl<R: CompactRecord> Table<R> {
 /// Returns the main and the spare buckets of part `part` of `parts` of a generation.
 fn part_of(generation: Generation, part: usize, parts: usize) -> [Range<usize>; 2] {
     let [first, size, end] = [generation.first, generation.size, generation.end()].map(|index| index as usize);
-    [(first, size), (first + size, end - first - size)]
-        .map(|(first, count)| first + count * part / parts..first + count * (part + 1) / parts)
+    let main = first..first + size;
+    let spare = first + size..end;
+    [main, spare].map(|all| all.start + all.len() * part / parts..all.start + all.len() * (part + 1) / parts)
 }

@@ -1,4 +1,6 @@
-//! Reads and writes the maps of held VIPs.
+//! Reads and writes the maps of *held* VIPs: those for which XDP answers ARP and neighbour discovery on this node.
+//!
+//! While the agent is inactive, XDP may give up a VIP, so that a peer can hold it. The VIP is then *evicted*.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -54,7 +56,7 @@ pub fn held(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
     Ok(vips)
 }
 
-/// Returns the VIPs that have an entry.
+/// Returns the held VIPs, and the evicted ones.
 ///
 /// # Errors
 /// As [`held`].

@@ -146,7 +146,7 @@ fn write_alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError
     maps.alive.set(0, desired.alive, 0).map_err(written("ALIVE_NODES"))
 }
 
-/// Checks the maps in which one configured name can need several entries. The registry cannot check these.
+/// Checks the sizes of the maps in which one object may need several entries. The [`Registry`] only counts objects.
 ///
 /// # Errors
 /// [`MapsError::Full`] if there are too many port ranges, VIP prefixes, VLANs, client prefixes or NAT ports.
@@ -167,7 +167,7 @@ pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
 
 fn write_names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for (key, name) in desired.registry.new_names() {
-        // The id may be that of a removed object. One that only gets another name keeps its counters.
+        // A reused id must not inherit the counters of a removed object. A renamed object keeps its counters.
         if matches!(key.kind, kind::SERVICE | kind::BACKEND) && maps.names.get(&key, 0).is_err() {
             clear_counters(maps, key)?;
         }
@@ -292,11 +292,10 @@ fn remove_former_members(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
         }
     }
     let peer_macs: Vec<(u64, u32)> = maps.peer_macs.iter().collect::<Result<_, _>>().map_err(read("PEER_MACS"))?;
-    for (mac, _) in peer_macs
-        .into_iter()
-        .filter(|(_, forwarded_by)| !desired.peers.contains_key(&NodeId(ForwardedBy(*forwarded_by).sender())))
-    {
-        maps.peer_macs.remove(&mac).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
+    for (mac, forwarded_by) in peer_macs {
+        if !desired.peers.contains_key(&NodeId(ForwardedBy(forwarded_by).sender())) {
+            maps.peer_macs.remove(&mac).or_else(ignore_missing).map_err(written("PEER_MACS"))?;
+        }
     }
     Ok(())
 }
@@ -316,14 +315,14 @@ fn remove_unused_next_hops(maps: &mut Maps, desired: &mut DesiredTables) -> Resu
 fn release(maps: &mut Maps, desired: &mut DesiredTables, unused: &BTreeSet<u16>) -> Result<usize, MapsError> {
     let registry = &mut desired.registry;
     let mut released = 0;
-    // The configuration may have a backend again.
+    // A backend may have been added again since the scan.
     for &id in unused.iter().filter(|id| !desired.backends.contains_key(id)) {
         maps.backends.set(u32::from(id), Backend::default(), 0).map_err(written("BACKENDS"))?;
         Arc::make_mut(&mut registry.backends).remove(&id);
         release_id(maps, registry, kind::BACKEND, u32::from(id))?;
         released += 1;
     }
-    // The registry has the configured paths too.
+    // The registry includes the configured paths. So if the counts are equal, it has no unused path.
     if released == 0 && registry.paths.len() == desired.paths.len() {
         return Ok(0);
     }

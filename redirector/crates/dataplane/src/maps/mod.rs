@@ -303,8 +303,8 @@ fn whole_array<V: aya::Pod>(map: &MapData, name: &'static str) -> Result<Vec<V>,
     batch::read_array(map, map.info().map_err(read(name))?.max_entries(), name)
 }
 
-/// Opens a table that the agent replaces as a whole. The kernel returns its id first, and the table of that id may be gone
-/// when it is opened.
+/// Opens an inner map that the agent replaces as a whole. The lookup returns the map's id, and the map may be replaced
+/// before that id is opened. So this retries.
 fn current_table<T>(open: impl Fn() -> Result<T, MapError>) -> Result<T, MapError> {
     const ATTEMPTS: usize = 8;
     for _ in 1..ATTEMPTS {

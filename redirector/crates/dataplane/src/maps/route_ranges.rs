@@ -1,4 +1,4 @@
-//! Tells XDP which clients share a route, so that it looks up one route for all their translated replies.
+//! Publishes ranges of client addresses that share a route, so that XDP looks up one route for all their NAT replies.
 //!
 //! The ranges only save time. XDP still asks the kernel for the next hop, and without a range it asks for each client.
 
@@ -86,7 +86,7 @@ impl Writer {
             route_prefixes::read(ROUTES_MAX)?.context("the routing table is too large, or changes too fast")?;
         let families = [false, true].map(|v6| widest_ranges(&prefixes, v6));
 
-        // Written as expired first, since a packet may read a value that is half written.
+        // Write the new ranges as expired first, since a packet may read a half-written value.
         self.write(&families, 0)?;
         let mut timeout = Duration::ZERO;
         while !change.wait(timeout) && self.handle.strong_count() > 0 {

@@ -1,4 +1,4 @@
-//! Writes the VIPs and services, with the filter and the cache in front of them.
+//! Writes the maps of VIPs and services, and the VIP filter and the service cache that XDP checks before them.
 
 use std::collections::HashMap as Table;
 use std::net::IpAddr;
@@ -32,6 +32,7 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     let ranges: Table<_, _> =
         desired.ranges.iter().map(|((key, bits), service)| ((*bits, key.words()), *service)).collect();
     update_trie(&mut maps.ranges, &ranges, "PORT_RANGES")?;
+
     let mut vips4 = Table::new();
     let mut vips6 = Table::new();
     let mut prefixes4 = Table::new();

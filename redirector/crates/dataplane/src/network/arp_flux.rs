@@ -1,8 +1,8 @@
-//! Finds this host's unlisted interfaces in the segments of the listed ones.
+//! Detects ARP flux: finds *unlisted* interfaces (not in the configuration) that share a segment with a listed one.
 //!
-//! By default, Linux answers ARP for all its addresses on each of them (ARP flux). Clients and peers would then send to an
-//! interface without XDP, and the nodes would take each other for foreign hosts. Such an interface gives itself away by
-//! answering an ARP probe for this host's own address.
+//! By default, Linux answers ARP for all its addresses on each interface. Clients and peers would then send to an
+//! interface without XDP, and the nodes would not recognise each other's MAC addresses. Such an interface is detected
+//! by its response to an ARP probe for this host's own address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use redirector_config::Prefix;
 use redirector_tables::desired::Links;
 use redirector_types::net::interface::Interface;
 
-/// The search for such interfaces.
+/// Searches for the interfaces that cause ARP flux.
 #[derive(Default)]
 pub struct ArpFluxWatch {
     /// The listed interfaces that the sockets belong to.
@@ -37,14 +37,14 @@ impl ArpFluxWatch {
     pub async fn probe(&mut self, listed: &Links) -> Result<()> {
         let all = netlink::interfaces().await?;
         // Ports of a bridge or bond have no ARP of their own, and the VLANs of a listed NIC are other segments.
-        let usable = all.iter().filter(|one| one.up && one.mac != [0; 6] && one.controller.is_none());
-        let unlisted: Vec<_> = usable.filter(|one| listed.values().all(|own| own.mac != one.mac)).collect();
+        let usable = all.iter().filter(|link| link.up && link.mac != [0; 6] && link.controller.is_none());
+        let unlisted: Vec<_> = usable.filter(|link| listed.values().all(|own| own.mac != link.mac)).collect();
         let subnets: Vec<Prefix> =
-            all.iter().filter(|one| listed.contains_key(&one.name)).flat_map(ipv4_subnets).collect();
-        self.candidates = unlisted.iter().map(|one| (one.mac, one.name.clone())).collect();
+            all.iter().filter(|link| listed.contains_key(&link.name)).flat_map(ipv4_subnets).collect();
+        self.candidates = unlisted.iter().map(|link| (link.mac, link.name.clone())).collect();
         self.found.retain(|name| self.candidates.iter().any(|(_, other)| other == name));
-        for one in unlisted.iter().filter(|one| ipv4_subnets(one).any(|subnet| subnets.contains(&subnet))) {
-            self.needs_announcement |= self.found.insert(one.name.clone());
+        for link in unlisted.iter().filter(|link| ipv4_subnets(link).any(|subnet| subnets.contains(&subnet))) {
+            self.needs_announcement |= self.found.insert(link.name.clone());
         }
         if self.candidates.is_empty() {
             return Ok(());
@@ -52,7 +52,7 @@ impl ArpFluxWatch {
 
         self.open_segments(listed)?;
         for (segment, addresses) in &mut self.segments {
-            // An interface that is down gets the next probe.
+            // This fails while the interface is down. The next call probes again.
             let _ = segment.probe(addresses[0]);
         }
         Ok(())

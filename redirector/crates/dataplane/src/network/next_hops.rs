@@ -151,8 +151,8 @@ pub fn is_permanent(maps: &Maps, desired: &DesiredTables, index: u32, address: I
     hops.any(|(id, _)| maps.neighbours.get(id, 0).is_ok_and(|word| word & PERMANENT != 0))
 }
 
-/// Lets XDP recognise a peer by the source of its heartbeats, if the operator's permanent entry for it is wrong. XDP would
-/// otherwise ignore the marks of its packets. This host still sends to the operator's address.
+/// Learns a peer's MAC address from its heartbeats, if the operator's permanent neighbour entry is wrong. XDP would
+/// otherwise not recognise the packets that this peer forwards. This host still sends to the operator's address.
 pub fn check_permanent_peers(maps: &mut Maps, desired: &DesiredTables) {
     for (&(node, interface), path) in &desired.peer_paths {
         let Some(hop) = desired.neighbours.get(&path.neighbour).filter(|hop| hop.peer.is_some()) else { continue };

@@ -24,7 +24,7 @@ pub struct OwnAddresses {
 struct KnownInterface {
     index: u32,
     mac: Mac,
-    /// The MAC address of each address. A new interface gets its addresses one by one, so they stay here.
+    /// The last MAC address of each IP address. None is removed: a recreated interface gets them back one by one.
     addresses: HashMap<IpAddr, Mac>,
     announcements: Option<AbortHandle>,
 }

@@ -123,7 +123,8 @@ fn is_about(error: &TooBig, path: &Path) -> bool {
         kind::IPIP => [protocol::IPIP, protocol::IPV6].contains(&error.protocol),
         _ => error.protocol == protocol::UDP,
     };
-    has_protocol && (path.source_bits != 0 || error.source == ip(&path.local, path.outer_v6 != 0))
+    let source_varies = path.source_bits != 0;
+    has_protocol && (source_varies || error.source == ip(&path.local, path.outer_v6 != 0))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Asks the kernel for the routes to backends, and notices when they change.
 //!
-//! The agent asks again in turn, and does not subscribe to changes: with BGP, those of other routes never end.
+//! The agent polls the routes round-robin. It does not subscribe to changes: with BGP, unrelated ones never stop.
 
 use std::borrow::Cow;
 use std::ops::Bound;

@@ -1,5 +1,5 @@
-//! Keeps the sources of tunnels on disk. Backends accept only the sources that they know. A boot empties the maps, and the
-//! host may get its addresses in another order.
+//! Saves the source addresses of tunnels on disk, because backends accept only the sources that they know. A boot
+//! empties the maps, and the host may get its addresses in another order.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ pub(super) struct SavedSources {
     on_disk: TunnelSources,
     /// `None`: nothing has changed since the last write.
     write_at: Option<Time>,
-    /// Returns what it has written.
+    /// The write in progress. It returns the sources that it has written, or `None` if it fails.
     writing: JoinSet<Option<TunnelSources>>,
 }
 

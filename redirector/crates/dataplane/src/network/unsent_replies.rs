@@ -25,13 +25,13 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Older replies are from a time without an agent. Their clients have asked again.
+/// Older replies were queued while no agent ran. They are dropped, since their clients have retransmitted.
 const AGE_MAX: Duration = Duration::from_secs(3);
 
 /// How often an idle thread checks whether the agent has ended.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Packets count against the buffer while their next hop is resolved. Absent clients must not block the others.
+/// Packets stay in the buffer while their next hop is resolved. It is large, so dead clients do not block the others.
 const SEND_BUFFER_BYTES: usize = 8 << 20;
 
 /// The host's configuration has stopped a reply.
@@ -100,7 +100,7 @@ fn run(mut ring: RingBuf<MapData>, rejection: &Weak<Mutex<Option<Rejection>>>) {
                 },
             }
         }
-        // After an interruption, the loop only looks at the ring early.
+        // An interrupted poll is harmless: the loop checks the ring again.
         let _ = poll(&mut [PollFd::new(&ring, PollFlags::IN)], Some(&timespec(IDLE_INTERVAL)));
     }
 }
@@ -111,6 +111,7 @@ fn recent_packet(record: &[u8]) -> Option<Vec<u8>> {
     if Time::from_nanos(u64::from_ne_bytes(*time)).elapsed() > AGE_MAX {
         return None;
     }
+    // Skip the Ethernet header and any VLAN tags. `port` reads any 16-bit field: here EtherType and IP length.
     let mut l3 = 14;
     let length = loop {
         match i32::from(port(frame, l3 - 2)?) {
@@ -129,7 +130,7 @@ fn finish_checksum(packet: &mut [u8]) {
     const FRAGMENT_BITS: u16 = 0x3fff;
 
     let Some(ip) = IpPacket::read(packet) else { return };
-    let field = match ip.protocol {
+    let checksum_offset = match ip.protocol {
         protocol::TCP => 16,
         protocol::UDP => 6,
         _ => return,
@@ -140,7 +141,7 @@ fn finish_checksum(packet: &mut [u8]) {
         IpAddr::V6(_) => &packet[8..40],
     };
     let pseudo_header = sum(addresses) + u32::from(ip.protocol) + ip.bytes.len() as u32;
-    if port(ip.bytes, field) != Some(fold(pseudo_header)) {
+    if port(ip.bytes, checksum_offset) != Some(fold(pseudo_header)) {
         return;
     }
 
@@ -149,7 +150,7 @@ fn finish_checksum(packet: &mut [u8]) {
         0 => 0xffff,
         checksum => checksum,
     };
-    let at = packet.len() - ip.bytes.len() + field;
+    let at = packet.len() - ip.bytes.len() + checksum_offset;
     packet[at..at + 2].copy_from_slice(&checksum.to_be_bytes());
 }
 

@@ -29,7 +29,7 @@ pub fn announced(config: &Config) -> BTreeSet<Prefix> {
     config.vips.iter().filter(|vip| vip.advertise == Advertise::Route).map(|vip| vip.address).collect()
 }
 
-/// Returns the VIPs whose routes are withdrawn while the services with these names are down.
+/// Returns the VIPs with `withdraw_when_down` whose services are all among `down_services`.
 pub fn withdrawn(config: &Config, down_services: &BTreeSet<String>) -> BTreeSet<Prefix> {
     let mut vips: BTreeSet<Prefix> = BTreeSet::new();
     if !down_services.is_empty() {

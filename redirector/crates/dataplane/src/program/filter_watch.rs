@@ -1,4 +1,4 @@
-//! Keeps the [`HostFilter`] in the kernel. A firewall that reloads its rules may delete all tables.
+//! Keeps the nftables rules for VIPs ([`HostFilter`]) installed. A firewall reload may delete all tables.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -53,8 +53,9 @@ impl FilterWatch {
         let written = self.fingerprint.take();
         let keep = move || {
             let fingerprint = host_setup::sync_filter(&directory, &filter.rules, written);
+            // `accept_local` is safe only while the rules drop spoofed packets.
             let guarded: &[String] = if fingerprint.is_ok() { &filter.accept_local_interfaces } else { &[] };
-            // Without the setting, the checks go through `lo`, and log that.
+            // Without the setting, health checks of local backends go through `lo`, and log that.
             if let Err(error) = host_setup::keep_accept_local(&directory, guarded) {
                 tracing::debug!(%error, "cannot change accept_local");
             }

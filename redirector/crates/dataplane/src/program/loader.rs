@@ -135,7 +135,7 @@ impl<'a> Loader<'a> {
     }
 
     fn load_and_pin(&mut self, name: &'static str, interface: u32, pin: &Path) -> Result<(), LoadError> {
-        // The library fixes the interface's number while it parses, so each fast path needs an instance of its own.
+        // aya sets the interface's number while it parses the object, so each fast path needs an instance of its own.
         let is_shared = interface == EVERY_INTERFACE;
         let mut ebpf = match self.parsed.take_if(|_| is_shared) {
             Some(parsed) => parsed,
@@ -212,7 +212,7 @@ pub fn single(object: &[u8], directory: &Path, config: &Config, programs: Progra
 /// Fails if the kernel rejects a map or a program, or if the temporary pins cannot be created or removed.
 pub fn verify(config: &Config) -> Result<(), LoadError> {
     let running = ProgramSet::installed(&load::directory(&config.node.pin_dir));
-    // The array of a release with another map layout cannot be read.
+    // Verify all programs if the running ones are unknown, as with a release that has another map layout.
     let programs = if running.is_empty() { ProgramSet::ALL } else { running | ProgramSet::BASE };
 
     let mut pins = config.node.pin_dir.components().collect::<PathBuf>().into_os_string();

@@ -1,4 +1,4 @@
-//! Sets this host up for its [own clients](redirector_tables::desired::local_clients), and undoes that. All functions block.
+//! Steers [clients on this host](redirector_tables::desired::local_clients) through XDP. All functions block.
 //!
 //! The veth pair, the routes and the rules outlive the agent, as the XDP programs do.
 
@@ -20,7 +20,7 @@ use super::host_setup::{self, HostSetupError};
 /// The MAC address of both ends. It is locally administered, and never leaves the host.
 const MAC: [u8; 6] = [0x02, 0x52, 0x44, 0x4c, 0x43, 0x01];
 
-/// No packet has these addresses. But on an interface without one, even a loose `rp_filter` is strict.
+/// Placeholders that no packet uses: on an interface without an address, even a loose `rp_filter` is strict.
 const CLIENT_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 42);
 const XDP_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 43);
 
@@ -105,7 +105,7 @@ fn bring_up_end(name: &str, address: Ipv4Addr, wanted: &LocalClients) -> Result<
 }
 
 fn configure_end(name: &str, wanted: &LocalClients) -> io::Result<u32> {
-    // XDP would send unfinished checksums on. Without this offload, the kernel also splits large segments.
+    // With checksum offload, XDP would forward partial checksums. Switching it off also disables TSO.
     let ethtool = Ethtool::open(name)?;
     if ethtool.switch(Switch::TxChecksum) != Some(false) {
         ethtool.switch_off(Switch::TxChecksum)?;
@@ -124,7 +124,7 @@ fn ensure_nftables(wanted: &LocalClients, ends: Ends, written: &mut WrittenRules
     let mut chains = nftables::Chains::default();
     for (family, forwarding) in [(Family::V4, "ipv4/ip_forward"), (Family::V6, "ipv6/conf/all/forwarding")] {
         let Some(steering) = wanted.steering(family) else { continue };
-        // A NAT rule switches conntrack on for the whole host. One that does not forward has no use for it.
+        // A NAT rule enables conntrack for the whole host. Only a host that forwards, for containers, needs the rule.
         if has_sysctl(forwarding, "0") {
             chains.prerouting.extend(wanted.marks_for_programs(steering, ends.xdp));
         } else {

@@ -1,4 +1,4 @@
-//! Keeps the host set up for [`LocalClients`]. Firewalls and network managers remove what they do not know.
+//! Repairs the host's setup for [`LocalClients`]. Firewalls and network managers delete foreign rules and routes.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use redirector_tables::desired::local_clients::LocalClients;
 
 use crate::program::local_clients::{self, WrittenRules};
 
-/// The state of that setup.
+/// The state of the setup for local clients.
 #[derive(Default)]
 pub struct LocalClientsWatch {
     written: WrittenRules,

@@ -1,4 +1,4 @@
-//! The programs that the fast paths of all interfaces share, and which of them a configuration needs.
+//! The tail-called XDP programs that the fast paths of all interfaces share, and which of them a configuration needs.
 //!
 //! Verifying them is most of the cost of a start, and a site with DSR needs only three of the nine.
 

@@ -1,4 +1,4 @@
-//! A frame in ordinary memory.
+//! An Ethernet frame in ordinary memory, for running the packet pipeline without a kernel.
 
 use redirector_ebpf::packet::{Frame, Head, HeadMut, Wire};
 

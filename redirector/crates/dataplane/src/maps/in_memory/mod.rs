@@ -1,5 +1,5 @@
-//! The data plane's tables in ordinary memory. `why` simulates packets on them, and tests compare the compiled program
-//! with them.
+//! The data plane's tables in ordinary memory, so that the packet pipeline runs without a kernel. `redirector why`
+//! simulates packets on them, and tests compare the results with those of the compiled program.
 
 mod frame;
 mod subprograms;
@@ -221,6 +221,7 @@ impl Tables for MemoryTables {
 
     fn service_range(&self, key: &ServiceKey) -> Option<Service> {
         let port = u16::from_be(key.port);
+        // Longest prefix match, as in the kernel's trie. The port is the last 16 of the key's 64 bits.
         let masked = |bits: u32| {
             let mask = if bits == 48 { 0 } else { u16::MAX << (64 - bits) };
             ServiceKey { port: (port & mask).to_be(), ..*key }

@@ -54,7 +54,7 @@ pub fn keep_floating_vips(
     sync_prefixes(PROTOCOL_FLOATING, &held.iter().copied().filter(|vip| !is_link_local(vip)).collect())
 }
 
-/// Keeps exactly these floating VIPs on their interfaces. Only one without another address in its subnet gets its length.
+/// Keeps exactly these floating VIPs on their interfaces: as host addresses, unless their subnet has no other address.
 ///
 /// # Errors
 /// Fails if netlink cannot list, add or remove an address.
@@ -75,7 +75,7 @@ pub fn sync_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), Host
         vip.remove()?;
         has_removed = true;
     }
-    // With the first IPv4 address of a subnet, the kernel may remove the others.
+    // Removing a primary IPv4 address may remove its secondaries too, so add all VIPs again after a removal.
     let mut missing = wanted.iter().filter(|vip| has_removed || !present.vips.contains(vip));
     Ok(missing.try_for_each(SubnetAddress::add)?)
 }

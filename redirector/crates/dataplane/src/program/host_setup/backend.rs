@@ -1,4 +1,4 @@
-//! Prepares a backend for direct server return. It need not have BPF, so the caller stores the original sysctls.
+//! Prepares a backend for direct server return. A backend may lack BPF, so the caller stores the original sysctls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,7 +72,8 @@ fn missing_sysctls(vips: &BTreeSet<Prefix>) -> Result<Vec<Sysctl<'static>>, Host
     if !has_ipv4(vips) {
         return Ok(Vec::new());
     }
-    // The scope does not hide a VIP that the operator has added, and its value would override the operator's settings.
+    // `arp_ignore = 3` hides only addresses with host scope, which a VIP of the operator may lack. On `all`, it would
+    // also override the operator's value on an interface.
     let is_foreign = |entry: &LocalPrefix| entry.protocol != PROTOCOL_BACKEND && vips.contains(&prefix_of(entry));
     let has_foreign = loopback::addresses()?.iter().any(is_foreign);
     let is_set = interface_names().iter().any(|name| ARP_IGNORE.on(name).has_required_value().unwrap_or(false));

@@ -22,7 +22,7 @@ pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), 
         return Ok(());
     }
     let mut settings = Vec::new();
-    // The kernel takes the greater of two values, so this one would override those of the interfaces.
+    // The kernel uses the maximum of `all` and the interface, so a 3 on `all` would override the values set below.
     if ARP_IGNORE_HOST_SCOPE.has_required_value()? {
         settings.push(ARP_IGNORE);
     }
@@ -47,14 +47,14 @@ pub fn keep_accept_local(directory: &Path, interfaces: &[String]) -> Result<(), 
 /// Sets `src_valid_mark` on those of these interfaces whose reverse path filter is strict, and restores it on all others.
 pub(crate) fn keep_src_valid_mark(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
     let of_all = STRICT_RP_FILTER.read()?;
-    // The kernel takes the greater of two values.
+    // The kernel uses the maximum of `all` and the interface.
     let is_strict = |name: &&String| {
         STRICT_RP_FILTER.on(name).read().is_ok_and(|own| STRICT_RP_FILTER.values.contains(&own.max(of_all)))
     };
     apply_only_on(directory, SRC_VALID_MARK, &interfaces.iter().filter(is_strict).cloned().collect::<Vec<_>>())
 }
 
-/// Changes a setting on these interfaces, and restores it on all others but the setting's own.
+/// Changes a setting on these interfaces, and restores it on all others except `setting.interface`.
 fn apply_only_on(directory: &Path, setting: Sysctl<'_>, interfaces: &[String]) -> Result<(), HostSetupError> {
     if interfaces.is_empty() && !has_undo_log(directory) {
         return Ok(());

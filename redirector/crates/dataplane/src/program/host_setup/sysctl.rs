@@ -35,7 +35,7 @@ pub(super) const ARP_ANNOUNCE: Sysctl<'_> =
 /// Only for backends on this node: their checks come from an address of this host.
 pub(super) const ACCEPT_LOCAL: Sysctl<'_> =
     Sysctl { directory: CONF, interface: "lo", name: "accept_local", id: 2, values: &[1] };
-/// The kernel gives XDP routes only in the name of an interface that forwards. No packet of another host arrives on `lo`.
+/// XDP's route lookup needs an ingress interface that forwards. `lo` is safe: no other host's packets arrive there.
 pub(super) const FORWARDING: Sysctl<'_> =
     Sysctl { directory: CONF, interface: "lo", name: "forwarding", id: 10, values: &[1] };
 pub(super) const FORWARDING6: Sysctl<'_> = Sysctl { directory: CONF6, id: 11, ..FORWARDING };

@@ -26,7 +26,7 @@ const RECORDS_MAX: u32 = 1 << 14;
 /// In place of a sysctl's id: marks a network namespace that the agent has changed.
 const IS_CHANGED: u32 = u32::MAX;
 
-/// The VIP thread and the agent must not interleave when a VIP changes from one kind to the other.
+/// Serialises changes of the host by the VIP thread and the agent: a VIP may change between balanced and floating.
 pub(super) static CHANGING: Mutex<()> = Mutex::new(());
 
 static REPAIRED_AT: Mutex<Time> = Mutex::new(Time::ZERO);
