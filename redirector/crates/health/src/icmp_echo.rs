@@ -1,4 +1,4 @@
-//! ICMP echoes over raw sockets (RFC 792, RFC 4443). By default, no group may open the kernel's ping sockets.
+//! ICMP echo (RFC 792, RFC 4443) for probes and pings. It uses raw sockets: `ping_group_range` is empty by default.
 
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, icmpv4, icmpv6};
 use socket2::{Domain, Protocol, SockFilter};
@@ -27,6 +27,7 @@ pub(crate) fn reply_filter(domain: Domain, id: u16) -> [SockFilter; 7] {
         _ => (icmpv6::TYPE_ECHO_REPLY, libc::BPF_IMM),
     };
     [
+        // X = offset of the ICMP header. Compare the type, compare the identifier, then accept or drop.
         instruction(libc::BPF_LDX | load_offset, 0, 0),
         instruction(libc::BPF_LD | libc::BPF_B | libc::BPF_IND, 0, 0),
         instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 3, reply_type.into()),

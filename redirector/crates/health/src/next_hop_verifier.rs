@@ -1,8 +1,10 @@
-//! Verifies the MAC addresses of the clients and routers to which XDP sends translated replies, and of backends and routers
-//! that have stopped responding. The kernel would take half a minute to notice a new address of those.
+//! Refreshes the kernel's neighbour entries by ARP and ND, so that a next hop with a new MAC address stays reachable.
 //!
-//! XDP reads the kernel's neighbour entries, but the kernel verifies an entry only when it sends a packet itself. It also
-//! misses a client's request for a VIP. So a host that has changed its MAC address would never get a reply again.
+//! This covers the clients and routers to which XDP sends NAT replies. It also covers backends and routers that have
+//! stopped responding: the kernel would take half a minute to notice their new MAC address.
+//!
+//! XDP reads the kernel's neighbour entries, but the kernel verifies an entry only when it sends a packet itself. It
+//! also misses a client's request for a VIP. So a host that has changed its MAC address would never get a reply again.
 //!
 //! ```text
 //! XDP ─ NEXT_HOP_USE ─► agent ─ ARP request or solicitation ─► next hop ─ reply ─► the kernel updates its entry
@@ -34,7 +36,8 @@ use socket2::{Socket, Type};
 /// How long a confirmed entry needs no request. A next hop that replies gets one in every second round.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_millis(1_500);
 
-/// How long a next hop counts as in use after a reply of XDP. One lost reply is enough to get both kinds of request.
+/// How long a next hop counts as in use after XDP has sent it a packet. It is long enough for a single packet to
+/// trigger both the unicast and the broadcast request.
 const USE_LIFETIME: Duration = Duration::from_secs(3);
 
 /// Most requests to known MAC addresses in a round. More than 200 next hops in use take turns.

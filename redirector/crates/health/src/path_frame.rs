@@ -1,4 +1,5 @@
-//! Builds whole frames: link layer, the path's tunnel if it has one, IP, and a heartbeat request or another payload.
+//! Builds the Ethernet frames that the agent sends through packet sockets: heartbeats, health checks and TCP resets.
+//! They get the same VLAN tag and tunnel headers as clients' packets on their path.
 
 use std::net::IpAddr;
 
@@ -121,6 +122,8 @@ pub(crate) fn write_payload(frame: &mut Vec<u8>, addresses: &FrameAddresses, pay
     {
         return false;
     }
+
+    // The IP header ends with the two addresses, which the checksum's pseudo header needs.
     let addresses_start = frame.len() - if addresses.source.is_ipv4() { 8 } else { 32 };
     let start = frame.len();
     frame.extend(payload.bytes);
@@ -162,8 +165,9 @@ fn write_outer_headers(frame: &mut Vec<u8>, addresses: &FrameAddresses, length: 
     }
     let inner_v4 = addresses.source.is_ipv4();
     let v4 = addresses.tunnel.map_or(inner_v4, |tunnel| tunnel.source.is_ipv4());
-    let kind = if addresses.is_for_node { ethertype::DELIVER } else { ethertype::of_ip(!v4) };
-    frame.extend(kind.to_be_bytes());
+    let ether_type = if addresses.is_for_node { ethertype::DELIVER } else { ethertype::of_ip(!v4) };
+    frame.extend(ether_type.to_be_bytes());
+
     addresses.tunnel.is_none_or(|tunnel| write_tunnel(frame, &tunnel, inner_v4, length, traffic_class))
 }
 
@@ -204,7 +208,7 @@ fn write_ip(frame: &mut Vec<u8>, source: IpAddr, target: IpAddr, ip: &IpFields) 
             frame.extend([0x45, ip.traffic_class]);
             frame.extend((20 + ip.length).to_be_bytes());
             frame.extend(ip.identification.to_be_bytes());
-            // "Don't fragment".
+            // The flag "don't fragment", TTL, protocol, and room for the checksum.
             frame.extend([0x40, 0, ip.ttl, ip.protocol, 0, 0]);
             frame.extend(source.octets());
             frame.extend(target.octets());

@@ -1,7 +1,7 @@
 //! Measures how many of this node's source ports are in use for each backend in mode `snat`.
 //!
-//! An estimate reads hundreds of places in the port table, and a site may have thousands of backends. So another thread
-//! measures at intervals, it skips idle backends, and requests get the last result.
+//! An estimate samples hundreds of entries of the port table, and a site may have thousands of backends. So a
+//! background thread measures periodically and skips idle backends. Status requests get the cached result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a measurement is this many times its CPU time, so that large sites spend at most 1 % of a CPU.
 const PAUSE_FACTOR: u32 = 100;
 
-/// From this usage, a search for a free port may fail.
+/// Above this usage, XDP's search for a free port may fail.
 const EXHAUSTED: f64 = 0.7;
 /// Most ports of a range that is measured. A backend without its own port needs an estimate for each of them.
 const RANGE_PORTS_MAX: u16 = 32;
@@ -37,11 +37,11 @@ pub type UsageByProtocol = BTreeMap<String, f64>;
 /// The usage by backend id.
 type Usage = BTreeMap<u16, UsageByProtocol>;
 
-/// The last measurement, and the one that runs.
+/// Runs the measurements, and caches the last result.
 #[derive(Debug, Default)]
 pub struct PortUsageWatch {
     last: Arc<Usage>,
-    /// Returns its result and its CPU time.
+    /// The measurement in progress, if any. It yields the usage and the CPU time that it took.
     running: JoinSet<(Usage, Duration)>,
     next_at: Time,
 }
@@ -136,7 +136,7 @@ impl Measurement {
     fn measure(&self, has_flows: impl Fn(u16) -> bool, estimate: impl Fn(&ReplyKey, PortShare) -> PortUsage) -> Usage {
         let mut usage = Usage::new();
         for (&id, backend) in self.backends.iter() {
-            // A port stays in use for a while after its flow.
+            // A port stays in use for a while after its flow has ended, so a backend without flows may have usage.
             let had_usage = self.last.get(&id).is_some_and(|last| last.values().any(|ratio| *ratio > 0.0));
             let is_active = had_usage || has_flows(id);
 

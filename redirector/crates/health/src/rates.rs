@@ -1,7 +1,7 @@
 //! Rates of packets and connections of this node, for `get` and the console.
 //!
-//! The agent samples a few totals all the time, so that a console has a past when it opens. Services and backends are
-//! many, so they are measured only while a client asks.
+//! The agent samples a few totals continuously, so that the console can show a history as soon as it opens. There may
+//! be thousands of services and backends, so their rates are measured only on request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -74,6 +74,7 @@ struct Reading {
 impl Reading {
     fn of(maps: &Maps) -> Result<Self, MapsError> {
         let total = |cpus: &[Traffic]| Traffic::sum(cpus.iter().copied());
+        // A backend has a counter for each of its three paths. The fourth counts NAT replies, and is left out.
         let sent = |cpus: &[[Traffic; 4]]| Traffic::sum(cpus.iter().flat_map(|[by_path @ .., _]| *by_path));
         let backends = maps.backend_traffic.sums(|cpus| [sent(cpus); 4])?;
         let services = maps.all_service_traffic.sums(total)?;
@@ -92,8 +93,9 @@ fn rates(counts: &[Traffic], before: &[Traffic], span: Duration) -> Vec<(u16, Ra
     grown.map(|(id, (now, before))| (id, rate(now, before))).collect()
 }
 
-/// A service also counts the packets that this node forwards, and their owner counts them again. So the services of a pool
-/// share what its backends got from this node, by their counts. Connections are counted once.
+/// Removes double counting: a packet that this node forwards to its owner is in the service's counter on both nodes.
+/// So the services of each pool are scaled down to what this node has sent to the pool's backends, which is `served`.
+/// Connections are counted only once, and need no scaling.
 fn scale_to_served(services: &mut [(u16, Rate)], pool_of: &HashMap<u16, u16>, served: &HashMap<u16, f32>) {
     let mut counted: HashMap<Option<&u16>, f32> = HashMap::new();
     services.iter().for_each(|(id, rate)| *counted.entry(pool_of.get(id)).or_default() += rate.packets);

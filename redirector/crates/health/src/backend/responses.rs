@@ -17,8 +17,8 @@ pub(super) struct Ports {
     pub(super) mask: u16,
 }
 
-/// Opens a socket for IPv4 and one for IPv6. They receive at most `length` bytes of each packet, from its IP header on, and
-/// from any interface. Packets that arrive before the filter is set do no harm.
+/// Opens a socket for IPv4 and one for IPv6. They receive at most `length` bytes of each packet, from its IP header on,
+/// and from any interface. Packets that arrive before the filter is set do no harm.
 pub(super) fn sockets(ports: Ports, length: u32) -> io::Result<[Socket; 2]> {
     Ok([open(libc::ETH_P_IP, &filter(&V4, ports, length))?, open(libc::ETH_P_IPV6, &filter(&V6, ports, length))?])
 }
@@ -31,8 +31,8 @@ fn open(ethertype: i32, filter: &[SockFilter]) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Opens a raw socket for the responses of one protocol to an address of this host. Unlike a packet socket, it sees them
-/// after this host has undone its NAT. IPv6 packets come without their IP header.
+/// Opens a raw socket for the responses of one protocol to an address of this host. Unlike a packet socket, it sees
+/// them after this host has undone its NAT. IPv6 packets come without their IP header.
 pub(super) fn raw_socket(address: IpAddr, protocol: u8, ports: Ports) -> io::Result<Socket> {
     let address = SocketAddr::new(address, 0);
     let socket = Socket::new(Domain::for_address(address), Type::RAW.nonblocking(), Some(i32::from(protocol).into()))?;
@@ -42,7 +42,8 @@ pub(super) fn raw_socket(address: IpAddr, protocol: u8, ports: Ports) -> io::Res
     Ok(socket)
 }
 
-/// Makes room for some thousand responses. A packet that has passed XDP counts as a page, so the default holds fifty.
+/// Enlarges the receive buffer for some thousand responses. The kernel charges a whole page for each packet that has
+/// passed XDP, so the default buffer holds only fifty.
 fn enlarge(socket: &Socket) {
     // If it fails, `has_dropped` reports the losses.
     let _ = set_socket_recv_buffer_size_force(socket, 8 << 20);
@@ -77,8 +78,8 @@ fn filter(fields: &Fields, ports: Ports, length: u32) -> Vec<SockFilter> {
     let Fields { protocol_at, mode, transport_at, icmp, unreachable } = *fields;
     // Each row has the operation, the rows to skip if it is true and if it is false, and the operand.
     let steps = [
-        // A promiscuous or virtual interface also gets frames for other MAC addresses. XDP would translate no such reply,
-        // so they count only if XDP has set that address.
+        // Drop frames for other MAC addresses, which a promiscuous or virtual interface also receives: XDP would not
+        // translate such a reply. The exception is `CHECK_MAC_PREFIX`, with which XDP marks responses to checks.
         (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE) as u32),
         (EQUALS, 0, 2, libc::PACKET_OTHERHOST.into()),
         (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, libc::SKF_LL_OFF as u32),

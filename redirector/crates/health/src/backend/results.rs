@@ -1,4 +1,4 @@
-//! The results of a check, which a thread of its own runs and the agent reads.
+//! The results of a probe or an L4 check. The thread that runs the check writes them, and the agent's main task reads.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +17,8 @@ use super::probe::files::ProbeFileError;
 /// How often a result has changed, of any check in this process.
 static CHANGES: AtomicU64 = AtomicU64::new(0);
 
-/// Returns a number that changes whenever the result of any check changes, its verdict, or whether it flaps. The
-/// agent compares it many times per second, instead of the results of all paths.
+/// Returns a counter that grows whenever any check changes its result, its verdict or its flapping state. The agent
+/// polls it many times per second, which is cheaper than reading the results of all paths.
 pub(crate) fn changes() -> u64 {
     CHANGES.load(Ordering::Acquire)
 }

@@ -4,8 +4,8 @@
 //! SYN to a VIP ─► XDP, with the node's maps ─► its frame, on the wire ─► (owner ─►) backend ─ SYN-ACK ─► packet socket
 //! ```
 //!
-//! The kernel runs the program for each packet, and returns the frame that it would send. L4 checks cannot replace
-//! this: the agent builds their frames itself.
+//! `BPF_PROG_TEST_RUN` runs the program for each packet, and returns the frame that it would send. L4 checks cannot
+//! replace this test: the agent builds their frames itself, so they bypass the program.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -97,9 +97,12 @@ impl PacketTest {
         let links = &desired.host_interfaces;
         let first = nic(links, config.first_interface());
         let ingress = (first.to_owned(), links.get(first)?.clone());
+
+        // The configured interfaces, and the NICs below those that are VLANs.
         let names = config.interfaces.iter().map(|one| one.name.as_str());
         let names = names.clone().chain(names.map(|name| nic(links, name)));
         let interfaces: Vec<HostInterface> = names.filter_map(|name| links.get(name)).cloned().collect();
+
         let modes: BTreeMap<&String, u8> = config.pools.iter().map(|pool| (&pool.name, pool.mode as u8)).collect();
         let mut counts = BTreeMap::new();
         let mut services = Vec::new();
@@ -133,6 +136,7 @@ impl PacketTest {
         let program = attach::attached_program(&self.directory, &self.ingress.0)?;
         let ports = ReservedPorts::reserve()?;
         let sockets = responses::sockets(Ports { value: ports.first, mask: !(BLOCK - 1) }, FRAME_MAX as u32)?;
+
         let mut packets = Vec::new();
         let mut sequence = getrandom::u32()?;
         for service in &self.services {
@@ -145,6 +149,7 @@ impl PacketTest {
             packet.reach = self.send(&program, packet, &request(packet))?;
         }
         read_responses(&sockets, &mut packets);
+
         let mut reaches = Reaches::new();
         for packet in &packets {
             if packet.reach >= Reach::Sent && packet.expects_response() {
@@ -172,8 +177,9 @@ impl PacketTest {
             XDP_TX | XDP_REDIRECT if !sent.starts_with(&CLIENT_MAC) => {}
             _ => return Ok(Reach::Dropped),
         }
+
+        // The source MAC address identifies the egress NIC. Skip VLAN interfaces: the frame has its tag already.
         let source = sent.get(6..).and_then(<[u8]>::first_chunk).map_or(0, |mac| mac_word(*mac));
-        // The frame has its VLAN tag already.
         let mut nics = self.interfaces.iter().filter(|one| one.vlan.is_none());
         let Some(egress) = nics.find(|one| mac_word(one.mac) == source) else { return Ok(Reach::Dropped) };
         if packet.expects_response() {

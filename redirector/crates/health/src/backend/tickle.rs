@@ -1,9 +1,9 @@
-//! Ends connections at both ends, also idle ones: those of a dead or fenced backend, and those that source NAT has
-//! given up. Also asks whether idle connections [still exist](redirector_dataplane::flows::inquiry).
+//! Resets TCP connections at both ends, even idle ones: those of a dead or fenced backend, and those that source NAT
+//! no longer tracks. Also probes whether idle connections [still exist](redirector_dataplane::flows::inquiry).
 //!
-//! A reset needs the exact sequence number (RFC 5961, section 3), which only source NAT tracks all the time. Otherwise each
-//! end is *tickled*, as in CTDB and Pacemaker's portblock. TCP responds to a SYN, and to a segment outside its window, with
-//! an ACK that has the right numbers (RFC 9293, section 3.10.7.4):
+//! A reset needs the exact sequence number (RFC 5961, section 3), which only source NAT tracks all the time. Otherwise
+//! each end is *tickled*, as in CTDB and Pacemaker's portblock. TCP responds to a SYN, and to a segment outside its
+//! window, with an ACK that has the right numbers (RFC 9293, section 3.10.7.4):
 //!
 //! ```text
 //! tickle ─► client  ─ ACK ─► XDP ─ RST ─► client
@@ -11,8 +11,8 @@
 //! tickle ─► backend ─ ACK ─► client, which has no such connection any more ─ RST ─► XDP ─► backend
 //! ```
 //!
-//! A stateful firewall drops a segment outside the window as invalid. It passes a SYN or SYN-ACK, since one end may have
-//! restarted. A backend that is unreachable gets its segments again when it is back.
+//! A stateful firewall drops a segment outside the window as invalid. It passes a SYN or SYN-ACK, since one end may
+//! have restarted. A backend that is unreachable gets its segments again when it is back.
 
 use std::collections::HashSet;
 use std::collections::hash_map::{Entry, HashMap};
@@ -44,8 +44,8 @@ use socket2::{Domain, Socket, Type};
 
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
 
-/// The pause before each round. The first one lets the other nodes take the backend out too. Linux responds to one tickle in
-/// 500 ms, and the backend's tickle works only after the client's.
+/// The pause before each round of tickles. The first pause lets the other nodes take the backend out too. Several
+/// rounds are needed: the backend's tickle works only after the client's, and Linux responds to one tickle per 500 ms.
 const PAUSES_MS: [u64; 5] = [100, 600, 600, 1000, 2000];
 
 /// The same for connections that source NAT has given up. The second round replaces a lost segment.
@@ -54,15 +54,16 @@ const RESET_PAUSES_MS: [u64; 2] = [0, 600];
 /// Most connections that are tickled per millisecond. Their responses must not flood the nodes.
 const BURST: usize = 64;
 
-/// A keepalive acknowledges this much less than the backend has sent, since the client may lack the last data. Linux's
-/// firewall allows twice as much.
+/// A keepalive acknowledges this much less than the backend has sent, since the client may lack the last data.
+/// Conntrack accepts twice this lag.
 const KEEPALIVE_ACK_LAG_BYTES: u32 = 1 << 15;
 
 const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: loopback::LOOPBACK, mtu: 0 };
 
 const ETHERNET_HEADER_BYTES: usize = 14;
 
-/// The connections of some backends. Dropping all clones forgets them after their first resets.
+/// A handle to the thread of [`Tickler::start`], which remembers the connections so that it can reset them again. Once
+/// all clones are dropped, the thread ends after its current resets.
 #[derive(Clone)]
 pub struct PendingResets(mpsc::Sender<BackendId>);
 
@@ -135,7 +136,7 @@ impl Tickler {
             return Ok(PendingResets(sender));
         }
         Self::new(desired, backends.iter().copied()).run_in_thread(directory, move |tickler, maps| {
-            // Also closed flows: a client that has got its reset has left an open connection on the backend.
+            // Closed flows are included: after the client's reset, the connection is still open on the backend.
             let flows = maps.flows.iter(&tickler.node.hash_key).filter(|flow| tickler.is_affected(flow));
             let mut connections: Vec<_> = flows.map(|flow| Connection::new(Reset { flow, numbers: None })).collect();
             // Clients that still wait must not queue behind the many closed flows of a busy service.
@@ -170,8 +171,8 @@ impl Tickler {
         })
     }
 
-    /// Starts a thread that asks whether connections still exist: the clients of `idle` ones, and both ends of `unanswered`
-    /// ones.
+    /// Starts a thread that asks whether connections still exist: the clients of `idle` ones, and both ends of
+    /// `unanswered` ones.
     ///
     /// # Errors
     /// The thread cannot start.
@@ -191,10 +192,9 @@ impl Tickler {
         tickler.run_in_thread(directory, move |tickler, maps| {
             let mut sockets = Sockets::default();
             for (burst, places) in unanswered.chunks(BURST).zip(places.chunks(BURST)) {
-                burst
-                    .iter()
-                    .zip(places)
-                    .try_for_each(|(flow, place)| tickler.ask_backend(flow, *place, maps, &mut sockets))?;
+                for (flow, place) in burst.iter().zip(places) {
+                    tickler.ask_backend(flow, *place, maps, &mut sockets)?;
+                }
                 thread::sleep(Duration::from_millis(1));
             }
             for burst in unanswered.chunks(BURST).chain(idle.chunks(BURST)) {
@@ -205,7 +205,7 @@ impl Tickler {
         })
     }
 
-    /// `place` is that of the flow's source port.
+    /// Sends the backend a keepalive. `place` is the index of the flow's source port in the port table of source NAT.
     fn ask_backend(&self, flow: &Flow, place: Option<u32>, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
         let ports = maps.flows.ports(&self.node.hash_key, &self.node.idle, now());
         let numbers = place.and_then(|place| ports.numbers_of(flow, place));
@@ -214,7 +214,8 @@ impl Tickler {
 
     fn ask_client(&self, flow: &Flow, maps: &Maps, sockets: &mut Sockets) -> io::Result<()> {
         let hash = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6);
-        // The response makes the flow look busy. That must not keep the port's next connection on a draining backend.
+        // The client's response refreshes the flow entry. Mark a closed flow as ended, or the next connection from the
+        // same client port would stay on a draining backend.
         if flow.entry.is_closed()
             && let Some(cell) = maps.path_health.sequence_cell(SequenceCell::index(hash))
         {
@@ -270,17 +271,17 @@ impl Tickler {
         let flow = &connection.reset.flow;
         let hash = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6);
         let cell = maps.path_health.sequence_cell(SequenceCell::index(hash));
-        // The numbers may be those of a new connection from the same port. Tickles and old numbers do it no harm.
+        // If a new connection has reused the port, its sequence numbers must not be used: they would reset it.
         if !self.is_in_use_again(flow, maps) {
             connection.sequence = cell.and_then(|cell| cell.load(hash)).or(connection.sequence);
         }
         for segment in connection.segments_to_client() {
             sockets.tickle_client(flow, segment)?;
         }
-        connection
-            .segments_to_backend()
-            .into_iter()
-            .try_for_each(|segment| self.tickle_backend(flow, segment, maps, sockets))
+        for segment in connection.segments_to_backend() {
+            self.tickle_backend(flow, segment, maps, sockets)?;
+        }
+        Ok(())
     }
 
     /// Returns whether a flow is open on its backend, and XDP no longer resets the connections there.
@@ -339,7 +340,8 @@ impl Sockets {
     /// Sends in the name of the VIP, by the kernel's route to the client.
     fn tickle_client(&mut self, flow: &Flow, segment: Segment) -> io::Result<()> {
         let client = flow.source();
-        let socket = match if client.is_ipv6() { &mut self.v6 } else { &mut self.v4 } {
+        let cached = if client.is_ipv6() { &mut self.v6 } else { &mut self.v4 };
+        let socket = match cached {
             Some(socket) => socket,
             none => none.insert(raw_socket(client)?),
         };
@@ -348,7 +350,8 @@ impl Sockets {
         let to = SocketAddr::new(client.ip(), 0).into();
         let packet = &frame[ETHERNET_HEADER_BYTES..];
         let mut sent = socket.send_to_with_flags(packet, &to, libc::MSG_DONTWAIT);
-        // Tickles for vanished neighbours fill the socket's buffer while they wait for ARP. Live clients must get theirs.
+        // Packets to vanished neighbours fill the send buffer while they wait for ARP. Retry on a new socket, so that
+        // they do not block the tickles to live clients.
         if sent.as_ref().is_err_and(|error| matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS))) {
             *socket = raw_socket(client)?;
             sent = socket.send_to_with_flags(packet, &to, libc::MSG_DONTWAIT);

@@ -1,7 +1,7 @@
 //! Watches counters whose growth is a problem: frames that a driver drops after XDP has sent them, frames that XDP
 //! cannot read, heartbeats with a wrong key, and rejected flows.
 //!
-//! A total says nothing about the present, so they are compared with their last values.
+//! The counters are cumulative, so only their growth between two samples counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::doctor::driver_drops;
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// Least share of XDP's frames whose loss is a problem if it lasts for two samples, in per cent. A single burst can overflow
-/// the ring of any driver: for example, when all connections of a backend are reset.
+/// Least share of XDP's frames whose loss is a problem if it lasts for two samples, in per cent. A single burst can
+/// overflow the ring of any driver: for example, when all connections of a backend are reset.
 const LOSS_PERCENT_MIN: u64 = 1;
 
 /// Least share of the clients' frames whose loss is a problem after one sample, in per cent. On a quiet site, the next
@@ -57,7 +57,7 @@ pub(super) struct DropWatch {
     reading: JoinSet<DriverDrops>,
     started_at: Option<Time>,
     last: Option<Sample>,
-    /// The frames that each lossy interface dropped between two samples, and until when that counts.
+    /// By interface: the frames that it dropped between two samples, and until when this is reported.
     losses: BTreeMap<String, (u64, Time)>,
     /// The interfaces that dropped at least [`LOSS_PERCENT_MIN`] between the last two samples.
     were_lossy: BTreeSet<String>,
@@ -114,7 +114,8 @@ impl DropWatch {
                     continue;
                 }
                 self.were_lossy.insert(name.clone());
-                if were_lossy.contains(name) || dropped * 100 >= served * HEAVY_LOSS_PERCENT_MIN {
+                let is_heavy = dropped * 100 >= served * HEAVY_LOSS_PERCENT_MIN;
+                if were_lossy.contains(name) || is_heavy {
                     self.losses.insert(name.clone(), (dropped, until));
                 }
             }

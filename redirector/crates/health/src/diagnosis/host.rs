@@ -1,4 +1,4 @@
-//! Turns the observations of this host's watches into problems.
+//! Collects what the other modules have observed on this host into the node's snapshot, for `status`.
 
 use redirector_base::bpf::link::Mode;
 use redirector_config::Config;

@@ -1,7 +1,8 @@
-//! Names the settings of this host that drop clients' packets, or the replies to them. The agent never changes these.
+//! Reports the host settings that drop clients' packets or the replies: `rp_filter`, IP forwarding, firewall rules and
+//! missing routes. The agent never changes these.
 //!
-//! A strict setting alone is no problem, since most packets never reach the kernel. It counts once XDP passes packets that
-//! the setting applies to.
+//! A strict setting alone is no problem, since most packets never reach the kernel. It counts once XDP passes packets
+//! that the setting applies to.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,15 +27,15 @@ use super::HostDiagnosis;
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a loss counts. An operator looks only after a request has timed out.
+/// How long a loss is reported. It must outlast a client's timeout, since an operator looks only after that.
 const LIFETIME: Duration = Duration::from_secs(60);
 
-/// The kernel counts the drops of `rp_filter` for the whole host. Fewer drops in a sample, or a smaller share of the passed
-/// packets, may be stray packets of other hosts.
+/// The kernel counts the drops of `rp_filter` for the whole host. Fewer drops in a sample, or a smaller share of the
+/// passed packets, may be stray packets of other hosts.
 const DROPS_MIN: u64 = 3;
 const DROPS_PERCENT_MIN: u64 = 5;
 
-/// So many packets for this host in a sample may be the health checks of its peers.
+/// Up to this many packets for this host in a sample may be its peers' health checks, and do not count as traffic.
 const CHECKS_MAX: u64 = 100;
 /// `sysctl -w` lasts only until the next boot.
 const PERSIST: &str = "Also put the fix into /etc/sysctl.d";
@@ -45,7 +46,7 @@ struct Sample {
     at: Time,
     /// Translated replies that the kernel must forward.
     forwarded: u64,
-    /// These, and the packets for applications on this host.
+    /// All packets that XDP has passed to the kernel: `forwarded`, and those for applications on this host.
     passed: u64,
     /// Packets that XDP has sent to backends.
     served: u64,

@@ -1,5 +1,6 @@
-//! Finds the problems that only a real host has: its settings, drops and full tables. Only the counters of drops and
-//! of replies are read without a request.
+//! Finds the problems of this host that `status` reports: harmful settings, dropped frames and full tables.
+//!
+//! [`HostWatch`] samples counters continuously. [`HostDiagnosis`] reads everything else on request.
 
 mod drops;
 mod flow_table;

@@ -1,10 +1,10 @@
-//! Follows a counter of rejected flows.
+//! Turns a cumulative XDP counter of rejected flows into the number of recent rejections.
 
 use std::time::Duration;
 
 use redirector_types::time::Time;
 
-/// How long a rejection counts. An operator looks only after a request has failed.
+/// How long rejections are reported after the last one, since an operator looks only after a request has failed.
 const LIFETIME: Duration = Duration::from_secs(60);
 
 /// The flows that were rejected for one reason.

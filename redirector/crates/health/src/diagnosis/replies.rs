@@ -1,5 +1,6 @@
-//! Watches the traffic of backends in mode `nat`. Their replies may pass any node, so only the findings of all nodes
-//! show that none comes.
+//! Detects backends in mode `nat` that get packets, but whose replies never come back through a node.
+//!
+//! A reply may pass any node. So each node only reports what it has seen, and `status` combines the reports.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,8 +17,8 @@ use redirector_types::time::Time;
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long packets count. An operator looks only after a request has timed out. Replies count longer, since another node
-/// may have sampled them earlier.
+/// How long sent packets are remembered: an operator looks only after a request has timed out. Replies are remembered
+/// longer, since another node may have sampled them earlier.
 const SENT_LIFETIME: Duration = Duration::from_secs(60);
 const REPLY_LIFETIME: Duration = Duration::from_secs(70);
 

@@ -61,7 +61,8 @@ impl HostDiagnosis<'_> {
     }
 }
 
-/// Returns the problem of a node whose first source address of a family gets no new UDP flows. Further ones fall back to it.
+/// Returns a problem while the UDP ports of this node's first source address of a family are in quarantine. Only the
+/// first address matters, because the others fall back to it.
 fn quarantine_problem(config: &Config, status: &LocalStatus, now: Time) -> Option<ClusterProblem> {
     let until_s = [false, true].map(|v6| status.udp_quarantine_until_s[address_index(0, v6)].load());
     let remaining = Time::from_secs(until_s[0].max(until_s[1])) - now;

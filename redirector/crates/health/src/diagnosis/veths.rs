@@ -1,8 +1,8 @@
-//! Watches the interfaces that are veths, as in containers. With the default settings of their peers, the checks of backends
-//! pass and clients' requests fail.
+//! Watches the interfaces that are veths, as in containers. With the default settings of their peers, the checks of
+//! backends pass and clients' requests fail.
 //!
-//! An agent in a container cannot read the peer's offloads. So it looks at the packets that come from there, such as the
-//! responses to its checks.
+//! An agent in a container cannot read the peer's offloads. So it looks at the packets that come from there, such as
+//! the responses to its checks.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

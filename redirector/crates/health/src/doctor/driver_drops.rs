@@ -15,8 +15,8 @@ pub fn driver_drops(interface: &str) -> Option<u64> {
 /// Sums the statistics that count such frames. Some drivers report totals besides the counts of each queue.
 fn sum(is_veth: bool, statistics: &[(String, u64)]) -> Option<u64> {
     let counts: Vec<_> = statistics.iter().filter(|(name, _)| counts_drops(is_veth, name)).collect();
+    // Skip a queue's counter if there is a total for it. The total has the same name without the queue's number.
     let counted = counts.iter().filter(|(name, _)| {
-        // The name of a queue's counter is that of the total, with the queue's number in it.
         let total = name.replace(|c: char| c.is_ascii_digit(), "");
         *name == total || counts.iter().all(|(other, _)| *other != total)
     });

@@ -1,4 +1,5 @@
-//! The sender's part of path monitoring: sends heartbeats to the ends of paths, each monitor at its own interval.
+//! Sends heartbeats to the backends at the ends of paths. It runs in the heartbeat sender's thread.
+//! A *path monitor* is the heartbeat stream over one interface, VLAN, next hop and tunnel. Each has its own interval.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -35,8 +35,7 @@ use crate::path_frame;
 use crate::path_frame::{FrameAddresses, next_hop_mac};
 use crate::shedding::work;
 
-/// How often the next hops' MAC addresses are read again, in nanoseconds. That of an unreachable peer is read in each
-/// round.
+/// How often the next hops' MAC addresses are read again. For an unreachable peer, this happens in every round.
 const NEXT_HOP_REFRESH_NS: u64 = 1_000_000_000;
 /// The same for path monitors.
 const MONITOR_NEXT_HOP_REFRESH_NS: u64 = 100_000_000;
@@ -277,7 +276,7 @@ impl SenderThread {
                 link.sent += u64::from(measures_round_trip(heartbeat.sequence()));
             }
         });
-        // In a drill, the requests count as lost. So this node finds itself isolated.
+        // A failover drill simulates a dead node: the requests are not sent, so this node sees itself as isolated.
         if !self.maps.local_status().is_in_drill(time) {
             self.send_frames();
         }
@@ -356,6 +355,7 @@ impl Link {
         self.recorded = answered.max(self.recorded);
         let round_trip = rx.round_trip.load();
         if round_trip != self.round_trip {
+            // The lower half has the nanoseconds, and the upper half the request's number.
             stats.record_round_trip(u64::from(round_trip as u32));
             self.round_trip = round_trip;
         }

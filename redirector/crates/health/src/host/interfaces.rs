@@ -40,7 +40,7 @@ pub async fn read(config: &Config) -> Option<InterfaceStates> {
     let port_problem = host_addresses::check_ports(config, &all).err().map(|error| error.to_string());
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let missing_address = own.filter(|_| host_addresses::check_member(config, &all).is_err()).map(|own| own.address);
-    let mut links = InterfaceStates { is_attached: true, port_problem, missing_address, ..InterfaceStates::default() };
+    let mut states = InterfaceStates { is_attached: true, port_problem, missing_address, ..InterfaceStates::default() };
     for interface in &config.interfaces {
         let found = all.iter().find(|found| found.name == interface.name);
         let fits = |mode| match interface.mode {
@@ -49,18 +49,18 @@ pub async fn read(config: &Config) -> Option<InterfaceStates> {
             XdpMode::Generic => mode == AttachedMode::Generic,
         };
         if found.is_none() {
-            links.missing.get_or_insert_with(|| interface.name.clone());
+            states.missing.get_or_insert_with(|| interface.name.clone());
         }
         if found.is_some_and(|found| found.carrier) {
-            links.carried += 1
+            states.carried += 1
         } else {
-            links.without_carrier.push(interface.name.clone())
+            states.without_carrier.push(interface.name.clone())
         }
         let subnet = |(address, length): &(_, u8)| (interface.name.clone(), Prefix::around(*address, *length));
-        links.subnets.extend(found.iter().flat_map(|found| &found.addresses).map(subnet));
+        states.subnets.extend(found.iter().flat_map(|found| &found.addresses).map(subnet));
         let nic = found.map(|found| found.nic(&all));
-        links.attached += usize::from(nic.is_some_and(|nic| nic.xdp.iter().any(|xdp| fits(xdp.mode))));
-        links.is_attached &= nic.is_some_and(|nic| !nic.xdp.is_empty());
+        states.attached += usize::from(nic.is_some_and(|nic| nic.xdp.iter().any(|xdp| fits(xdp.mode))));
+        states.is_attached &= nic.is_some_and(|nic| !nic.xdp.is_empty());
     }
-    Some(links)
+    Some(states)
 }

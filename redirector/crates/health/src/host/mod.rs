@@ -1,7 +1,7 @@
 //! Measures the health of this host: /proc, PSI, netlink and a timed fsync.
 //!
-//! [`HostCollector`] reads the host. It checks the disk on a separate thread, so that a stalled disk blocks nothing else.
-//! [`redirector_node::shedding`] turns the metrics into a score and a share of the slots.
+//! [`HostCollector`] reads the host. It checks the disk on a separate thread, so that a stalled disk blocks nothing
+//! else. [`redirector_node::shedding`] turns the metrics into a score and a share of the slots.
 
 mod collector;
 pub mod interface_stats;

@@ -1,4 +1,4 @@
-//! Received packets that were lost before XDP saw them.
+//! Computes the share of received packets that the NIC or its driver lost before XDP saw them.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,7 +1,8 @@
-//! Chooses the hosts that show whether the clients' side of a NAT site works, if it has no router and no tracked address.
+//! Chooses ping targets on the client-facing interface of a NAT node that has no router and no tracked address.
 //!
-//! Translated replies must leave by that interface, but no heartbeat and no check passes it. So the nodes ping each other
-//! there. If that fails, two nodes cannot tell which is cut off. Each then reports its latest clients, and both ping all.
+//! NAT replies leave by that interface, but neither heartbeats nor health checks use it. So the nodes ping each other
+//! there. If those pings fail, two nodes cannot tell which of them has the fault. Each node then reports its most
+//! recent clients, and both nodes ping all of these.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -68,7 +69,7 @@ fn client_interfaces(config: &Config) -> BTreeSet<&str> {
     config.vips.iter().filter(|vip| vip.has_holder()).map(|vip| vip.interface_on(config)).collect()
 }
 
-/// A VIP may move to this node, and a link-local address does not show its interface.
+/// Excludes VIPs, which may move to this node, and link-local addresses, which do not identify an interface.
 fn can_ping(host: IpAddr, config: &Config) -> bool {
     let is_link_local = matches!(host, IpAddr::V6(host) if host.is_unicast_link_local());
     !is_link_local && config.vips.iter().all(|vip| !vip.address.contains(host))

@@ -1,4 +1,5 @@
-//! Faults of the host's own network setup. XDP still answers heartbeats and ARP then, but clients fail.
+//! Detects faults of the host's network setup: a lost address or subnet, or IP forwarding that is off. Peers do not
+//! notice these, because XDP still answers heartbeats and ARP, but clients fail.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ impl HostFaults {
         let is_on_link = |vip: &Prefix| links.subnets.iter().any(|(_, subnet)| subnet.contains(vip.address()));
         // With a prefix length, a floating VIP needs no other address in its subnet.
         let held = config.vips.iter().filter(|vip| vip.has_holder() && vip.prefix_length.is_none());
-        // An interface that goes down loses its IPv6 addresses, but its carrier is the fault.
+        // An interface that goes down loses its IPv6 addresses. That is reported as a lost carrier, not here.
         let has_carrier = |name: &str| links.without_carrier.iter().all(|other| other != name);
         let vips = held.filter(|vip| has_carrier(vip.interface_on(config))).map(|vip| vip.address);
         self.on_link = vips.filter(|vip| is_on_link(vip) || self.on_link.contains(vip)).collect();

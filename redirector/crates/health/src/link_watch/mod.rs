@@ -1,5 +1,6 @@
-//! Measures this node's links for the [rule of eligibility](redirector_node::eligibility): looks up routes and
-//! carriers, and sends the pings.
+//! Monitors this node's connectivity: looks up routes and carriers, and pings routers, peers and other hosts.
+//!
+//! From the results, [`redirector_node::eligibility`] decides whether this node hands its traffic over to a peer.
 
 mod client_side;
 mod host_faults;
@@ -37,7 +38,7 @@ pub struct LinkWatch {
     host_faults: HostFaults,
     /// Whether an interface that clients need has no carrier.
     pub lacks_carrier: bool,
-    /// The VIPs with a holder whose own interface has none.
+    /// The VIPs with `advertise = "arp"` whose interface has no carrier.
     pub vips_without_carrier: BTreeSet<Prefix>,
 }
 
@@ -57,7 +58,8 @@ impl LinkWatch {
         self.subnets.clone_from(&links.subnets);
         self.host_faults.check_addresses(config, links);
 
-        // Each group of floating VIPs follows its own carriers, since a move of the others would break their connections.
+        // Floating VIPs are left out. Each of their groups fails over on its own carriers, because moving the other
+        // groups too would break their connections.
         let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
         let is_down = |name: &str| links.without_carrier.iter().any(|other| other == name);
         self.vips_without_carrier =
@@ -66,7 +68,7 @@ impl LinkWatch {
             || self.upstreams.targets.iter().any(|target| is_down(&target.interface));
     }
 
-    /// Looks at what changes without an event: settings, routes and clients. Returns whether [`Self::configure`] must follow.
+    /// Polls what changes without an event: settings, routes and clients. Returns whether to call [`Self::configure`].
     pub async fn poll_host(&mut self, config: &Config, desired: &DesiredTables, known: &KnownHosts) -> bool {
         self.host_faults.check_settings(config);
         let before = std::mem::take(&mut self.client_side);
@@ -125,7 +127,7 @@ impl LinkWatch {
     /// Returns the replies to pings since the last call, each with its sender.
     pub fn replies(&mut self) -> Vec<(IpAddr, Ping)> {
         let mut replies = self.pinger.as_mut().map(Pinger::replies).unwrap_or_default();
-        // Replies to clients cannot use a router without a route, although it responds.
+        // A router whose default route has vanished counts as unreachable: it responds, but clients get no replies.
         replies.retain(|(from, ping)| ping.size.is_some() || !self.lacks_route_by(*from));
         replies
     }

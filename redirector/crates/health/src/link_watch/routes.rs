@@ -1,4 +1,5 @@
-//! Finds the targets of pings in the kernel's routes.
+//! Looks up ping targets in the kernel's routes. The *upstreams* are the hosts that a node must reach to serve clients:
+//! the *tracked* addresses (`track` in `[health]`), or else its default routers.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,7 +11,7 @@ use redirector_node::eligibility::targets::interface_name;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::net::route::{Destination, KernelRoute};
 
-/// Addresses for documentation (RFC 5737, RFC 9637). Only default routes lead there.
+/// Documentation addresses (RFC 5737, RFC 9637). Only default routes match them, so a lookup finds the default router.
 const FAR_AWAY: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 251)), IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1))];
 
@@ -25,7 +26,7 @@ pub(super) struct Upstreams {
 }
 
 impl Upstreams {
-    /// Returns the upstreams that follow these.
+    /// Returns the current upstreams. `self` is the previous result, which remembers routers whose route has vanished.
     pub(super) async fn look_up(&self, config: &Config, desired: &DesiredTables) -> Result<Self, netlink::Error> {
         let mut next = Self { targets: tracked(config, desired).await?, ..Self::default() };
         if !next.targets.is_empty() {
@@ -77,7 +78,7 @@ pub(super) async fn further_hosts(config: &Config) -> Result<Vec<(u32, IpAddr)>,
     Ok(routes.filter_map(|(address, route)| Some((route?.interface, route?.gateway.unwrap_or(*address)))).collect())
 }
 
-/// Returns the targets besides peers that need no router, each with the index of its interface and this host's address there.
+/// Returns the on-link targets other than peers, each with its ifindex and this host's source address.
 pub(super) async fn on_link(
     targets: &[Target],
     config: &Config,
@@ -87,7 +88,7 @@ pub(super) async fn on_link(
     for target in targets.iter().filter(|target| !matches!(target.role, Role::Peer(_))) {
         let Some(interface) = desired.host_interfaces.get(&target.interface) else { continue };
         let destination = Destination { address: target.address, interface: Some(interface.index) };
-        // A request from a floating VIP would draw its clients back after a move.
+        // Never use a VIP as the source: after a failover, such an ARP request would point neighbours back here.
         if let [Some(KernelRoute { gateway: None, source: Some(source), .. })] =
             netlink::look_up_routes(&[destination]).await?[..]
             && config.vips.iter().all(|vip| !vip.address.contains(source))

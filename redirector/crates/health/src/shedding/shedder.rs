@@ -35,8 +35,8 @@ pub struct LoadStatus {
 /// Connects a node's [`LoadShedder`] to this host.
 #[derive(Debug, Default)]
 pub struct KernelShedder {
-    /// `SHED_RELIEF` as last written: it lowers the highest level that each CPU applies. `None` before this agent has
-    /// written it.
+    /// `SHED_RELIEF` as last written: for each CPU, how many of the highest shed levels do not apply there. `None`
+    /// before this agent has written it.
     reliefs: Option<Vec<u8>>,
     measured: Option<Capacity>,
     /// The part of the flow tables that the last sample has counted.

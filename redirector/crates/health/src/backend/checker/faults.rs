@@ -13,8 +13,8 @@ use super::Paths;
 use crate::backend::l4_check::Symptom;
 use crate::backend::probe::ProbeResults;
 
-/// Adds a symptom of the host, as far as it concerns the services of this path. Several pools may share the host, and
-/// it is asked for only one of their VIPs.
+/// Adds a host's [`Symptom`] to the fault of one path, if it applies to the path's services. Several pools may share
+/// the host, but the symptom names only one VIP, which may belong to another pool.
 fn add_symptom(
     fault: &mut FaultyPath,
     symptom: Symptom,
@@ -31,9 +31,9 @@ fn add_symptom(
         }
         Symptom::UnreachableAt(_) => {}
         Symptom::Claims(vip) => {
-            // The settings for ARP are the same for all addresses of a host.
+            // `arp_ignore` applies to all IPv4 addresses of a host: if it answers for one VIP, it answers for all.
             let vips = services.map(|service| service.vip);
-            fault.claimed_vips.extend(vips.filter(|other| *other == vip || vip.is_ipv4() && other.is_ipv4()));
+            fault.claimed_vips.extend(vips.filter(|other| *other == vip || (vip.is_ipv4() && other.is_ipv4())));
         }
         Symptom::WrongSource(sender) => {
             let service = services.find(|service| service.is_udp_at(sender));

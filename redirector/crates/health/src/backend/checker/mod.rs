@@ -1,4 +1,4 @@
-//! Runs the L4 checks and probes of all paths, and connects the node's [`PathSet`] to their results and to the kernel's maps.
+//! Runs the L4 checks and probes of all paths to backends, and connects [`PathSet`] to their results and to BPF maps.
 
 pub mod faults;
 mod input;

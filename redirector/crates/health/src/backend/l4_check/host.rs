@@ -1,4 +1,4 @@
-//! One checked host: turns its requests into frames.
+//! Builds and queues the frames for one backend host: L4 checks, and requests that look for [`super::symptoms`].
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -23,10 +23,10 @@ use crate::path_frame::FrameAddresses;
 /// Least time between two requests that look for the same symptom.
 const SYMPTOM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A host that has claimed no VIP is probed once in this many such intervals.
+/// Symptom intervals between two ARP or ND probes for a VIP, while the host does not *claim* (answer for) any VIP.
 const CLAIM_INTERVALS: u32 = 5;
 
-/// A symptom counts for this many such intervals, so that one lost response does not hide it.
+/// Symptom intervals until a symptom expires. There are several, so that one lost response does not hide it.
 const SYMPTOM_LIFETIME: u32 = 4;
 
 /// The sockets of the interfaces that lead to hosts, by index.
@@ -38,7 +38,7 @@ pub(super) struct Sockets {
     pub(super) segments: BTreeMap<u32, Segment>,
 }
 
-/// The frames to send next. Their memory is used again, since there are thousands per second.
+/// The frames to send next: the first `count` buffers. Buffers are reused, since there are thousands per second.
 #[derive(Default)]
 pub(super) struct Frames {
     pub(super) buffers: Vec<Vec<u8>>,
@@ -46,7 +46,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    /// Adds a frame, which still has old contents.
+    /// Returns the buffer for one more frame. The caller must overwrite its old contents.
     fn add(&mut self) -> &mut Vec<u8> {
         if self.count == self.buffers.len() {
             self.buffers.push(Vec::new());
@@ -65,7 +65,7 @@ pub(super) struct Host {
     pub(super) state: HostCheck<ProbeResults>,
     /// MAC address of the next hop.
     pub(super) mac: [u8; 6],
-    /// Whether this node held its source address at the last request.
+    /// Whether this node held its source NAT address at the last request.
     pub(super) holds_source: bool,
     /// The unreachable service that caused the last request to the host's own address, and when.
     asked_directly: Option<(CheckedService, Time)>,
@@ -120,21 +120,21 @@ impl Host {
         if self.checks.path.is_translated() {
             return;
         }
-        if self.state.is_unreachable(service) && self.asked_directly.is_none_or(|(_, at)| now >= at + SYMPTOM_INTERVAL)
-        {
+        let is_direct_request_due = self.asked_directly.is_none_or(|(_, at)| now >= at + SYMPTOM_INTERVAL);
+        if self.state.is_unreachable(service) && is_direct_request_due {
             self.asked_directly = Some((*service, now));
             self.queue_directly(Request::Syn, sockets);
         }
         if now >= self.claim_probe_due && is_neighbour(&self.checks) {
             self.claim_probe_due = now + self.symptom_interval() * CLAIM_INTERVALS;
-            // The settings for ARP are the same for all addresses of a host.
+            // One VIP of each family is enough: the settings for ARP are the same for all addresses of a host.
             for vip in self.state.first_vips() {
                 self.queue_arp_nd(arp_nd::packet::probe(vip, mac_bytes(self.checks.mac), 0), sockets);
             }
         }
     }
 
-    /// Probes more often, so that the symptom lasts as long as its cause.
+    /// Probes sooner after the host has claimed a VIP, so that the symptom does not expire between two probes.
     pub(super) fn note_claim(&mut self, now: Time) {
         self.claim_probe_due = self.claim_probe_due.min(now + SYMPTOM_INTERVAL);
     }
@@ -144,14 +144,14 @@ impl Host {
         self.asked_directly.filter(|(service, _)| self.state.is_unreachable(service)).map(|(service, _)| service.vip)
     }
 
-    /// Returns an ARP or ND request for the host. A probe is the last resort: a host that is just coming up would take it
-    /// for an address conflict.
+    /// Returns an ARP or ND request for the host. A probe without a source address (RFC 5227) is the last resort: a
+    /// host that is just coming up would see it as an address conflict.
     fn neighbour_request(&self, service: &CheckedService) -> Vec<u8> {
         let CheckedHost { next_hop, mac, snat_source, .. } = self.checks;
         let mac = mac_bytes(mac);
         let source = if next_hop.is_ipv6() { link_local(mac) } else { service.source };
         match arp_nd::packet::request(source, mac, next_hop, Some(self.mac)) {
-            // A request claims its source, and a peer may hold this node's address for source NAT.
+            // A request updates the host's entry for its source. A peer may hold this node's source NAT address now.
             Some(request) if Some(source) != snat_source => request,
             _ => arp_nd::packet::probe(next_hop, mac, 0),
         }
@@ -217,7 +217,8 @@ impl Host {
     }
 }
 
-/// Returns the link-local address of a MAC address (RFC 4291, appendix A). A firewall that blocks the nodes admits it.
+/// Returns the link-local address of a MAC address (RFC 4291, appendix A). As a source, it passes a firewall that
+/// blocks the nodes' other addresses.
 fn link_local([a, b, c, d, e, f]: [u8; 6]) -> IpAddr {
     [0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f].into()
 }

@@ -16,8 +16,8 @@
 //! additional SYN shows whether the host is up and has the VIP: even a RST proves that. If a firewall drops such SYNs,
 //! the host is probed by ARP or neighbour discovery, unless it is behind a router.
 //!
-//! A backend on this node gets its frames at the node's interface: see [`own_host`]. One in mode `nat` is asked at its own
-//! address and port. So is one in mode `snat`, but from this node's source address: see [`snat`].
+//! A backend on this node gets its frames at the node's interface: see [`own_host`]. One in mode `nat` is asked at its
+//! own address and port. So is one in mode `snat`, but from this node's source address: see [`snat`].
 //!
 //! Each service has its own result. Pools with the same host share the checks of that host.
 //! [`redirector_node::path_health::host_check`] decides when to ask, and what the responses mean.

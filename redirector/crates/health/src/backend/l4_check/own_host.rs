@@ -26,10 +26,11 @@ use crate::path_frame::{FrameAddresses, Payload, write_payload};
 const ETHERTYPE_AT: usize = 12;
 const IP_AT: usize = 14;
 
-/// Three tags of VLAN 0, which the kernel ignores. XDP reads only two, so in generic mode it does not balance the frame.
+/// Three tags of VLAN 0, which keep generic XDP from balancing an injected frame: XDP parses only two tags, while the
+/// kernel ignores them all.
 const PRIORITY_TAGS: [[u8; 4]; 3] = [[0x81, 0, 0, 0]; 3];
 
-/// The interfaces at which requests are injected, by the source address of the requests.
+/// Injects requests into this host's interfaces. The source address of a request selects the interface.
 #[derive(Default)]
 pub(super) struct OwnHost {
     ingresses: BTreeMap<IpAddr, Ingress>,
@@ -37,7 +38,7 @@ pub(super) struct OwnHost {
 
 struct Ingress {
     host: CheckedHost,
-    /// `None` until they can be opened. A new IPv6 address cannot be used at once.
+    /// `None` until they can be opened. A new IPv6 address cannot be bound while it is tentative.
     sockets: Option<IngressSockets>,
     /// Whether the last test datagram has arrived.
     is_usable: bool,
@@ -100,6 +101,7 @@ fn has_source(frame: &[u8], source: IpAddr) -> bool {
 }
 
 impl Ingress {
+    /// Returns the sockets if a test datagram arrives through the interface. Logs the fallback to `lo` once.
     fn usable_sockets(&mut self, source: IpAddr, secret: Secret) -> Option<&IngressSockets> {
         let result = match &self.sockets {
             Some(sockets) => sockets.test(),
@@ -155,11 +157,11 @@ impl IngressSockets {
 
     /// Checks that the interface accepts packets from this host's address.
     fn test(&self) -> io::Result<()> {
-        // This makes the test datagram a reply, which a stateful firewall accepts at any port.
+        // Send in the other direction first. A stateful firewall then accepts the test datagram as a reply.
         self.tester.send(&[])?;
         while self.test_peer.recv(&mut [0]).is_ok() {}
         self.inject(&self.test_frame)?;
-        // If another CPU receives the datagram, it counts for the next test.
+        // If another CPU delivers the datagram too late for this test, it counts for the next one.
         match std::iter::from_fn(|| self.tester.recv(&mut [0]).ok()).count() {
             0 => Err(io::Error::other("the interface drops packets from this host's own address")),
             _ => Ok(()),

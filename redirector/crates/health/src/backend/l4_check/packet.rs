@@ -1,4 +1,5 @@
-//! The packets of L4 checks: requests as frames, and responses as the kernel passes them on.
+//! Builds the requests of L4 checks, and parses their responses. A request encodes the id of its host (see [`Secret`]),
+//! so a response can be matched without any state per request.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -36,8 +37,8 @@ impl Secret {
         Ports { value: self.first_port, mask: !(BLOCK - 1) }
     }
 
-    /// Returns the port that a host's requests come from. A host that several paths reach gets them from different ports, since
-    /// it would treat two SYNs from one port as one connection.
+    /// Returns the port that a host's requests come from. A host that several paths reach gets them from different
+    /// ports, since it would treat two SYNs from one port as one connection.
     pub(super) fn port(self, host: u16) -> u16 {
         self.first_port + host % BLOCK
     }
@@ -138,7 +139,7 @@ pub(super) fn response(packet: &IpPacket<'_>, secret: Secret) -> Option<Response
 }
 
 /// Reads a UDP server's reply from its IP header on. Returns its sender, and the port that it goes to.
-pub(super) fn read_reply(packet: &[u8]) -> Option<(SocketAddr, u16)> {
+pub(super) fn read_udp_reply(packet: &[u8]) -> Option<(SocketAddr, u16)> {
     let packet = IpPacket::read(packet).filter(|packet| packet.protocol == protocol::UDP)?;
     Some((SocketAddr::new(packet.source, port(packet.bytes, 0)?), port(packet.bytes, 2)?))
 }
@@ -155,6 +156,7 @@ fn unreachable(error: &IpPacket<'_>, secret: Secret) -> Option<Response> {
         protocol::ICMPV6 => kind == 1 && CODES_V6.contains(&code),
         _ => kind == 3 && CODES.contains(&code),
     };
+    // The error quotes the request after its own 8 bytes. The request's IP identification encodes the host.
     let quoted = IpPacket::read(error.bytes.get(8..)?).filter(|_| is_refusal)?;
     let host = quoted.identification ^ secret.identification(0);
     let kind = match quoted.protocol {

@@ -1,10 +1,12 @@
-//! Checks of backends in mode `snat`. They come from this node's source address, as its flows do. So they notice a firewall
-//! that blocks that address, or a missing route to it.
+//! Checks of backends in mode `snat`. They come from this node's source address, as its flows do. So they notice a
+//! firewall that blocks that address, or a missing route to it.
 //!
-//! At times no node holds the address: at a cold start, during a failover, or while this node has paused its pools. That
-//! must not take backends out. So a node that does not hold its address also asks from its own one, and either response
-//! counts. Only a response to the source address brings a failed service back. Otherwise a node that has handed its VIPs over
-//! because of a firewall would take them back, again and again.
+//! At times no node holds the address: at a cold start, during a failover, or while this node has paused its pools.
+//! That must not mark backends down. So while a node does not hold its source address, it also sends each check from
+//! its interface's address, and either response counts.
+//!
+//! But a failed service recovers only by a response to the source address. Otherwise the VIPs would flap: a node that
+//! has handed them over because of a firewall would pass the checks and take them back.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -18,7 +20,7 @@ use super::CANNOT_START;
 use super::packet::{RESPONSE_MAX, Secret};
 use crate::backend::responses;
 
-/// The extra sockets and maps of these checks. Each packet socket costs the host time, so other sites open none.
+/// The extra sockets and maps of these checks. Each packet socket costs CPU time, so only mode `snat` opens them.
 pub(super) struct SnatChecks {
     pub(super) responses: [Socket; 2],
     maps: Maps,

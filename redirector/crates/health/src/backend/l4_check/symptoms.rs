@@ -1,5 +1,5 @@
-//! What the checks notice besides their results: mistakes of a backend that look like a dead host, or like a healthy one.
-//! `status` names them. They take no backend out.
+//! Symptoms: misconfigurations of a DSR backend that L4 checks detect on the side. Such a backend looks dead although
+//! it is up, or healthy although clients fail. `status` reports symptoms, but they never mark a backend down.
 //!
 //! | request | response | symptom |
 //! |---|---|---|

@@ -1,4 +1,4 @@
-//! The thread that sends the checks of all hosts and reads the responses.
+//! The thread that sends the L4 checks of all hosts and reads the responses, and [`L4Checker`], the agent's handle.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{self, Read as _};
@@ -40,7 +40,7 @@ use crate::backend::responses;
 /// How often the thread sends and reads. A fixed pace costs less than waking up for each response.
 const ROUND: Duration = Duration::from_millis(50);
 
-/// Longest time without a round. A late SYN-ACK must get its reset before the backend repeats it.
+/// Longest time without a round. A late SYN-ACK must get its RST before the backend retransmits it.
 const IDLE_MAX: Duration = Duration::from_millis(500);
 
 /// Most checks in one round, and most of them for one host. This leaves room for repeated checks.
@@ -145,7 +145,7 @@ struct CheckThread {
     responses: Arc<[Socket; 2]>,
     sockets: Sockets,
     own_host: OwnHost,
-    /// The VIPs of this plan, and of the one before: their responses may still arrive.
+    /// The VIPs of this plan and of the previous plan, whose responses may still arrive.
     vips: HashSet<IpAddr>,
     /// By the id in their packets.
     hosts: BTreeMap<u16, Host>,
@@ -166,7 +166,7 @@ impl CheckThread {
             // A round uses its planned time. With the actual time, jitter would often postpone a request by a whole
             // round.
             let time = due.max(Time::now() - ROUND / 2);
-            // First the responses: if this thread was late, they have waited, and must not count as missing.
+            // Read first: if this thread woke late, responses that wait in the socket must not count as timeouts.
             self.read_responses(time);
             self.send_requests(time);
             due = self.skip_idle_rounds((time + ROUND).max(Time::now() + ROUND / 2));
@@ -180,6 +180,7 @@ impl CheckThread {
             due += ROUND;
         }
         park_timeout(due - Time::now());
+        // After an early wake-up for a new plan, the next round starts as soon as `first` allows.
         due.min(first.max(Time::now()))
     }
 
@@ -190,12 +191,15 @@ impl CheckThread {
         let min_interval = L4CheckTiming::least_interval(plan.values().map(HostResults::len).sum());
         let services = self.hosts.values().flat_map(|host| host.state.services());
         self.vips = services.chain(plan.values().flat_map(HostResults::keys)).map(|service| service.vip).collect();
+
         self.hosts.retain(|_, host| plan.contains_key(&host.checks));
         for host in self.hosts.values_mut() {
             host.state.configure(plan.remove(&host.checks).unwrap_or_default(), min_interval, 0.0, now);
         }
-        let free: Vec<u16> = (0..=u16::MAX).filter(|id| !self.hosts.contains_key(id)).take(plan.len()).collect();
-        for (position, (id, (checks, services))) in free.into_iter().zip(plan).enumerate() {
+
+        // The rest of the plan are new hosts. Their checks are staggered by their position.
+        let free_ids: Vec<u16> = (0..=u16::MAX).filter(|id| !self.hosts.contains_key(id)).take(plan.len()).collect();
+        for (position, (id, (checks, services))) in free_ids.into_iter().zip(plan).enumerate() {
             let mut state = HostCheck::new(checks.timing, is_neighbour(&checks));
             state.configure(services, min_interval, position as f64 / count, now);
             let host = Host::new(id, self.secret, checks, state);
@@ -234,8 +238,8 @@ impl CheckThread {
                 if let Some(response) = packet::read(&packet[..length], secret) {
                     self.handle_response(&response, now);
                     seen.insert(response);
-                } else if let Some((sender, port)) = packet::read_reply(&packet[..length]) {
-                    self.handle_reply(sender, port, secret, now);
+                } else if let Some((sender, port)) = packet::read_udp_reply(&packet[..length]) {
+                    self.handle_udp_reply(sender, port, secret, now);
                 }
             }
             if responses::has_dropped(socket) {
@@ -270,15 +274,16 @@ impl CheckThread {
         }
     }
 
-    /// Notes a UDP server's reply that comes from no VIP. It has no id, so its addresses and ports must name the host.
-    fn handle_reply(&self, sender: SocketAddr, port: u16, secret: Secret, now: Time) {
+    /// Records a symptom if a UDP server replies from another address than the VIP. A reply carries no host id, so the
+    /// host is found by addresses and ports.
+    fn handle_udp_reply(&self, sender: SocketAddr, port: u16, secret: Secret, now: Time) {
         if self.vips.contains(&sender.ip()) {
             return;
         }
         let hosts = self.hosts.iter().filter(|(id, _)| secret.port(**id) == port).map(|(_, host)| host);
         let mut asked: Vec<&Host> =
             hosts.filter(|host| host.state.services().any(|one| one.is_udp_at(sender))).collect();
-        // This host has yet to translate the reply of a container.
+        // Ignore the reply of a local container: the packet socket sees it before this host undoes its NAT.
         asked.retain(|host| !host.is_local() || host.state.services().any(|one| one.source == sender.ip()));
         // A host with several addresses may reply from any of them.
         if asked.len() > 1 {
@@ -289,17 +294,17 @@ impl CheckThread {
         }
     }
 
-    /// Reads ARP and ND. A host must claim its own address, and none of its VIPs.
+    /// Reads ARP and ND. A host that answers for its own address is alive. An answer for a VIP is a symptom.
     fn read_claims(&mut self, now: Time) {
         for (ifindex, segment) in &self.sockets.segments {
             let claims = segment.claims();
             if claims.is_empty() {
                 continue;
             }
-            // A host that receives nothing still broadcasts.
+            // Only unicast replies count: a host that cannot receive still sends broadcasts.
             let claimed: BTreeSet<IpAddr> =
                 claims.iter().filter(|claim| !claim.is_broadcast).map(|claim| claim.address).collect();
-            // With NAT, the checks ask for a host's own address.
+            // With NAT, `self.vips` also has the hosts' own addresses, for which they may answer.
             let own: HashSet<IpAddr> = self.hosts.values().map(|host| own_address(&host.checks)).collect();
             let vips: BTreeMap<[u8; 6], IpAddr> = claims
                 .iter()
@@ -341,7 +346,7 @@ impl CheckThread {
                 if word & RESOLVED == 0 && !host.is_local() {
                     continue;
                 }
-                // A machine with several addresses would treat two SYNs from one port as one connection.
+                // Two hosts may be one machine, which would treat equal SYNs as one connection. Postpone the second.
                 let CheckedService { vip, port, .. } = due_check.service;
                 let behind_router = (!is_neighbour(&host.checks)).then_some(host.checks.path.remote);
                 if sent.insert((host.mac, behind_router, self.secret.port(id), vip, port)) {

@@ -1,4 +1,4 @@
-//! One probe of a target: what the modules of all kinds need to know about it.
+//! The context of a single probe: target, route, credentials and deadline. All kinds of probe take it as their input.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -35,7 +35,7 @@ impl Attempt<'_> {
         self.target.probe.request.query()
     }
 
-    /// Returns whether a database must accept the login. Otherwise a denial shows that it serves.
+    /// Returns whether a database must accept the login. If not, even a denied login proves that the server is up.
     pub(super) fn needs_login(&self) -> bool {
         self.password().is_some() || self.query().is_some()
     }

@@ -8,7 +8,7 @@ use redirector_tables::desired::checks::Target;
 
 use super::connect::Deadline;
 
-/// Returns the ids of a user and of its group. Another thread asks for them, since a directory server may be slow.
+/// Returns the uid and gid of a user. The lookup runs on another thread, since it may wait for a directory server.
 async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFailure> {
     let name = name.to_owned();
     let lookup = tokio::task::spawn_blocking(move || user_ids(&name));
@@ -16,8 +16,7 @@ async fn find_user(name: &str, deadline: Deadline) -> Result<(u32, u32), CheckFa
     found.map_err(|error| CheckFailure::unhealthy(format!("`check_user`: {error}")))
 }
 
-/// Runs the command as the node's user for checks. Its environment contains only the path, and its processes are killed
-/// at the end.
+/// Runs the command as `check_user`, in a minimal environment. Its whole process group is killed when the probe ends.
 pub(super) async fn send_probe(target: &Target, command: &[String], deadline: Deadline) -> Result<(), CheckFailure> {
     let [program, arguments @ ..] = command else { return Err(CheckFailure::unhealthy("no command is configured")) };
     let (user, group) = find_user(&target.check_user, deadline).await?;

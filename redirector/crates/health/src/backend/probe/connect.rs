@@ -1,4 +1,4 @@
-//! Connections from a path's interface: how they begin and end, and the deadline of a probe.
+//! What all probes need for their connections: sockets bound to the right interface, a deadline, and a graceful close.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -59,8 +59,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// Maximum number of bytes read from a server while its connection ends.
 const MAX_UNREAD_BYTES: u64 = 64 << 10;
 
-/// Ends a connection as servers expect it: announces the end, and reads until the server closes, too. If bytes were left
-/// unread, the kernel would send a reset, which servers count as an error of this host.
+/// Closes a connection gracefully: sends a FIN, and reads until the server closes too. If bytes were left unread, the
+/// kernel would send a RST, which servers count as an error of this host.
 pub(super) async fn close(mut stream: Box<dyn Stream>, deadline: Deadline) {
     let server_closes = async {
         stream.shutdown().await?;
@@ -129,7 +129,7 @@ pub(super) async fn tcp(route: &Route<'_>, port: u16, deadline: Deadline) -> Res
     connect(socket, route, port, deadline).await
 }
 
-/// Checks that a port is open, unseen by the application: the last ACK of the handshake is delayed, and a reset replaces it.
+/// Checks that a port is open without the application seeing a connection: a RST replaces the handshake's last ACK.
 pub(super) async fn half_open(route: &Route<'_>, port: u16, deadline: Deadline) -> Result<(), CheckFailure> {
     let socket = route.socket(Type::STREAM, Some(Protocol::TCP))?;
     socket.set_tcp_quickack(false).map_err(CheckFailure::unhealthy)?;

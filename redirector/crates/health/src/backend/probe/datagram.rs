@@ -31,19 +31,18 @@ async fn exchange(
         .send(&request(own))
         .await
         .map_err(|error| CheckFailure::unreachable(format!("cannot send to {to}"), &error))?;
-    let mut last = None;
+
+    let mut last_failure = None;
     let mut reply = [0; MAX_REPLY_BYTES];
     loop {
         let received = deadline.within("the reply", socket.recv(&mut reply)).await;
-        let len = match (received, last) {
-            (Err(_), Some(last)) => return Err(last),
-            (received, _) => received
-                .map_err(CheckFailure::timed_out)?
-                .map_err(|error| CheckFailure::unreachable(format!("no reply from {to}"), &error))?,
+        let len = match received {
+            Ok(read) => read.map_err(|error| CheckFailure::unreachable(format!("no reply from {to}"), &error))?,
+            Err(late) => return Err(last_failure.unwrap_or_else(|| CheckFailure::timed_out(late))),
         };
         match check(&reply[..len]) {
             Ok(()) => return Ok(()),
-            Err(why) => last = Some(why),
+            Err(why) => last_failure = Some(why),
         }
     }
 }
@@ -98,7 +97,8 @@ fn check_dns_reply(
     let Some((head, _)) = reply.split_first_chunk::<12>() else {
         return Err(CheckFailure::unhealthy(format!("reply is truncated: {} bytes", reply.len())));
     };
-    if head[..2] != id.to_be_bytes() || head[2] & 0x80 == 0 {
+    let is_response = head[2] & 0x80 != 0;
+    if head[..2] != id.to_be_bytes() || !is_response {
         return Err(CheckFailure::unhealthy("reply to another query"));
     }
     if accepted.is_empty() {
@@ -110,7 +110,7 @@ fn check_dns_reply(
     if !accepted.contains(known) {
         return Err(CheckFailure::unhealthy(format!("server returned {known}")));
     }
-    // Records that do not fit are left out, but the header says so.
+    // A truncated reply (TC bit) may have no records, although the server has some.
     let is_truncated = head[2] & 2 != 0;
     let records = u16::from_be_bytes([head[6], head[7]]);
     match (known, query_type) {

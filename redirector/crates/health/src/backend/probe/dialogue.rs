@@ -1,4 +1,5 @@
-//! What the probes of databases share. Their errors never quote the server, whose texts may name users and data.
+//! Helpers for the probes of MySQL, PostgreSQL, Redis and LDAP. A *dialogue* is the exchange after the TCP handshake.
+//! Errors never quote the server, because its messages may contain user names and data.
 
 use std::io::{Error, ErrorKind, Result};
 
@@ -46,7 +47,7 @@ pub(super) fn unexpected_result(found: &[u8]) -> Error {
     Error::other("the query did not return the expected result")
 }
 
-/// Masks bytes, as each challenge-response login does. A short mask is repeated.
+/// XORs bytes with a mask, for challenge-response logins. A short mask is repeated.
 pub(super) fn xor(bytes: &[u8], mask: &[u8]) -> Vec<u8> {
     bytes.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask).collect()
 }

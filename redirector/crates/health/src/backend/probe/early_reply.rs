@@ -11,8 +11,8 @@ use super::connect::Stream;
 /// Maximum number of bytes of a reply that a reason shows.
 const MAX_SHOWN_BYTES: usize = 40;
 
-/// A connection whose reply counts, whenever the server sends it. To hyper, a reply before the request and a failed
-/// write are errors, and it reads no further.
+/// Wraps a connection so that reads wait until the request is written, and write errors are ignored. Without it, hyper
+/// treats a reply before the request or a failed write as an error, and does not read the reply.
 pub(super) struct EarlyReply<'a> {
     stream: &'a mut dyn Stream,
     has_written: bool,

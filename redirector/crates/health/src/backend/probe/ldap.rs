@@ -1,4 +1,4 @@
-//! A simple bind of LDAP version 3 (RFC 4511, section 4.2). Without a password, a server that denies it passes too.
+//! The `ldap` probe: a simple bind (RFC 4511, section 4.2). If no password is configured, a denied bind passes too.
 
 use std::io::{Error, Result};
 
@@ -52,7 +52,7 @@ pub(super) async fn check(attempt: &Attempt<'_>, mut stream: TcpStream, open: &m
     }
 }
 
-/// Sends a request, and returns the result code of its response. That has the next tag.
+/// Sends a request, and returns the result code of its response, whose tag is `tag + 1`.
 async fn request(stream: &mut dyn Stream, id: u8, tag: u8, content: &[u8]) -> Result<u8> {
     stream.write_all(&message(id, tag, content)).await?;
     let response = read_value(stream, SEQUENCE).await?;
@@ -70,6 +70,7 @@ fn message(id: u8, tag: u8, content: &[u8]) -> Vec<u8> {
     encode(SEQUENCE, &[encode(INTEGER, &[id]), encode(tag, content)].concat())
 }
 
+/// Encodes a BER value. A length below 128 takes one byte; the long form here is 0x82 and two bytes.
 fn encode(tag: u8, content: &[u8]) -> Vec<u8> {
     match (content.len() as u16).to_be_bytes() {
         [0, length @ ..0x80] => [&[tag, length], content].concat(),
@@ -82,6 +83,7 @@ async fn read_value(stream: &mut (impl AsyncRead + Unpin + ?Sized), tag: u8) -> 
     if stream.read_u8().await? != tag {
         return Err(malformed("LDAP"));
     }
+    // The first byte is the length itself, or 0x80 plus the number of length bytes that follow.
     let first = stream.read_u8().await?;
     let mut length = if first < 0x80 { usize::from(first) } else { 0 };
     for _ in 0x80..first {

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::connect::Deadline;
 
-/// Room for a thousand replies. A frame that has passed XDP counts as a page, so the default holds fifty.
+/// Receive buffer for a thousand replies. The kernel charges a page per frame after XDP, so the default holds fifty.
 const BUFFER_BYTES: usize = 4 << 20;
 
 type Reply = oneshot::Sender<io::Result<()>>;
@@ -73,7 +73,8 @@ impl NeighbourProber {
     fn send(&self, target: &Target) -> oneshot::Receiver<io::Result<()>> {
         let (reply, result) = oneshot::channel();
         let mut queues = self.queues.lock();
-        // An aborted probe runs until its next `await`. Nothing would close the sockets that it opens.
+        // An aborted probe runs until its next `await`, so its interface may be gone from the configuration. Do not
+        // start a task for it: nothing would close its sockets.
         let Some(queue) = queues.get_mut(&(target.interface.clone(), target.mac)) else { return result };
         let queue = queue.get_or_insert_with(|| {
             let (queue, requests) = mpsc::unbounded_channel();

@@ -1,5 +1,5 @@
-//! Logs in to PostgreSQL, and runs any query. Without a password and a query, it works as `pg_isready` does: a server
-//! that asks for a password or denies the user passes.
+//! The `postgres` probe: logs in, and runs the query if one is configured. With neither a password nor a query, it
+//! works like `pg_isready`: a server that asks for a password or denies the user passes.
 
 use std::io::{Error, ErrorKind, Result};
 

@@ -116,7 +116,7 @@ impl Prober {
             }
         };
         let vips = match vips {
-            // A probe that the operator has not asked for must not keep a configuration from being applied.
+            // The operator has not configured the default DNS probe, so its failure must not block the configuration.
             Err(error) if target.probe.is_default_dns() => {
                 tracing::warn!(address = %target.address, %error, "DNS probe goes to the backend's own address");
                 None

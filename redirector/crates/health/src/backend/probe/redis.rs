@@ -1,4 +1,5 @@
-//! Pings Redis or Valkey, and sends any query. Without a password and a query, a server that asks for a password passes.
+//! The `redis` probe, also for Valkey: sends `PING`, and the query if one is configured. With neither a password nor a
+//! query, a server that asks for a password passes.
 
 use std::io::{Error, ErrorKind, Result};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use super::connect::Stream;
 use super::dialogue::{MAX_MESSAGE_BYTES, malformed, server_full, unexpected_result};
 use super::tls;
 
-/// How long a server counts as full if it closes connections before the TLS handshake. A full Redis does that, but so does a
-/// proxy in front of a dead one.
+/// How long after its last success a server counts as full, not failed, if it closes connections before the TLS
+/// handshake. Redis does that at `maxclients`, but so does a proxy in front of a dead Redis.
 const PRESUMED_FULL: Duration = Duration::from_secs(30);
 
 /// The errors that a reason may name. Any other text of a server is not shown.
@@ -58,6 +59,7 @@ async fn call(stream: &mut dyn Stream, words: &[&str]) -> Result<String> {
     let strings: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
     stream.write_all(format!("*{}\r\n{strings}", words.len()).as_bytes()).await?;
 
+    // In RESP, the first byte gives the type: `+` text, `:` integer, `-` error, `*` array, `$` bulk string. -1 is null.
     let mut stream = BufReader::new(stream.take(MAX_MESSAGE_BYTES as u64));
     let mut reply = Vec::new();
     let mut values_left = 1;

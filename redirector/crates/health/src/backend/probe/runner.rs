@@ -18,7 +18,7 @@ use super::neighbour::NeighbourProber;
 use super::via_vip::VipConnector;
 use super::{ProbeResults, Target, dispatch};
 
-/// How long packets of a closed connection still take their path to a VIP.
+/// How long the route of a probe to a VIP outlives the probe, so that the last packets of its connection get through.
 const CLOSE_LINGER: Duration = Duration::from_millis(200);
 
 /// The task of one target.
@@ -45,6 +45,7 @@ impl ProbeRunner {
             files = self.read_files().or(files);
             match &files {
                 Some(files) => self.probe(files, &mut mysql).await,
+                // Leave the result pending: without a probe, a backend with the wrong role could get traffic.
                 None if self.target.may_select_role => {}
                 None => self.results.update(|machine| machine.give_up()),
             }
@@ -85,8 +86,8 @@ impl ProbeRunner {
         }
     }
 
-    /// Runs a probe. After a failure, it also asks for the host, whose connections a firewall at the probe's port must not
-    /// end.
+    /// Runs a probe. If the previous one failed, also sends an ARP or ND probe, to tell a filtered port from a dead
+    /// host. A firewall at the probe's port must not cause the backend's connections to be reset.
     async fn with_host_check(
         &self,
         deadline: Deadline,
@@ -125,8 +126,8 @@ impl ProbeRunner {
 
     fn record(&self, result: Result<Duration, CheckFailure>) {
         self.results.update(|machine| {
-            // A server that has never responded to the default probe may drop the nodes' queries, or speak another protocol. A
-            // closed port is left to the L4 checks, which keep the backend's other services.
+            // The default DNS probe ignores two cases. A server that has never responded may filter the nodes' queries,
+            // or may not speak DNS. A closed port is left to the L4 checks, which fail only that service.
             let is_inconclusive = self.target.probe.is_default_dns()
                 && result.as_ref().is_err_and(|failure| machine.succeeded == 0 || failure.verdict.is_refusal());
             if is_inconclusive {

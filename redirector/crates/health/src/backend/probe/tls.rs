@@ -23,8 +23,8 @@ pub(super) async fn connect(attempt: &Attempt<'_>, port: u16) -> Result<Box<dyn 
     secured.map_err(CheckFailure::unhealthy)
 }
 
-/// Starts TLS if the probe uses it. With `ca`, the certificate must be signed by one of these authorities, for `host` or
-/// else for the address.
+/// Starts TLS if the probe uses it. With `ca`, the certificate must be signed by one of these authorities, for `host`
+/// or else for the address.
 pub(super) async fn start_if_configured(attempt: &Attempt<'_>, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
     if !attempt.login().tls {
         return Ok(Box::new(stream));
@@ -33,8 +33,8 @@ pub(super) async fn start_if_configured(attempt: &Attempt<'_>, stream: TcpStream
     verification.map(|()| stream)
 }
 
-/// Starts TLS even if the certificate is rejected, and also returns the result of its verification. After a rejection, the
-/// caller must send no secret.
+/// Starts TLS even if the certificate is rejected, and also returns the result of its verification. After a rejection,
+/// the caller must send no secret.
 pub(super) async fn start_unverified(
     attempt: &Attempt<'_>,
     stream: TcpStream,

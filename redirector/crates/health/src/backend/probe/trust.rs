@@ -1,7 +1,7 @@
 //! Which certificates a probe with `ca` trusts.
 //!
-//! Internal servers often have certificates that OpenSSL, and so HAProxy, accepts, but the web's rules do not: one that is its
-//! own CA, or one that has its name only as the common name.
+//! Internal servers often have certificates that OpenSSL and HAProxy accept, but rustls rejects: self-signed CA
+//! certificates, and certificates with a common name but no subject alternative name. Probes accept both.
 
 use rustls::RootCertStore;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -47,7 +47,7 @@ impl Authorities {
             // Backends often share such a certificate, and the probe has asked for no host name.
             return Ok(());
         }
-        // The check of the chain does not apply an issuer's name constraints to a common name.
+        // Chain verification does not apply name constraints to a common name. So accept it only if no issuer has any.
         if has_only_common_name(certificate, name)
             && intermediates.iter().chain(&self.certificates).all(may_issue_any_name)
         {

@@ -7,7 +7,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::icmp_echo::{protocol, reply_filter, request};
 
-/// A raw socket for each IP version. `UdpSocket` only lends them its safe `recv_from`.
+/// A raw socket for each IP version. They are wrapped in `UdpSocket` for its safe `recv_from`, which `Socket` lacks.
 pub(super) struct IcmpSockets {
     v4: UdpSocket,
     /// `None` on a host without IPv6.

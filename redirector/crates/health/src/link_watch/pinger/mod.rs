@@ -36,10 +36,10 @@ const PATTERN_BYTES: usize = 128;
 const LARGE_BYTES: usize = 1500;
 /// Most replies that one call reads from a socket. A flood must not stall the agent.
 const REPLIES_MAX: usize = 256;
-/// How long neighbours get ICMP after a damaged reply. ARP has no data that would show the damage.
+/// How long neighbours get ICMP instead of ARP after a corrupted reply. ARP has no payload that would show corruption.
 const DAMAGE_TIME: Duration = Duration::from_secs(10);
 
-/// The sizes of pings, by the last two bits of their words.
+/// The sizes of pings. A ping is encoded in 64 bits: its number, and in the lowest two bits the index of its size.
 const SIZES: [Option<FrameSize>; 3] = [None, Some(FrameSize::Small), Some(FrameSize::Large)];
 
 fn encode(ping: Ping) -> u64 {
@@ -105,8 +105,8 @@ impl Pinger {
         self.neighbours.handle_entry(entry);
     }
 
-    /// Sends a ping. Returns false if a missing reply would say nothing about the network, as with a full buffer or a rule
-    /// of the own firewall.
+    /// Sends a ping. Returns false if it failed for a local reason, such as a full buffer or this host's firewall. The
+    /// missing reply must then not count as loss.
     pub(super) fn send(&mut self, target: &Target, interface: Option<&HostInterface>, ping: Ping) -> bool {
         // ARP and ND have no payload, so they can neither test a frame size nor show damage.
         let can_use_neighbour_ping = ping.size.is_none() && self.damaged_at.is_none_or(|at| at.elapsed() > DAMAGE_TIME);

@@ -1,7 +1,8 @@
-//! Logs in to MySQL or MariaDB, and runs any query. Without a password and a query, a server that denies the login passes.
+//! The `mysql` probe, also for MariaDB: logs in, and runs the query if one is configured. With neither a password nor a
+//! query, a server that denies the login passes.
 //!
-//! These servers count each connection that ends during the login, and block its host after 100 of them. So the probe
-//! finishes each login, even if it has failed already. They also log each denied login, so the default user retries seldom.
+//! These servers block a host after 100 aborted logins (`max_connect_errors`). So the probe completes each login, even
+//! after its deadline. They also log each denied login, so the probe backs off if the default user is denied.
 
 mod auth;
 mod session;
@@ -27,8 +28,8 @@ const DEFAULT_USER: &str = "redirector";
 /// Time between two logins of the default user, while the server denies them. In between, only the port is checked.
 const DENIED_LOGIN_INTERVAL: Duration = Duration::from_secs(300);
 
-/// How long a probe waits for a slow or frozen server, although it has failed at its deadline.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// How long a login to a slow or frozen server may go on. The probe counts as failed from its own deadline on.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Interval of the TCP keepalives that end this wait if the host has died or rebooted.
 const KEEPALIVE: Duration = Duration::from_secs(2);
@@ -56,7 +57,7 @@ pub(super) struct MysqlProber {
 }
 
 impl MysqlProber {
-    /// Sends one probe. It may take up to [`PATIENCE`].
+    /// Sends one probe. It may take up to [`LOGIN_TIMEOUT`].
     pub(super) async fn send_probe(
         &mut self,
         attempt: &Attempt<'_>,
@@ -79,7 +80,7 @@ impl MysqlProber {
                 result => result,
             }
         };
-        dialogue::run(Deadline::after(PATIENCE), dialogue).await
+        dialogue::run(Deadline::after(LOGIN_TIMEOUT), dialogue).await
     }
 
     fn record_denial(&mut self, attempt: &Attempt<'_>) {
@@ -100,7 +101,7 @@ async fn check(
 ) -> io::Result<()> {
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
     let mut session = match Session::start(&mut stream).await {
-        // The server has no account at all for this host, although the probe names one. It may have lost the clients' too.
+        // No account exists for this host, although a user is configured. Fail: the clients' accounts may be lost too.
         Err(error) if error.kind() == ErrorKind::PermissionDenied && attempt.login().user.is_some() => {
             return Err(io::Error::other(error));
         }
@@ -124,7 +125,7 @@ async fn check(
     }
     let result = match (verification, attempt.query()) {
         (Ok(()), Some(query)) => {
-            // Only the login needs patience. One query that hangs must not keep a healthy server out.
+            // Only the login may exceed the timeout. One query that hangs must not keep a healthy server down.
             timeout(attempt.target.probe.timeout, session.run_query(stream, query, expected)).await?
         }
         (verification, _) => verification,

@@ -104,7 +104,7 @@ impl Session {
 
         let whole_password = format!("{password}\0").into_bytes();
         let mut is_supported = true;
-        // No login has more steps. A hostile server must not keep this thread busy with RSA.
+        // A valid login has at most four steps. The limit keeps a hostile server from requesting RSA work forever.
         for _ in 0..4 {
             let request = match self.receive(stream).await {
                 // The server's error would suggest a wrong password.

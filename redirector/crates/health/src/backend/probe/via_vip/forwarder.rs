@@ -1,4 +1,5 @@
-//! Carries the packets of probes between their namespace and the paths.
+//! Forwards the packets of probes to VIPs: from the TUN interface of their network namespace onto the path to a
+//! backend, and the responses back into the namespace.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -112,8 +113,8 @@ fn without_padding(packet: &mut [u8]) -> Option<&mut [u8]> {
     packet.get_mut(..length)
 }
 
-/// Computes the checksum of TCP or UDP. The kernel leaves it unfinished in merged segments, and in packets from the same
-/// machine.
+/// Computes the checksum of TCP or UDP. The kernel leaves it unfinished in merged segments, and in packets from the
+/// same machine.
 fn finish_checksum(packet: &mut [u8]) -> Option<()> {
     let (start, addresses) = match packet.first()? >> 4 {
         4 => (usize::from(packet[0] & 0xf) * 4, 12..20),

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! This node may have the VIP itself, and its reverse path filter may drop packets from there. So the sockets live in a
-//! network namespace of their own, where the kernel runs TCP as usual. The host's settings do not matter, and nothing of
-//! them changes.
+//! network namespace of their own, where the kernel runs TCP as usual. The host's settings do not matter, and nothing
+//! of them changes.
 //!
 //! The source port identifies the path of a connection. It is reserved on the host, so that the kernel there does not
 //! respond to what arrives for it.
