@@ -1,4 +1,4 @@
-//! What all loops that poll or watch the API server share.
+//! Helpers for the API server: timeouts, watching one object, and logging repeated errors once.
 
 use std::fmt::Debug;
 use std::pin::pin;
@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 /// Time limit for a small request. The client's own limit is almost five minutes.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Length of one watch request. The death of the API server's host shows only when this time is over.
+/// Duration of one watch request. If the API server's host dies, a watch notices that only at this timeout.
 pub(crate) const WATCH_TIMEOUT_S: u32 = 30;
 
 /// Pause after a failed watch request. Few pods list whole kinds, so it needs no backoff.

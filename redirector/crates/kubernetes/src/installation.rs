@@ -10,7 +10,7 @@ use crate::{api, selector};
 /// The error if the Lease or the Secret is missing. The pods have no permission to create them.
 pub(crate) const INCOMPLETE: &str = "the Lease or the Secret of the chart is deleted: `helm upgrade` restores it";
 
-/// The value `agents` of the chart. It is no argument of the pods, so that a change restarts none.
+/// Holds the chart's value `agents`. It is an annotation and not an argument, so that a change restarts no pod.
 const AGENTS_ANNOTATION: &str = "redirector.lb/agents";
 
 /// The identity of this pod.

@@ -22,7 +22,7 @@ fn repels(taint: &Taint, node: &Node) -> bool {
     match taint.effect.as_str() {
         _ if taint.key.starts_with(CONDITION_TAINTS) => false,
         "NoExecute" => true,
-        // It leaves a running pod alone.
+        // `NoSchedule` does not evict a pod that already runs there.
         "NoSchedule" => !node::has_agent_label(node),
         _ => false,
     }

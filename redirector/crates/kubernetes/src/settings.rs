@@ -1,4 +1,4 @@
-//! The pools and the class. They are in a ConfigMap, so a change needs no rollout, which a dead Node would hold up.
+//! Watches the address pools and the class. They are in a ConfigMap, since a dead Node would block a rollout.
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference};

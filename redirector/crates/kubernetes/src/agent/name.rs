@@ -1,4 +1,4 @@
-//! Turns names of Kubernetes into names of Redirector.
+//! Shortens Kubernetes names to the length that Redirector allows.
 
 /// Redirector's names have at most 63 characters, and a service's suffix such as `.tcp6` needs five.
 const LENGTH_MAX: usize = 58;

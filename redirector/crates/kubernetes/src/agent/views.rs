@@ -1,4 +1,4 @@
-//! The fields of the agent's views that this program uses.
+//! The agent's JSON responses about the cluster's status and nodes, reduced to the fields that this program uses.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,7 +15,7 @@ pub(crate) struct ClusterProblem {
     pub(crate) kind: String,
     /// The name of a node, service or pool, `POOL/BACKEND`, or an address.
     pub(crate) subject: String,
-    /// The other backends on the same host, if it stands for them too.
+    /// Other backends on the same host that have this problem too.
     #[serde(default)]
     further_subjects: Vec<String>,
     pub(crate) cause: String,

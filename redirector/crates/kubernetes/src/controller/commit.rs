@@ -1,4 +1,4 @@
-//! Sends changes to the agent, so that a refused one holds up no other.
+//! Commits changed bundles (the TOML of one Service each) through the agent. A rejected bundle blocks no other.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ impl<'a> Committer<'a> {
         Self { agent, revision, refusals: BTreeMap::new() }
     }
 
-    /// Returns the revision of the bundles, unless another controller has written.
+    /// Returns the revision that this controller expects. The agent has a higher one if another controller has written.
     pub(crate) fn revision(&self) -> u64 {
         self.revision
     }

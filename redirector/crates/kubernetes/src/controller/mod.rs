@@ -8,7 +8,8 @@
 //!               └──── status, Events ◄─ report ┴─ committed bundles
 //! ```
 //!
-//! It stores nothing. The committed bundle of a Service is the allocation of its addresses.
+//! A *bundle* is the TOML with the VIPs, services and pool of one Service. A *worker* is a Node that serves as a
+//! backend. The controller stores nothing: the committed bundle of a Service is the allocation of its addresses.
 
 mod commit;
 mod plan;
@@ -56,7 +57,7 @@ pub(crate) async fn run(client: &Client, sockets: &Path, settings: &SettingsWatc
     let mut reporter = Reporter::new(client);
     let mut failures = FailureLog::default();
     let edits = Rc::new(Edits::default());
-    let mut noting_edits = pin!(edits.run(client, sockets));
+    let mut edit_tracking = pin!(edits.run(client, sockets));
     loop {
         let role = election.state().role;
         let work = async {
@@ -74,7 +75,7 @@ pub(crate) async fn run(client: &Client, sockets: &Path, settings: &SettingsWatc
             () = wait_until(|| election.state().role != role) => {
                 tracing::info!(role = ?election.state().role, "the controller has a new role");
             }
-            never = &mut noting_edits => match never {},
+            never = &mut edit_tracking => match never {},
         }
     }
 }
@@ -141,7 +142,8 @@ struct Leader<'a> {
 
 impl Leader<'_> {
     async fn run(&mut self) -> Result<()> {
-        // The first plan would otherwise return to the broken workers that the last controller has left.
+        // Check the workers before the first commit, or it would restore broken workers that the last controller has
+        // removed. The discarded plan gives the survey its checks.
         self.plan(&self.committer.committed().await?);
         self.survey.catch_up(self.agent, self.watches).await;
 

@@ -1,4 +1,4 @@
-//! Writes to Kubernetes what is committed, as the status of each Service, and what is not, as Events.
+//! Reports a plan's result to Kubernetes: committed addresses in the status of each Service, and problems as Events.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -107,7 +107,7 @@ async fn write_all(writes: Vec<impl Future<Output = Result<()>>>) -> Result<()> 
 
 async fn write_status(client: &Client, service: &Service, status: Value) -> Result<()> {
     let patch = Patch::Strategic(json!({
-        // By now, the name may belong to a Service of another balancer.
+        // Write only this version: the Service may have been recreated for another balancer.
         "metadata": { "resourceVersion": service.resource_version() },
         "status": status,
     }));

@@ -1,4 +1,4 @@
-//! Decides the next step of a pod. It does no I/O.
+//! Decides, without I/O, whether this pod creates, joins, serves in, recovers or leaves the agents' cluster.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time after which a member that has not finished joining no longer holds up others.
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The member whose data a host has.
+/// The cluster and the address for which this host has stored a member's data.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) cluster: String,

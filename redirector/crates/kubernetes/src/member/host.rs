@@ -33,7 +33,7 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest pause before an agent that keeps failing starts again.
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Time between the restarts of two agents for a new interface. All at once, they would check no worker meanwhile.
+/// Time between the restarts of two agents for a new interface. If all restarted at once, health checks would pause.
 const RESTART_SPACING: Duration = Duration::from_secs(8);
 
 /// A part of the agent's error if the pinned maps have another layout.

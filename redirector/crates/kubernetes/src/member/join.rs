@@ -1,4 +1,4 @@
-//! How a pod without data becomes a member.
+//! Creates or joins the agents' cluster, and enters this Node in the [`Roster`], the pods' shared list of members.
 
 use std::net::IpAddr;
 

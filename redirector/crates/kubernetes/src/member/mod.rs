@@ -186,7 +186,7 @@ impl<'a> Member<'a> {
         command.extend(lost.iter().flat_map(|peer| ["--remove", &peer.name]));
         process::run(&[&command[..], &["--dry-run"]].concat()).await?;
 
-        // Of two survivors that cannot reach each other, only one gets past this.
+        // The update is a compare-and-swap, so of two survivors that cannot reach each other, only one continues.
         let addresses = lost.iter().filter_map(|peer| peer.address());
         self.store.update(|roster| addresses.for_each(|address| roster.remove(address))).await?;
         tracing::warn!(command = command.join(" "), "the quorum is lost: continuing without the lost members");

@@ -47,8 +47,8 @@ pub(super) fn choose(mut nodes: Vec<Eligible>, demand: Demand) -> BTreeSet<Strin
 
     let mut chosen = fill(&ordinary, demand);
     // The first worker of a cluster may be unable to run an agent, so the control plane serves until one does.
-    if !at(Stage::Member, &ordinary).any(|node| node.is_ready) {
-        chosen.extend(at(Stage::Member, &last_resort).map(|node| node.name.clone()));
+    if !in_stage(Stage::Member, &ordinary).any(|node| node.is_ready) {
+        chosen.extend(in_stage(Stage::Member, &last_resort).map(|node| node.name.clone()));
     }
     chosen
 }
@@ -56,22 +56,22 @@ pub(super) fn choose(mut nodes: Vec<Eligible>, demand: Demand) -> BTreeSet<Strin
 /// Keeps the best members, and adds a candidate for each missing one. `nodes` has the best ones first.
 fn fill(nodes: &[Eligible], demand: Demand) -> BTreeSet<String> {
     // A member that is not ready may be rebooting, and keeps its place.
-    let mut chosen: Vec<_> = at(Stage::Member, nodes).take(demand.agents).collect();
+    let mut chosen: Vec<_> = in_stage(Stage::Member, nodes).take(demand.agents).collect();
     let missing = (demand.agents - chosen.len()).max(demand.is_leaderless.into());
 
     // A candidate may finish joining even if it is no longer needed, since an aborted join can cost the quorum. One that
     // cannot join keeps its pod while a member is missing, so that its Event says why.
     if missing > 0 || !demand.is_stalled {
-        chosen.extend(at(Stage::Candidate, nodes));
+        chosen.extend(in_stage(Stage::Candidate, nodes));
     }
-    let candidates = at(Stage::Candidate, nodes).filter(|node| node.is_ready).count();
+    let candidates = in_stage(Stage::Candidate, nodes).filter(|node| node.is_ready).count();
     let limit = if demand.is_stalled { missing + EXTRA_CANDIDATES_MAX } else { missing };
     let further = limit.saturating_sub(candidates).min(missing);
-    chosen.extend(at(Stage::Spare, nodes).filter(|node| node.is_ready).take(further));
+    chosen.extend(in_stage(Stage::Spare, nodes).filter(|node| node.is_ready).take(further));
     chosen.into_iter().map(|node| node.name.clone()).collect()
 }
 
-fn at(stage: Stage, nodes: &[Eligible]) -> impl Iterator<Item = &Eligible> {
+fn in_stage(stage: Stage, nodes: &[Eligible]) -> impl Iterator<Item = &Eligible> {
     nodes.iter().filter(move |node| node.stage == stage)
 }
 

@@ -87,7 +87,7 @@ impl Placer {
         let roster = self.store.roster();
         let allowed = nodes.iter().filter(|node| selector::allows(&template, node));
         // A new cluster may begin in another subnet.
-        let reachable = allowed.filter(|node| is_leaderless || is_beside_members(node, roster));
+        let reachable = allowed.filter(|node| is_leaderless || is_in_agents_subnet(node, roster));
         let eligible: Vec<Eligible> = reachable.map(|node| describe(node, &template, roster)).collect();
 
         self.record_progress(&eligible);
@@ -128,7 +128,7 @@ impl Placer {
     }
 }
 
-fn is_beside_members(node: &Node, roster: &Roster) -> bool {
+fn is_in_agents_subnet(node: &Node, roster: &Roster) -> bool {
     let Some(invitation) = &roster.invitation else { return true };
     // kubelet may report no address while it starts.
     roster.members.contains_key(&node.name_any())

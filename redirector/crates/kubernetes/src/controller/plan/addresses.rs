@@ -1,4 +1,4 @@
-//! Gives each Service one address of each of its families. The first of these that exists counts:
+//! Allocates one address per IP family to each Service. The first of these that exists is used:
 //!
 //! 1. the address that the Service asks for,
 //! 2. the committed one, or else the one in its status, unless the Service asks for another pool,
@@ -69,7 +69,8 @@ impl<'a> Allocator<'a> {
         for address in committed.iter().map(|vip| vip.address).chain(published_addresses(service)) {
             // kube-proxy reads only the status, and would send the clients of the other Service to this one.
             self.claims.check_ports(service, address)?;
-            // A host may have joined since. But the address of an earlier balancer, such as kube-vip, is on a Node by right.
+            // A new host may have taken the address. But another balancer's, such as kube-vip's, is on a Node by
+            // design.
             if is_assigned(service) {
                 self.check_reserved(address)?;
             }
@@ -178,7 +179,8 @@ impl<'a> Allocator<'a> {
                 if !is_edge_of_subnet(address) {
                     return Some(address);
                 }
-                // The real edges of the nodes' subnets are reserved. Elsewhere, only the operator knows them.
+                // In the nodes' subnets, the real network and broadcast addresses are reserved, so this one is usable.
+                // Elsewhere it may be one of them, so use it only if the operator has listed it alone.
                 if range.first == range.last || self.subnets.iter().any(|subnet| subnet.contains(&address)) {
                     last_resort.get_or_insert(address);
                 }
@@ -192,7 +194,7 @@ impl<'a> Allocator<'a> {
         let mut address = range.first;
         while address <= range.last {
             address = match self.reserved.iter().find(|reserved| reserved.contains(address)) {
-                // A prefix of IPv6 is too long to walk through.
+                // Skip the whole range: an IPv6 prefix is too large to iterate over.
                 Some(reserved) => successor(reserved.last)?,
                 None if self.claims.is_used(address) || self.avoided.contains(&address) => successor(address)?,
                 None => return Some(address),
@@ -237,7 +239,7 @@ impl<'a> Allocator<'a> {
     }
 }
 
-/// Returns whether an address is that of the network, of its broadcast, or of its routers, in a subnet of usual size.
+/// Returns whether it is the network or broadcast address of a /24, or the subnet-router anycast address of a /64.
 fn is_edge_of_subnet(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => matches!(v4.octets(), [.., 0 | 255]),

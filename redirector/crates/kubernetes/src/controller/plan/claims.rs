@@ -9,7 +9,7 @@ use super::{Resources, Services};
 use crate::agent::{Committed, Port, Vip};
 use crate::controller::service::{SHARING_KEY, full_name, ports, published_addresses, spec};
 
-/// By address, and by the full name of the Service.
+/// The claims on each address, by the full name of the Service.
 #[derive(Default)]
 pub(super) struct Claims(BTreeMap<IpAddr, BTreeMap<String, Claim>>);
 

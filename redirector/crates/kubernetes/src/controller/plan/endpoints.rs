@@ -27,7 +27,7 @@ impl<'a> Endpoints<'a> {
         endpoints
     }
 
-    /// Returns the Nodes with a ready pod of any Service, apart from pods with one of the addresses of the `hosts`.
+    /// Returns the Nodes with a ready pod of any Service, ignoring `hostNetwork` pods: their address is in `hosts`.
     pub(super) fn nodes_with_pod_network(&self, hosts: &HashSet<String>) -> HashSet<&'a String> {
         let all = self.slices.values().flatten().copied().flat_map(|slice| &slice.endpoints);
         let pods = all.filter(|pod| is_ready(pod) && !pod.addresses.iter().any(|address| hosts.contains(address)));
@@ -57,7 +57,7 @@ impl<'a> Endpoints<'a> {
         ports.find(|port| self.pods_for(service, port).next().is_none()).map(|port| port.port)
     }
 
-    /// Returns the Nodes that have a pod for each port that has any. `None` if no port has one.
+    /// Returns the Nodes that have a pod for every port, ignoring ports without any pod. `None` if no port has a pod.
     pub(super) fn nodes_with_all_ports(&self, service: &Service) -> Option<BTreeSet<&'a String>> {
         let by_port = spec(service).ports.iter().flatten().map(|port| self.nodes_for(service, port));
         by_port.filter(|nodes| !nodes.is_empty()).reduce(|common, nodes| &common & &nodes)
@@ -87,7 +87,7 @@ impl<'a> Endpoints<'a> {
     }
 
     fn slices_of(&self, service: &Service) -> impl Iterator<Item = &'a EndpointSlice> {
-        // A pod is in a slice of each family.
+        // A dual-stack pod is in one slice per family. Use only the first family, so that it counts once.
         let slices = self.slices.get(&full_name(service)).into_iter().flatten().copied();
         slices.filter(|slice| Some(&slice.address_type) == families(service).first())
     }

@@ -1,4 +1,5 @@
-//! Decides what the cluster should serve. It does no I/O and remembers nothing.
+//! Computes the desired bundle (TOML for the agents) and the problems of each Service, from the Kubernetes resources,
+//! the committed bundles and the health checks of the *survey*. It does no I/O and keeps no state.
 
 mod addresses;
 mod bundle;
@@ -151,7 +152,7 @@ impl Plan {
             Ok(vips) => vips,
             // After a wrong edit, a Service keeps its addresses and still follows its pods.
             Err(problem) => {
-                // The problem alone may advise the very edit that the operator has just tried.
+                // Name invalid chart values too. Otherwise the problem may advise the edit that has just failed.
                 if let Some(fault) = self.settings_fault.clone() {
                     self.add_problem(service, Reason::Refused, fault.note);
                 }
@@ -226,7 +227,7 @@ impl Plan {
         };
         if let Some(bundle) = inputs.committed.bundles.get(&full_name(service)) {
             for problem in &inputs.findings.problems {
-                if status::concerns_addresses(problem, bundle) || has_pods && status::concerns_pool(problem, bundle) {
+                if status::concerns_addresses(problem, bundle) || (has_pods && status::concerns_pool(problem, bundle)) {
                     faults.push(status::describe(problem));
                 }
             }
@@ -241,7 +242,7 @@ impl Plan {
         notes.and_modify(|notes| *notes += &format!("; {note}")).or_insert(note);
     }
 
-    /// Adds a change, unless it is committed.
+    /// Plans to write a bundle, or to delete it (`None`), unless that is already committed.
     fn set(&mut self, bundle: &str, text: Option<String>, committed: &Committed) {
         if committed.bundles.get(bundle).map(|bundle| &bundle.text) != text.as_ref() {
             self.changes.push(Change { bundle: bundle.to_owned(), text });
@@ -249,7 +250,7 @@ impl Plan {
     }
 }
 
-/// Returns whether an address of a Service may have services. That must wait until kube-proxy can see it in the status. An
+/// Returns whether traffic to an address may be forwarded. That must wait until kube-proxy can see it in the status: an
 /// earlier packet would leave a conntrack entry without a translation, which blocks the client's port for minutes.
 fn is_open(service: &Service, bundle: Option<&CommittedBundle>, address: IpAddr) -> bool {
     published_addresses(service).contains(&address) || bundle.is_some_and(|bundle| bundle.serves_at(address))

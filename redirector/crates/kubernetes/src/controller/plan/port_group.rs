@@ -15,10 +15,11 @@ pub(super) struct PortGroup {
 }
 
 impl PortGroup {
-    /// Returns a single group if any Node can serve all ports, and otherwise a group for each port.
+    /// Returns one group for all ports. With policy `Local` and no Node that serves all ports, returns one per port.
     pub(super) fn all(service: &Service, endpoints: &Endpoints<'_>) -> Vec<Self> {
         let name = object_name(service);
-        if !is_local(service) || endpoints.nodes_with_all_ports(service).is_none_or(|nodes| !nodes.is_empty()) {
+        let must_split = is_local(service) && endpoints.nodes_with_all_ports(service).is_some_and(|all| all.is_empty());
+        if !must_split {
             return vec![Self { name, service: service.clone() }];
         }
 

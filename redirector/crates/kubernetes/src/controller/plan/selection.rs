@@ -1,5 +1,5 @@
-//! Selects the workers of one Service. Each candidate has a [`Health`] and a [`Role`], which rank it in this order. Those
-//! with the best rank get the new connections, and the others keep their open ones.
+//! Selects the *workers* of one Service: the Nodes that become its backends. Candidates are ranked by [`Health`], then
+//! by [`Role`]. Those with the best rank get the new connections, and the others keep their open ones.
 //!
 //! No fault excludes a worker by itself. So if a check is wrong about all of them, the Service stays served.
 
@@ -51,7 +51,7 @@ impl Health {
     }
 }
 
-/// Why a worker is a candidate. The best comes first: a connection ends with each Node that it crosses.
+/// Why a worker is a candidate, best first. Own pods are preferred: each Node that a connection crosses can break it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
     ReadyPod,
@@ -90,7 +90,7 @@ pub(super) struct Selection<'a> {
     pub(super) service: &'a Service,
     bundle: Option<&'a CommittedBundle>,
     findings: &'a Findings,
-    /// The ports at which the ways are checked. `None` without a ready pod.
+    /// The node ports at which the path to the pods (the [`Way`]) is checked. `None` without a ready pod.
     node_ports: Option<NodePorts>,
     pub(super) probe: WorkerProbe,
     /// By the Node's name.
@@ -119,7 +119,7 @@ impl<'a> Selection<'a> {
         if is_local(service) {
             selection.add_workers_with_pods(workers);
         } else if has_affinity(service) && !prefers_own_pods(service) {
-            // Only a client's worker knows its pod. So the workers do not follow the pods unless they must.
+            // kube-proxy keeps session affinity per Node. So prefer fixed workers, which stay when pods move.
             selection.add_transit_workers(workers);
             if !selection.has_candidate(Health::ReachesSomePods) {
                 selection.add_workers_with_pods(workers);
@@ -136,7 +136,7 @@ impl<'a> Selection<'a> {
         selection
     }
 
-    /// A label must not take a running Service from its clients. But no Service begins to use an excluded Node.
+    /// Keeps the present workers despite their exclude label, which must not cause an outage. Adds no new ones.
     fn keep_last_workers(&mut self, workers: &Workers<'_>) {
         for node in workers.endpoints.pods_by_node(self.service).into_keys() {
             let name = shorten(node);
@@ -225,8 +225,8 @@ impl<'a> Selection<'a> {
     }
 
     fn health_of(&self, worker: &Worker<'_>) -> Health {
-        let fails_probe = self.probe == WorkerProbe::KubeProxy && worker.fails_health_port
-            || self.bundle.is_some_and(|bundle| bundle.down.contains(&shorten(&worker.name)));
+        let is_down = self.bundle.is_some_and(|bundle| bundle.down.contains(&shorten(&worker.name)));
+        let fails_probe = is_down || (self.probe == WorkerProbe::KubeProxy && worker.fails_health_port);
         let fails_others =
             families(self.service).iter().any(|family| worker.failing_families.contains(&family.as_str()));
         match self.way_of(worker) {
@@ -264,8 +264,8 @@ impl<'a> Selection<'a> {
     }
 
     pub(super) fn backends(&self) -> Vec<Backend> {
-        // The present workers go on until a better one has passed its probe. The agents would otherwise use that one at
-        // once, and so before kube-proxy has its rules.
+        // Keep the present workers active until a better one has passed its first probe. Otherwise the agents would use
+        // the new one at once, before kube-proxy has its rules.
         let admitted = self.candidates.values().filter(|candidate| self.is_admitted(candidate.worker));
         let best = self.candidates.values().map(Candidate::rank).min();
         let Some(best_admitted) = admitted.map(Candidate::rank).min().or(best) else {

@@ -28,7 +28,7 @@ pub(crate) fn own_fault(
     }
 }
 
-/// The controller knows only the subnets of its own Node.
+/// Returns whether this Node lacks a subnet in a needed IP family. The controller knows only its own Node's subnets.
 fn lacks_subnet(settings: &Settings, resources: &Resources, committed: &Committed) -> bool {
     let own: BTreeSet<_> = committed.subnets.iter().map(|subnet| family_of(subnet.addr())).collect();
     let all: BTreeSet<_> =

@@ -1,4 +1,4 @@
-//! Assigns the problems of `redirector status` to Services. The subject decides, so a new kind needs no rule here.
+//! Maps the problems of `redirector status` to the Services that they affect, mostly by their subject.
 
 use crate::agent::{ClusterProblem, CommittedBundle};
 use crate::events::Reason;
@@ -20,10 +20,10 @@ const SHARED: [&str; 8] = [
 
 /// Returns whether a problem is on the way from the clients to the addresses of a Service.
 pub(super) fn concerns_addresses(problem: &ClusterProblem, bundle: &CommittedBundle) -> bool {
-    // A node without its uplink hands over. But the interface of a pool may be down on all nodes.
+    // If a node's uplink is down, its VIPs fail over. But the interface of an address pool may be down on all nodes.
     let has_own_interface = bundle.vips().iter().any(|vip| vip.interface.is_some());
     SHARED.contains(&problem.kind.as_str())
-        || problem.kind == "interface-down" && has_own_interface
+        || (problem.kind == "interface-down" && has_own_interface)
         || bundle.vips().iter().any(|vip| problem.address() == Some(vip.address))
 }
 

@@ -1,4 +1,4 @@
-//! The Nodes that may get traffic, and their probe.
+//! Finds the *workers*, the Nodes that may be backends of Services, and chooses how the agents probe them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -158,7 +158,7 @@ fn local_pool_names(services: &[Arc<Service>], endpoints: &Endpoints<'_>) -> BTr
     local.flat_map(|service| PortGroup::all(service, endpoints)).map(|group| group.name).collect()
 }
 
-/// Returns the address at which the agents reach a Node. They would refuse a whole pool because of one wrong address.
+/// Claims a Node's backend address. It is validated here, since one bad address makes the agents reject the whole pool.
 fn claim_address(node: &Node, committed: &Committed, taken: &mut BTreeSet<IpAddr>) -> Result<IpAddr, String> {
     let is_on_link = |address: &IpAddr| committed.subnets.iter().any(|subnet| subnet.contains(address));
     match node::internal_addresses(node).find(is_on_link) {

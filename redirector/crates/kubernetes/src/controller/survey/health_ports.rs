@@ -32,7 +32,8 @@ const RESPONSE_BYTES_MAX: u64 = 4096;
 /// Time in which kube-proxy applies a change.
 pub(crate) const SYNC_TIME: Duration = Duration::from_secs(2);
 
-/// A Node that is cut off is `NotReady` after this time. The limit ends the blame for a change that needed no new rule.
+/// A Node without the API server is `NotReady` after this time. Older edits are ignored: one that needed no new rule
+/// would otherwise count as missed forever.
 const CUT_OFF_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -72,8 +73,8 @@ impl HealthPorts {
         ports
     }
 
-    /// Returns whether kube-proxy on a Node has missed an edit that others have applied. Without the API server, it still
-    /// reports health.
+    /// Returns whether kube-proxy on a Node has missed an edit that others have applied. Its health check does not show
+    /// that: it still passes without the API server.
     pub(crate) fn has_missed(&self, node: &str, seen_at: Timestamp) -> bool {
         let age = Duration::try_from(self.checked_at.duration_since(seen_at));
         // kube-proxy may have applied the edit before this pod saw it.
@@ -100,7 +101,7 @@ async fn request_health(address: IpAddr) -> io::Result<Response> {
 /// Reads the time of the last sync from a response, and converts it to the clock of this host.
 fn last_sync(response: &str) -> Option<Timestamp> {
     let body: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
-    // The field `lastUpdated` at the top has the present time.
+    // Use the per-family times: the top-level `lastUpdated` is just the current time.
     let families = body["status"].as_object()?.values();
     let updated: Timestamp = families.filter_map(|family| family["lastUpdated"].as_str()?.parse().ok()).max()?;
     let current: Timestamp = body["currentTime"].as_str()?.parse().ok()?;

@@ -1,5 +1,6 @@
-//! Finds out what Kubernetes does not know: whether workers serve, and what `redirector status` shows. That may take
-//! seconds, so it runs beside the rounds of the controller.
+//! The survey: background health checks of the workers (backend Nodes), and polling of `redirector status`. They may
+//! take seconds, so the controller does not wait for them, and plans with the latest [`Findings`].
+//! A [`Way`] is the path through a worker's node port to the pods of a Service.
 
 mod edits;
 mod health_ports;
@@ -55,7 +56,7 @@ pub(super) struct Findings {
     pub(super) problems: Vec<ClusterProblem>,
     /// When the clients of each `POOL/BACKEND` last failed.
     pub(super) failed_clients: BTreeMap<String, Instant>,
-    /// When the failed connections of each pool last had another explanation than its only worker's way to the clients.
+    /// When each pool's failed connections last had a known cause. Its worker is not blamed for [`REPORT_LAG`].
     explained_at: BTreeMap<String, Instant>,
     /// Since when each of [`Plan::first_pods`] has waited.
     pub(super) first_pods: BTreeMap<String, Instant>,
@@ -108,8 +109,8 @@ impl Findings {
         self.ways.get(pool)?.by_node.get(node).copied()
     }
 
-    /// Records the workers whose clients fail, as without a route back to them. The agents would move only TCP, since they
-    /// see no failures of UDP. And they eject no backend that is alone in its pool.
+    /// Records the workers through which clients fail, for example for lack of a return route. The agents' passive
+    /// check is not enough: it sees no failures of UDP, and never ejects the only backend of a pool.
     pub(super) fn record_failed_clients(&mut self, plan: &Plan, committed: &Committed, now: Instant) {
         self.failed_clients.retain(|_, at| now - *at < FAILURE_LIFETIME);
         self.explained_at.retain(|_, at| now - *at < REPORT_LAG);
@@ -135,7 +136,7 @@ impl Findings {
         }
     }
 
-    /// A broken way explains why clients fail, and its check shows the repair. So its worker can return at once then.
+    /// Clears the client failures of workers with a broken way. Its check detects recovery, so no hold-down is needed.
     fn excuse_broken_ways(&mut self, now: Instant) {
         for (pool, ways) in &self.ways {
             for (node, _) in ways.by_node.iter().filter(|(_, way)| **way == Way::Broken) {
@@ -194,7 +195,7 @@ impl Survey {
         }
     }
 
-    /// Reads the status, and makes the two checks that find a broken way, as far as that is possible in a short time.
+    /// Reads the status, and runs the two rounds of checks that confirm a broken way. Each has a short timeout.
     pub(super) async fn catch_up(&self, agent: &Agent, watches: &Watches) {
         let checks = async {
             for _ in 0..2 {

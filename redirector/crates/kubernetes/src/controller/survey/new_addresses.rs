@@ -34,6 +34,7 @@ pub(crate) struct NewAddresses {
     has_wait_expired: bool,
 }
 
+/// The test of one new address, from its commit until it is published.
 #[derive(Default)]
 struct Trial {
     /// Since when all nodes have had the VIP.
@@ -43,6 +44,7 @@ struct Trial {
 }
 
 impl Trial {
+    /// Returns whether the nodes have had enough time to report a conflict.
     fn is_due(&self, now: Instant) -> bool {
         self.installed_at.is_some_and(|at| now >= at + DETECTION_TIME)
     }

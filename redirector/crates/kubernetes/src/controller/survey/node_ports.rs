@@ -1,4 +1,4 @@
-//! Checks of a worker's node port that its pods do not notice.
+//! Probes a node port of a Kubernetes Node, without a connection or datagram reaching the application in the pod.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -40,13 +40,14 @@ pub(super) fn is_own_without_forwarding(address: IpAddr) -> bool {
     setting.is_ok_and(|value| value.trim() == "0") && Uplink::find(address).is_ok()
 }
 
-/// Returns whether a worker lacks the rule that forwards a UDP port, and so takes a datagram for its own. With the rule, the
-/// TTL of 1 ends the datagram before it reaches a pod.
+/// Returns whether a Node lacks kube-proxy's rule for a UDP port, and so delivers a datagram locally. With the rule,
+/// the TTL of 1 expires before the datagram reaches a pod.
 pub(super) async fn lacks_udp_rule(target: SocketAddr) -> io::Result<bool> {
     let _permit = SOCKETS.acquire().await;
     let sender = bind_for_one_hop(target.ip()).await?;
     if let Ok(own) = Uplink::find(target.ip()) {
-        // The pods of this host are only one hop away, but not through its uplink. Such a socket misses local ICMP errors.
+        // The target is this host, whose pods a TTL of 1 would reach. Binding to the uplink prevents that. Such a
+        // socket gets no local ICMP errors, so listen at the port instead.
         sender.bind_device(Some(own.interface.as_bytes()))?;
         let receiver = UdpSocket::bind(target).await?;
         sender.send_to(&[], target).await?;

@@ -1,4 +1,4 @@
-//! Checks the way from each worker to the pods of a Service, at its node port.
+//! Checks each *way*: the path through the node port of a worker (a backend Node) to the pods of a Service.
 //!
 //! The health ports of kube-proxy say nothing about that way. They pass without a pod network, with flushed rules, and
 //! while kube-proxy is cut off from the API server.
@@ -91,15 +91,16 @@ impl WayCheck {
         self.evaluate(before, &self.combine_ports(&join_all(checks).await))
     }
 
-    /// Returns the failures of each Node at its worst port. The pods need not listen at every port, so one that works
-    /// nowhere counts only if no other does better.
+    /// Returns the failures of each Node at its worst port. The pods need not listen at every port, so a port that
+    /// fails on all Nodes is ignored, unless it is the one with the fewest failures.
     fn combine_ports(&self, by_port: &[Vec<usize>]) -> Vec<usize> {
         let mut counted: Vec<_> = by_port.iter().filter(|failures| self.works_somewhere(failures)).collect();
         counted.extend(by_port.iter().min_by_key(|failures| failures.iter().sum::<usize>()));
         (0..self.targets.len()).map(|node| counted.iter().map(|failures| failures[node]).max().unwrap_or(0)).collect()
     }
 
-    /// With policy `Local`, a pod sees the address of this host. A NetworkPolicy may deny it, except on this very host.
+    /// Returns whether any Node had no failure. With policy `Local`, this host does not count: pods see its address,
+    /// which a NetworkPolicy may deny on all other Nodes.
     fn works_somewhere(&self, failures: &[usize]) -> bool {
         let mut results = self.targets.values().zip(failures);
         results.any(|(addresses, count)| *count == 0 && !(self.is_local && is_own_host(addresses)))
@@ -119,7 +120,7 @@ impl WayCheck {
             }
             let way = match failures {
                 0 => Some(Way::Open),
-                // kube-proxy may be a second behind the endpoints.
+                // One failure changes nothing: kube-proxy may be a second behind the endpoints.
                 1 if last != Some(Way::Broken) => last,
                 ATTEMPTS_IN_DOUBT => Some(Way::Broken),
                 // kube-proxy ignores the policy for its own host, so the failed pod may be on another Node.
