@@ -7,7 +7,7 @@ use redirector_types::time::Time;
 /// One failure is forgotten after this time without another.
 pub(crate) const FORGIVEN: Duration = Duration::from_secs(60);
 
-/// The failures of one peer or path that still count.
+/// The recent failures of one peer or path, and the hold-down that follows from them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FlapDamping {
     flaps: u32,
@@ -30,22 +30,22 @@ impl FlapDamping {
         }
     }
 
-    /// Records a failure. The hold-down is `least`, doubled for each failure that still counts, up to `most`.
-    pub(crate) fn record_failure(&mut self, now: Time, least: Duration, most: Duration) {
-        let doubled = least.saturating_mul(2u32.saturating_pow(self.flaps));
-        self.not_before = now + doubled.min(most);
+    /// Records a failure. The hold-down is `min`, doubled for each earlier failure that still counts, up to `max`.
+    pub(crate) fn record_failure(&mut self, now: Time, min: Duration, max: Duration) {
+        let doubled = min.saturating_mul(2u32.saturating_pow(self.flaps));
+        self.not_before = now + doubled.min(max);
         self.flaps += 1;
         self.quiet_since = now;
     }
 
-    /// Forgets all failures, so that the next hold-down is the shortest. A running one continues.
+    /// Forgets all failures, so that the next hold-down is the shortest. A running hold-down continues.
     pub(crate) fn forget_failures(&mut self) {
         self.flaps = 0;
     }
 
-    /// Whether the last failure is at least `least` ago. Earlier failures do not matter here.
-    pub(crate) fn is_hold_down_over(&self, now: Time, least: Duration) -> bool {
-        now - self.quiet_since >= least
+    /// Whether the last failure is at least `min` ago: the hold-down without its doubling.
+    pub(crate) fn is_hold_down_over(&self, now: Time, min: Duration) -> bool {
+        now - self.quiet_since >= min
     }
 
     /// Whether the hold-down is still running.

@@ -1,6 +1,7 @@
 //! What a node learns about backends from its own flows, and sends to its peers every second.
 //!
-//! Nodes cannot vote on this as they do on checks, since one node may see all flows of a service, or all its replies.
+//! Health check results are put to a vote. These observations cannot be, since a single node may see all flows of a
+//! service, or all its replies.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,16 +15,16 @@ use serde::{Deserialize, Serialize};
 /// How long a peer's report is valid. Empty reports are not sent.
 const VALID_FOR: Duration = Duration::from_secs(5);
 
-/// A report is assumed to be this old when it arrives. Otherwise a time that nodes repeat to each other would advance
-/// with each delay and each rounding, and never expire.
+/// A report is assumed to be this old on arrival. Nodes relay [`FlowReport::lost_flows_ago_s`] to each other: without
+/// this margin, each network delay and rounding would make the loss look more recent, and it would never expire.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// The report of one node. It has names, since each node has its own ids.
+/// The report of one node. It refers to objects by name, since ids differ between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowReport {
     /// Number of its flows on each draining backend, by pool and backend. The sum of all nodes is the cluster's count.
     pub draining: BTreeMap<String, BTreeMap<String, u64>>,
-    /// For how many seconds it expects untracked connections on them, by pool and backend.
+    /// For how many more seconds these backends may have connections without a flow entry, by pool and backend.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub untracked_for_s: BTreeMap<String, BTreeMap<String, u32>>,
     /// Seconds since open connections may last have lost their entries, on any node. Nodes relay this value, so it

@@ -1,4 +1,4 @@
-//! Flow sync as the rules see it: which nodes need copies of flows, and which peers are in sync.
+//! The interface to flow sync, which replicates tracked flows: which peers need replicas, and which are in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,8 +46,9 @@ pub struct SyncInput<'a> {
     pub snat_sources: SnatSources,
 }
 
-/// Returns the services whose flows need replicas beyond the ranks of their slots: those with a scheduler, a pool
-/// override or a migrating pool. If all nodes fit into the ranks, only those with a scheduler do.
+/// Returns the services whose flows must be replicated beyond the *ranks* of their slots, which are the owner and its
+/// successors. These services have a scheduler, a pool override or a migrating pool. In a cluster so small that every
+/// node has a rank, only a scheduler counts.
 pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
     let CommittedView::Applied(state) = committed else { return BTreeSet::new() };
     if desired.peers.len() < RANKS {
@@ -56,13 +57,12 @@ pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTab
     }
     let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
     let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
-    let services = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
+    let on_migrating_pools = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
+
+    let mut services: BTreeSet<u16> = on_migrating_pools.map(|(service, _)| *service).collect();
+    services.extend(desired.scheduled.iter().copied());
+    services.extend(desired.overlay.pool_overrides.keys().map(|id| id.0));
     services
-        .map(|(service, _)| service)
-        .chain(&desired.scheduled)
-        .copied()
-        .chain(desired.overlay.pool_overrides.keys().map(|id| id.0))
-        .collect()
 }
 
 /// The agent's interface to flow sync.

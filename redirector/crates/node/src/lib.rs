@@ -8,7 +8,7 @@
 //! | [`heartbeats`] | which peers are alive |
 //! | [`record`] | whether this node may serve |
 //! | [`path_health`] | which paths and backends are used |
-//! | [`ownership`] | which slot table this node uses; it tells what happens when a peer fails |
+//! | [`ownership`] | which slot table this node uses; start here to follow the failover of a peer |
 //! | [`shedding`] | the shed level, and this node's share of the slots |
 //! | [`eligibility`] | whether this node keeps its traffic, or leaves it to peers that serve better |
 //! | [`addresses`] | which VIPs this node holds |

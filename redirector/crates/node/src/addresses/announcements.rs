@@ -1,4 +1,4 @@
-//! When each VIP is announced. It uses no clock or socket.
+//! Schedules the announcements of VIPs: gratuitous ARP and unsolicited neighbour advertisements. Without I/O.
 //!
 //! Switches drop bursts of ARP and neighbour discovery, so all VIPs of a node share one rate limit. Frames of VIPs that
 //! were announced less often go first: no VIP waits for the repetitions of another one.
@@ -24,9 +24,9 @@ const FIRST_ANNOUNCEMENTS: usize = 5;
 
 /// How an address is repeated after its first five announcements.
 ///
-/// In a partition that also cuts ARP, both sides take all addresses, and afterwards neighbours follow the last
-/// announcement. Any node can serve a VIP, but only a source address's own member knows its new flows. So that member
-/// must announce last, or the temporary holder while the member drains.
+/// In a partition that also cuts ARP, both sides take all addresses. Once it heals, neighbours use the MAC address of
+/// the last announcement. Any node can serve a VIP, but each source NAT address belongs to one member, and only that
+/// member knows its new flows. So that member must announce last; while it drains, its temporary holder must.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Repetition {
     /// Once a second for ten seconds, for hosts that were not ready. Then once a minute.
@@ -35,9 +35,9 @@ pub(super) enum Repetition {
     /// Every 100 ms for two seconds, since a peer may notice a partition later. Then as a VIP, but at least every ten
     /// seconds.
     OwnSource,
-    /// As `OwnSource`, but at least every second, while a member is unreachable. That member may hold the address too, and
-    /// announces it again after each change on its side. The first 600 ms keep the pace of the first five, since a node that
-    /// loses most peers at once takes their addresses one heartbeat timeout later.
+    /// As `OwnSource`, but at least every second. It applies while a member is unreachable, since that member may hold
+    /// and announce the address too. The first 600 ms repeat every 25 ms: a node that loses most peers at once takes
+    /// their addresses one heartbeat timeout later.
     ContestedSource,
     /// No repetitions, so that the address's own member announces last.
     PeerSource,
@@ -84,7 +84,7 @@ impl AnnouncementSchedule {
         Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), skips_repetitions: false, next_batch: now }
     }
 
-    /// Starts to announce a VIP, or starts again.
+    /// Starts or restarts the announcements of a VIP.
     pub(super) fn start(&mut self, vip: IpAddr, now: Time) {
         let schedule = self.vips.entry(vip).or_insert(VipSchedule { sent: 0, next: now });
         // A VIP that still waits for its first announcement keeps its place.
@@ -93,7 +93,7 @@ impl AnnouncementSchedule {
         }
     }
 
-    /// Stops to announce a VIP.
+    /// Stops announcing a VIP.
     pub(super) fn stop(&mut self, vip: IpAddr) {
         self.vips.remove(&vip);
     }
@@ -115,12 +115,12 @@ impl AnnouncementSchedule {
         while frames.len() < BATCH
             && let Some(Reverse((schedule, vip))) = due.pop()
         {
-            let len = announcement_len(vip);
-            if !self.skips_repetitions || schedule.sent / len < FIRST_ANNOUNCEMENTS {
-                frames.push((vip, schedule.sent % len));
+            let frames_per_announcement = announcement_len(vip);
+            if !self.skips_repetitions || schedule.sent / frames_per_announcement < FIRST_ANNOUNCEMENTS {
+                frames.push((vip, schedule.sent % frames_per_announcement));
             }
             let repetition = self.repetitions.get(&vip).copied().unwrap_or_default();
-            let Some(schedule) = schedule.after_frame(len, repetition, now) else {
+            let Some(schedule) = schedule.after_frame(frames_per_announcement, repetition, now) else {
                 self.stop(vip);
                 continue;
             };
@@ -135,11 +135,11 @@ impl AnnouncementSchedule {
 }
 
 impl VipSchedule {
-    /// Returns the schedule after another frame is sent, unless it ends. `len` is the number of frames in an announcement.
-    fn after_frame(self, len: usize, repetition: Repetition, now: Time) -> Option<Self> {
+    /// Returns the schedule after one more frame, or `None` if that was the last one.
+    fn after_frame(self, frames_per_announcement: usize, repetition: Repetition, now: Time) -> Option<Self> {
         let sent = self.sent + 1;
-        let is_complete = sent.is_multiple_of(len);
-        let pause = if is_complete { repetition.pause(sent / len)? } else { Duration::ZERO };
+        let is_complete = sent.is_multiple_of(frames_per_announcement);
+        let pause = if is_complete { repetition.pause(sent / frames_per_announcement)? } else { Duration::ZERO };
         // Counted from now, so that a late announcement is not followed by two at once.
         Some(Self { sent, next: now + pause })
     }

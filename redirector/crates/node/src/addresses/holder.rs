@@ -1,5 +1,5 @@
-//! The state machine for all addresses of a node. It is separate from the rest of the node, so that the agent can run it
-//! on a real-time thread.
+//! The state machine that decides which VIPs and source addresses this node answers ARP and ND for. It is separate from
+//! the rest of the node, so that the agent can run it on a real-time thread. A *view* is a [`ClusterLiveness`].
 //!
 //! ```text
 //! views, settings ─┐                  ┌─► poll_output: hold, release, probe, set up the host
@@ -24,7 +24,7 @@ use super::liveness::{ClusterLiveness, Eligibility, OwnLink};
 use super::settings::AddressSettings;
 use super::watch::HolderWatch;
 
-/// Hold-down between two replies to claims for a peer's source address. It is as long as the announcements of one reply.
+/// Least time between two defences of a peer's source address. The five announcements of one defence take this long.
 const SOURCE_HOLD_DOWN: Duration = Duration::from_millis(100);
 
 /// A peer counts as the holder of an address for this long after its claim. A node that wants the address probes more often.
@@ -62,7 +62,7 @@ pub enum AddressInput {
     Evicted(BTreeSet<IpAddr>),
     /// This node must not hold these addresses of the plan.
     Unserved(BTreeSet<IpAddr>),
-    /// A drill begins or ends.
+    /// A failover drill, which makes this node unreachable on purpose, begins or ends.
     Drill(bool),
     /// Another host claims an address.
     Claim(Claim),
@@ -183,12 +183,12 @@ impl AddressHolder {
     /// If an output is left. Clients would be drawn to an address that XDP does not answer for yet.
     pub fn poll_announcements(&mut self, now: Time) -> Vec<(IpAddr, usize)> {
         assert!(self.outputs.is_empty(), "outputs must be carried out before announcements");
-        if self.is_waiting() { Vec::new() } else { self.announcements.take_due(now) }
+        if self.awaits_link_measurement() { Vec::new() } else { self.announcements.take_due(now) }
     }
 
     /// Returns when [`AddressInput::Timeout`] and [`Self::poll_announcements`] are due next.
     pub fn poll_timeout(&self) -> Option<Time> {
-        if self.is_waiting() {
+        if self.awaits_link_measurement() {
             return self.floating.due();
         }
         let watch = (!self.settings.plan.is_empty()).then(|| self.watch.due());
@@ -197,7 +197,8 @@ impl AddressHolder {
         timers.into_iter().flatten().min()
     }
 
-    /// Returns whether a timeout now needs a current [`AddressInput::HostEligibility`] and [`AddressInput::Evicted`].
+    /// Returns whether a floating round is due. If so, the caller must pass fresh [`AddressInput::HostEligibility`] and
+    /// [`AddressInput::Evicted`] inputs before the timeout.
     pub fn is_floating_round_due(&self, now: Time) -> bool {
         self.floating.due().is_some_and(|due| due <= now)
     }
@@ -238,9 +239,9 @@ impl AddressHolder {
         self.peer_claims.keys().copied().collect()
     }
 
-    /// Returns whether elections and announcements wait until the link is measured, for a few seconds at most. Otherwise
-    /// each lost heartbeat would move the VIPs to a peer and back.
-    fn is_waiting(&self) -> bool {
+    /// Returns whether elections and announcements pause while new loss on this node's link is measured, which takes a
+    /// few seconds at most. Otherwise each lost heartbeat would move the VIPs to a peer and back.
+    fn awaits_link_measurement(&self) -> bool {
         self.view.as_ref().is_some_and(|view| view.own_link == OwnLink::Unsteady)
     }
 
@@ -251,8 +252,7 @@ impl AddressHolder {
             view.eligibility = Eligibility::Draining;
         }
         self.announcements.repetitions = self.settings.repetitions(Some(&view));
-        // A node whose link only sends cannot hear that a peer serves. Its repetitions would draw the clients from that
-        // peer.
+        // With a send-only link, this node cannot hear that a peer serves, and would keep drawing its clients away.
         self.announcements.skips_repetitions = view.own_link == OwnLink::NoReplies;
         self.floating.handle_view(&view, now);
         let inherited = self.election.inherited_watches(&view);
@@ -276,33 +276,37 @@ impl AddressHolder {
 
     fn handle_claim(&mut self, claim: Claim, now: Time) {
         let Claim { vip, peer, foreign_host, is_on_own_interface, is_broadcast } = claim;
-        // Another interface on the same segment hears this node's own announcements.
+        // Other interfaces do not count: on the same segment, they hear this node's own announcements.
+        let is_from_peer = is_on_own_interface && foreign_host.is_none();
         if is_on_own_interface {
             self.floating.handle_response(vip);
         }
         if let Some(mac) = foreign_host {
             self.foreign_claims.note(vip, mac, now);
-        } else if is_on_own_interface {
+        }
+        if is_from_peer {
             self.peer_claims.insert(vip, now);
+            if is_broadcast {
+                self.election.note_announcement(vip);
+            }
         }
-        if is_broadcast && is_on_own_interface && foreign_host.is_none() {
-            self.election.note_announcement(vip);
-        }
-        // A peer that hands over will soon stop answering. If it stands in for a silent holder, its response would hide
-        // that until the VIP has no holder at all.
+
+        // A peer that hands over will soon stop answering. If it is the temporary holder, its response would hide the
+        // unreachable holder until the VIP has no holder at all.
         let is_leaving = self.view.as_ref().zip(peer).is_some_and(|(view, peer)| view.ineligible.contains(peer.0));
         if !is_leaving {
             self.watch.forget(vip);
         }
+
         let actions = match foreign_host {
             None => self.election.handle_response(vip, now),
             Some(_) if self.settings.preempting.contains(&vip) => self.election.overrule_foreign_host(vip, now),
             Some(_) => self.election.handle_foreign_response(vip, now),
         };
-        // A member that has lost a carrier claims its source address until it suspects all peers. Reply soon to its
-        // last claim, or backends would keep sending to it.
+        // A member that has lost a carrier claims its source address until it suspects all peers. Its last claim must
+        // be overridden soon, or backends would keep sending to it.
         let is_peer_source = self.announcements.repetitions.get(&vip) == Some(&Repetition::PeerSource);
-        if is_peer_source && is_on_own_interface && foreign_host.is_none() {
+        if is_peer_source && is_from_peer {
             self.election.end_hold_down_by(vip, now + SOURCE_HOLD_DOWN);
         }
         self.queue(actions, now);
@@ -311,7 +315,7 @@ impl AddressHolder {
     fn handle_timeout(&mut self, now: Time) {
         self.peer_claims.retain(|_, at| now - *at < PEER_CLAIM_LIFETIME);
         let mut actions = self.floating.handle_time(now);
-        if self.is_waiting() {
+        if self.awaits_link_measurement() {
             return self.queue(actions, now);
         }
         actions.extend(self.election.handle_time(now));
@@ -324,8 +328,8 @@ impl AddressHolder {
 
     fn watch_holders(&mut self, now: Time) {
         let mut watched = self.election.watched();
-        // A lost member may still hear probes, and hold all addresses. With IPv6 its response reaches all hosts, and would
-        // take the backends' replies away from a source address's member.
+        // An unreachable member may still hear probes, and hold all addresses. Its IPv6 response would be multicast,
+        // and draw the backends' replies away from the member that owns the source address.
         if self.view.as_ref().is_some_and(ClusterLiveness::has_lost_member) {
             watched.retain(|vip| vip.is_ipv4() || !self.settings.sources.contains_key(vip));
         }

@@ -1,4 +1,4 @@
-//! What a node knows about its peers, as far as it matters for VIPs.
+//! A node's *view* of the cluster: which nodes are alive, and which may hold VIPs. It is the input of VIP failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub enum Eligibility {
     Ineligible,
 }
 
-/// What pings say about this node's link, before the node has given its traffic up.
+/// Early signs of a fault on this node's link, from its pings. They apply before the node hands its traffic over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OwnLink {
     /// Nothing that matters for VIPs.
@@ -74,7 +74,7 @@ impl ClusterLiveness {
         self.eligibility == Eligibility::Ready && self.members.len() > 1 && serving.count() == 1
     }
 
-    /// Returns whether a peer takes a VIP over when the nodes before it are out.
+    /// Returns whether a peer would take a VIP over if all better-ranked nodes failed.
     pub fn can_take_over(&self, peer: NodeId) -> bool {
         self.has_vote(peer) && !self.ineligible.contains(peer.0)
     }
@@ -90,7 +90,7 @@ impl ClusterLiveness {
         self.members.iter().any(|member| self.without_agent.contains(member.0))
     }
 
-    /// Returns whether the view of a node counts.
+    /// Returns whether a node's view counts towards a quorum: it is alive, and its agent is active.
     pub fn has_vote(&self, node: NodeId) -> bool {
         self.alive.is_alive(node.0) && !self.without_agent.contains(node.0)
     }

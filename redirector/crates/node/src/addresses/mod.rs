@@ -1,5 +1,7 @@
-//! Decides which addresses this node holds: balanced VIPs and source addresses by an [`election`], and [`floating`] VIPs
-//! by probes on their segment. The [`holder`] runs both.
+//! Decides which addresses this node *holds*, that is, answers ARP and neighbour discovery (ND) for.
+//!
+//! Load-balanced VIPs and the source addresses of source NAT get their holder by an [`election`]. [`floating`] VIPs get
+//! theirs by ARP probes on their segment. The [`holder`] runs both.
 
 mod announcements;
 pub mod election;

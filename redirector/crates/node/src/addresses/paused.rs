@@ -1,7 +1,7 @@
-//! The VIPs that a node gives up while its pools with `one_active` are paused.
+//! The VIPs that a node without a quorum gives up. It pauses its pools with `one_active`, to avoid a split brain.
 //!
-//! Such a node may be isolated. It keeps the VIPs at which it can still serve, since it may be the last node alive. If
-//! it kept the other VIPs, it would draw clients away from the nodes that have a quorum, and not serve them.
+//! Such a node may be the last one alive, so it keeps the VIPs of its other services. But it may also be isolated: with
+//! the VIPs of paused pools, it would draw clients away from the nodes that have a quorum, and not serve them.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -93,6 +93,7 @@ impl Isolation {
         self
     }
 
+    /// Returns whether no backend responded until a moment ago, so that this node's own link was probably the fault.
     fn had_dead_link(&self, now: Time) -> bool {
         self.reached_no_backend_at.is_some_and(|at| now - at <= RECOVERY_TIME)
     }
@@ -110,7 +111,7 @@ impl Isolation {
 }
 
 impl Rejoin {
-    /// Takes one step. `other_side` is called only after an isolation or a stall.
+    /// Advances the state machine in the module's diagram. `other_side` is called only after an isolation or a stall.
     pub(crate) fn step(&mut self, seen: Observation, other_side: impl Fn() -> OtherSide, now: Time) {
         *self = match *self {
             Self::Isolated(isolation) if seen.is_isolated => Self::Isolated(isolation.observe(seen, now)),

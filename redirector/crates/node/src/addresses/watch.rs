@@ -1,7 +1,8 @@
 //! Finds VIPs for which no node answers. It uses no clock or socket.
 //!
-//! Heartbeats show that a holder is alive, not that the interface of its VIPs works. So each node probes for the VIPs
-//! that it would take over next. Probes are broadcasts, so it asks for one VIP at a time until one probe times out.
+//! Heartbeats show that a holder is alive, not that the interface of its VIPs works. So each node *watches* the VIPs
+//! that it would take over next, by ARP or ND probes. These are broadcasts, so a round probes only one further VIP,
+//! until probes time out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,8 +21,8 @@ pub const UNREACHABLE_AFTER: Duration = INTERVAL.saturating_mul(MISSES as u32 + 
 /// Further VIPs in each round while a holder seems unreachable. With the repeated probes, a switch gets 500 per second.
 const BATCH: usize = 25;
 
-/// Extra probes in each round for VIPs with two unanswered ones, so that mere loss causes no takeover. A lossy holder
-/// hands over by itself, and an earlier takeover would move its VIP three times.
+/// Extra probes per round for the VIPs that have missed two, so that packet loss alone causes no takeover. A holder
+/// with a lossy link hands over by itself, and a takeover before that would move its VIP three times.
 const EXTRA_PROBES: usize = 6;
 
 /// The result of a round.
@@ -58,8 +59,8 @@ impl HolderWatch {
         self.due
     }
 
-    /// Replaces another watcher of `vips`. Their holder may have been silent for long, or that watcher may have held them,
-    /// so clients must not wait for the usual rounds again.
+    /// Takes over the watch of `vips` from a node that is out, with fast rounds at first. Their holder may have been
+    /// unreachable for long, or that node may have held them, so clients must not wait for the usual rounds again.
     pub(crate) fn replace_watcher(&mut self, vips: BTreeSet<IpAddr>, now: Time) {
         self.inherited = vips;
         self.short_rounds = MISSES;
@@ -77,14 +78,18 @@ impl HolderWatch {
         self.short_rounds = self.short_rounds.saturating_sub(1);
         self.due = now + if is_short { SHORT_INTERVAL } else { INTERVAL };
         self.unanswered.retain(|vip, _| watched.contains(vip));
+
         // Batches in short rounds would exceed the rate that a switch accepts.
-        let added = if !is_short && self.unanswered.values().any(|probes| *probes > 1) { BATCH } else { 1 };
-        // The node that is out may have been the holder of other VIPs. Short rounds would overtake their successor.
+        let has_timeouts = self.unanswered.values().any(|probes| *probes > 1);
+        let added = if has_timeouts && !is_short { BATCH } else { 1 };
+        // Short rounds cover only the inherited VIPs. The node that is out may have held others, and this node would
+        // take them before their successor does.
         let candidates = watched.iter().filter(|vip| !is_short || self.inherited.contains(vip));
         for vip in candidates.cycle().skip(self.cursor).take(added) {
             self.unanswered.entry(*vip).or_default();
         }
         self.cursor = (self.cursor + added) % watched.len().max(1);
+
         let mut round = Round::default();
         for (vip, probes) in &mut self.unanswered {
             *probes += 1;

@@ -1,4 +1,4 @@
-//! Reverts a configuration that nobody has confirmed in time, as `apply --revert-after` asks for. Without I/O.
+//! The timer of `apply --revert-after`: reverts a configuration that the operator has not confirmed in time.
 //!
 //! - Normally the leader proposes the previous version again.
 //! - A node without a quorum reverts by itself, since the change may have isolated it. When it is back, it applies what
@@ -89,14 +89,14 @@ impl Confirmation {
     ) -> Option<Revert> {
         let is_still_committed =
             committed.is_some_and(|state| state.config.version == running.version && state.history.is_unconfirmed());
-        if running.is_reverted && is_still_committed && role == QuorumRole::Leader && self.may_propose_local_revert(now)
-        {
+        let must_commit_revert = running.is_reverted && is_still_committed && role == QuorumRole::Leader;
+        if must_commit_revert && self.may_propose_local_revert(now) {
             return Some(Revert::ProposeRunning);
         }
         self.step(running.version, running.confirm_within, now, role)
     }
 
-    /// Returns the next step by the time. `within` is the time for the confirmation; zero: the configuration is confirmed.
+    /// Checks the confirmation timeout `within`, which is zero for a confirmed configuration.
     fn step(&mut self, version: ConfigVersion, within: Duration, now: Time, role: QuorumRole) -> Option<Revert> {
         if version != self.version {
             *self = Self { version, local_revert_proposed_at: self.local_revert_proposed_at, ..Self::default() };

@@ -26,7 +26,8 @@ pub(crate) fn migrate(
     let mut members: Vec<Member> = running.members.iter().copied().filter(|member| member.weight > 0).collect();
     let weights: BTreeMap<u16, u32> = members.iter().map(|member| (member.id, member.weight)).collect();
     let committed_weights = committed.configured.0.iter().filter(|(_, weight)| **weight > 0);
-    if weights.is_empty() || weights == committed_weights.map(|(name, weight)| (id(name), *weight)).collect() {
+    let committed_weights: BTreeMap<u16, u32> = committed_weights.map(|(name, weight)| (id(name), *weight)).collect();
+    if weights.is_empty() || weights == committed_weights {
         return entries;
     }
 

@@ -1,4 +1,4 @@
-//! How well the links of a node work, in a form that nodes can compare.
+//! How well the links of a node work. Each heartbeat carries this grade in one byte, so that nodes can compare theirs.
 
 use redirector_policy::backend::findings::CheckResults;
 
@@ -103,11 +103,12 @@ impl LinkGrade {
     /// A peer that misses an upstream is avoided too, since with source NAT an owner must reach the clients. The
     /// exception is a sender that reaches no backend, and needs the peer for rerouting.
     pub(crate) fn must_be_avoided(self, own: Reach) -> bool {
-        self.may_lose_packets() || Reach::All.is_better_than(self.reach) && own != Reach::NoBackend
+        let has_reduced_reach = Reach::All.is_better_than(self.reach);
+        self.may_lose_packets() || (has_reduced_reach && own != Reach::NoBackend)
     }
 
-    /// Packs the grade for heartbeats. Four bits hold the square root of the gaps, rounded up so that no link looks too
-    /// good.
+    /// Packs the grade for heartbeats: bit 7 is `is_out`, bits 4 to 6 the reach, and bits 0 to 3 the square root of the
+    /// gaps, rounded up so that no link looks too good.
     pub fn byte(self) -> u8 {
         let root = (0..15u8).find(|root| u16::from(*root).pow(2) >= self.gaps).unwrap_or(15);
         root | (self.reach as u8) << 4 | u8::from(self.is_out) << 7

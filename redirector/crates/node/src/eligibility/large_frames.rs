@@ -1,9 +1,9 @@
-//! Finds links that lose only large frames, as after a mistake with an MTU. Heartbeats and health checks pass those.
+//! Detects MTU black holes: links that lose only large frames. Heartbeats and health checks are too small to notice.
 //!
 //! Each target gets a large ping every second. After a missed one, a small ping follows each large one at once. A loss
-//! counts only if that is answered, so neither a dead host nor a rate limit looks like this fault.
+//! counts only if the small ping is answered, so neither a dead host nor a rate limit looks like this fault.
 //!
-//! These are the only ICMP pings that a router gets. So they also show one that answers ARP, but drops all IP packets.
+//! These are the only ICMP pings that a router gets. So they also reveal a router that answers ARP, but drops all IP.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,12 +21,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(160);
 const RETRIES: u64 = 8;
 /// Most targets in one round. More replies could overflow the socket, which would look like loss.
 const ROUND_TARGETS_MAX: usize = 8;
-/// Losses in a row after which a target does not get large frames.
+/// Losses in a row after which large frames count as not reaching a target.
 const LOSSES: u64 = 5;
-/// A reply counts for so many further pings.
+/// A reply stays valid for this many further pings.
 const REPLY_LIFETIME: u64 = 3;
 
-/// Unanswered pings of both sizes after which a reliable upstream drops IP packets.
+/// Unanswered pings of both sizes after which a reliable upstream counts as dropping all IP packets.
 const UNANSWERED_MAX: u64 = RETRIES + 2;
 /// Replies in a row that make a target reliable.
 const RELIABLE_STREAK: u64 = 3;
@@ -58,7 +58,7 @@ struct PingSeries {
 }
 
 impl PingSeries {
-    fn passes(&self) -> bool {
+    fn passes_large_frames(&self) -> bool {
         self.last_large_reply > 0 && self.sent - self.last_large_reply <= REPLY_LIFETIME
     }
 
@@ -76,7 +76,7 @@ impl PingSeries {
         if self.target.role.is_upstream() && self.last_reply() > 0 { self.sent - self.last_reply() } else { 0 }
     }
 
-    fn loses(&self) -> bool {
+    fn loses_large_frames(&self) -> bool {
         self.losses >= LOSSES && self.sent - self.last_small_reply <= REPLY_LIFETIME
     }
 }
@@ -173,13 +173,13 @@ impl LargeFrameMeter {
 
     /// Returns the hosts whose own links have begun to lose large frames. A host that never got one may only filter pings.
     pub fn faulty_hosts(&self) -> impl Iterator<Item = IpAddr> {
-        let losing = self.0.iter().filter(|series| series.last_large_reply > 0 && series.loses());
+        let losing = self.0.iter().filter(|series| series.last_large_reply > 0 && series.loses_large_frames());
         // Blame a host only if another one has got a large ping since the loss began. Peers do not count, since their
         // XDP replies bypass ICMP filters.
         let faulty = losing.filter(|series| {
             let pinged = self.0.iter().filter(|other| !matches!(other.target.role, Role::Peer(_)));
             let mut same_interface = pinged.filter(|other| other.target.interface == series.target.interface);
-            same_interface.any(|other| other.passes() && other.passed_at > series.losing_since)
+            same_interface.any(|other| other.passes_large_frames() && other.passed_at > series.losing_since)
         });
         faulty.map(|series| series.target.address)
     }
@@ -187,8 +187,8 @@ impl LargeFrameMeter {
     /// Describes the present fault.
     pub fn finding(&self) -> Option<LinkFinding> {
         let of_interface = self.0.iter().find(|series| self.is_interface_at_fault(series));
-        let series =
-            of_interface.or(self.0.iter().find(|series| series.loses() && series.target.role.is_upstream()))?;
+        let of_upstream = self.0.iter().find(|series| series.loses_large_frames() && series.target.role.is_upstream());
+        let series = of_interface.or(of_upstream)?;
         let Target { interface, address, .. } = &series.target;
         let cause = match of_interface {
             Some(_) => format!("{interface} loses large frames"),
@@ -202,9 +202,9 @@ impl LargeFrameMeter {
     /// interface is then the only common cause.
     fn is_interface_at_fault(&self, series: &PingSeries) -> bool {
         let mut same_interface = self.0.iter().filter(|other| other.target.interface == series.target.interface);
-        series.loses()
-            && same_interface.clone().filter(|other| other.loses()).count() > 1
-            && !same_interface.any(PingSeries::passes)
+        series.loses_large_frames()
+            && same_interface.clone().filter(|other| other.loses_large_frames()).count() > 1
+            && !same_interface.any(PingSeries::passes_large_frames)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The state of this node's links: combines the meters of loss and of large frames with carriers and health checks.
+//! The health of this node's own links: combines the pings for loss and MTU faults with carriers and health checks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,8 +1,8 @@
-//! Measures this node's links by *pings*: requests that the agent sends as link echoes, ARP, ND or ICMP. Heartbeats
-//! cannot: they are few, and do not show which end loses them.
+//! Measures loss and reachability on this node's links by *pings*: link echoes, ARP, ND or ICMP requests from the
+//! agent. Heartbeats are too few for that, and do not show which end loses them.
 //!
-//! Each interface has a few *targets*. Loss counts only as far as all targets that reply have it, since the own link is
-//! all that their paths share.
+//! Each interface pings a few *targets*. Only the loss that all responding targets have in common counts, since this
+//! node's link is the only hop that their paths share.
 //!
 //! The unit of loss is the *gap*: one or more missing replies between two that have arrived. There is no timeout, so a
 //! late reply is no loss. A death, a restart or a partition is one gap, however long it lasts.
@@ -157,7 +157,7 @@ impl PingSeries {
         }
     }
 
-    fn replies(&self) -> bool {
+    fn is_replying(&self) -> bool {
         self.answered > 0 && self.misses < MISSES_MAX
     }
 
@@ -169,7 +169,7 @@ impl PingSeries {
         self.target.role == Role::Remote
     }
 
-    fn shows_loss(&self) -> bool {
+    fn counts_for_loss(&self) -> bool {
         !matches!(self.target.role, Role::Remote | Role::ClientSide)
     }
 
@@ -189,13 +189,13 @@ impl PingSeries {
     fn forget_old_gaps(&mut self, now: Time) {
         self.gaps.retain(|(at, _)| now - *at < WINDOW);
 
-        // A short outage is no loss. It would make a lossy peer wait for many more gaps before it hands over.
+        // A short outage is not loss. If its gaps stayed, a lossy peer would need many more before it hands over.
         if self.gaps.len() <= OUTAGE_GAPS && self.is_clean(now) {
             self.gaps.clear();
         }
 
-        // A repaired link must soon look good again. If the pause is twice as long as the last gaps took together, it
-        // is not chance.
+        // A repaired link must soon look good again. It counts as repaired once it has been free of gaps for twice the
+        // time that its last gaps spanned.
         let many = usize::from(LOSSY_GAPS);
         if self.gaps.len() >= many
             && self.is_clean(now)
@@ -209,10 +209,10 @@ impl PingSeries {
 
     fn handle_reply(&mut self, number: u64, now: Time) {
         if number <= self.answered {
-            // A later reply has overtaken this one.
+            // The replies were reordered, so the gap that contains this ping was no loss.
             return self.gaps.retain(|(_, missing)| !missing.contains(&number));
         }
-        if !self.replies() {
+        if !self.is_replying() {
             self.replies_since = now;
         }
         let has_gap = self.answered > 0 && number > self.answered + 1;
@@ -235,7 +235,7 @@ impl<'a> Replying<'a> {
     /// Leaves out a target that has only just joined the others. It has no gaps yet, so a backend that boots would make a
     /// lossy link look clean.
     fn of(all: &'a [PingSeries], now: Time) -> Self {
-        let replying = all.iter().filter(|series| series.replies() && series.shows_loss());
+        let replying = all.iter().filter(|series| series.is_replying() && series.counts_for_loss());
         let first = replying.clone().map(|series| series.replies_since).min().unwrap_or(now);
         let settled = replying
             .filter(|series| now - series.replies_since >= CLEAN_AFTER || series.replies_since - first <= CLEAN_AFTER);
@@ -267,7 +267,7 @@ impl<'a> Replying<'a> {
         self.shows_first_loss(now) && is_new && is_repeated
     }
 
-    /// Returns whether loss may as well be on the link of the only neighbour.
+    /// Returns whether a single neighbour replies, so that the loss could be on its link as well as on this node's.
     fn is_ambiguous(&self) -> bool {
         matches!(self.0[..], [only] if !only.target.role.is_upstream())
     }
@@ -304,21 +304,21 @@ impl LinkMeter {
     /// Begins a round, after the caller has passed on all replies. Returns the due pings with their numbers.
     pub fn begin_round(&mut self, now: Time) -> Vec<(Target, u64)> {
         let mut due = Vec::new();
-        let is_for_all = self.rounds.is_multiple_of(IDLE_ROUNDS);
-        let is_for_remote = self.rounds.is_multiple_of(REMOTE_ROUNDS);
+        let is_full_round = self.rounds.is_multiple_of(IDLE_ROUNDS);
+        let is_remote_round = self.rounds.is_multiple_of(REMOTE_ROUNDS);
         self.rounds += 1;
         for all in self.interfaces.values_mut() {
-            let first = all.iter().position(PingSeries::replies);
-            // With fewer pings, a target would have fewer gaps, and this node would look better than its peers.
+            let first = all.iter().position(PingSeries::is_replying);
+            // At any sign of loss, ping all targets. Fewer pings give fewer gaps, so this node would look too good.
             let is_in_doubt = first.is_some_and(|first| !all[first].gaps.is_empty() || all[first].misses > 0);
             for (index, series) in all.iter_mut().enumerate() {
                 series.forget_old_gaps(now);
                 let is_leading = Some(index) == first && matches!(series.target.role, Role::Peer(_) | Role::Neighbour);
                 let is_needed = is_in_doubt || is_leading || series.misses > 0;
                 let is_due = if series.is_remote() {
-                    is_for_remote || is_for_all && series.misses > 0
+                    is_remote_round || (is_full_round && series.misses > 0)
                 } else {
-                    is_for_all || is_needed && series.misses <= MISSES_MAX
+                    is_full_round || (is_needed && series.misses <= MISSES_MAX)
                 };
                 if is_due {
                     due.push((series.target.clone(), series.sent + 1));
@@ -382,7 +382,7 @@ impl LinkMeter {
             let cause = format!("it does not reach {what} {address}");
             findings.push(LinkFinding { symptom: LinkSymptom::Unreachable, cause, address, is_certain });
         }
-        if let Some(Target { interface, address, .. }) = self.silent_client_side(now) {
+        if let Some(Target { interface, address, .. }) = self.unreachable_client_side(now) {
             let cause = format!("it reaches no host on {interface}");
             // The fault may be at the peer's end.
             findings.push(LinkFinding {
@@ -416,7 +416,7 @@ impl LinkMeter {
 
     fn reach_of_client_side(&self, now: Time) -> Reach {
         let mut targets = self.all().filter(|series| series.target.role == Role::ClientSide).peekable();
-        if self.silent_client_side(now).is_some() {
+        if self.unreachable_client_side(now).is_some() {
             Reach::Partial
         } else if targets.peek().is_some() && targets.all(|series| self.has_reply_on(&series.target.interface, now)) {
             Reach::All
@@ -426,8 +426,8 @@ impl LinkMeter {
     }
 
     /// Returns a target on the clients' side, if no host replies on its interface.
-    fn silent_client_side(&self, now: Time) -> Option<&Target> {
-        // Dead peers explain the silence, and the last node must not count as isolated.
+    fn unreachable_client_side(&self, now: Time) -> Option<&Target> {
+        // This needs a live peer: dead peers would explain the timeouts, and the last node must not count as isolated.
         self.all().find(|series| matches!(series.target.role, Role::Peer(_)) && series.is_reached(now))?;
         let unreachable = self.all().filter(|series| series.target.role == Role::ClientSide && series.is_unreachable());
         unreachable.map(|series| &series.target).find(|target| !self.has_reply_on(&target.interface, now))

@@ -1,13 +1,13 @@
 //! Decides whether this node keeps its traffic. VIPs, gateways, routes and slots all follow this one [`Verdict`].
 //!
-//! A node never gives up because it is bad, only because a peer is clearly better. So the last node always serves, and a
-//! fault that all nodes share moves nothing. The gravest fault comes first:
+//! A fault alone is no reason to hand over: a peer must be clearly better. So the last node always serves, and a fault
+//! that all nodes share moves nothing. The most severe fault comes first:
 //!
 //! | this node | hands over to a peer that |
 //! |---|---|
 //! | has no carrier towards the clients, misses an upstream or all backends, or loses large frames | has a better [`Reach`] |
 //! | has a critical health score | has a higher score, or the same and a lower id |
-//! | loses frames, see [`meter`] | has far fewer gaps |
+//! | loses frames, see [`meter`] | has far fewer *gaps*: runs of lost pings |
 
 mod grade;
 pub mod large_frames;
@@ -35,7 +35,7 @@ pub(crate) const REPORT_LIFETIME: Duration = Duration::from_millis(1500);
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// A longer time between two steps is a stall of the agent, if a handover is pending.
 const STALL: Duration = Duration::from_millis(200);
-/// How much later a peer may notice that an upstream is unreachable.
+/// How much later a peer may notice that an upstream (a default router or tracked address) is unreachable.
 const UPSTREAM_DWELL: Duration = Duration::from_millis(800);
 /// The longest extra wait after a shared fault. A restarted peer has measured the fault again by then.
 const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
 const HOLD_DOWN: Duration = Duration::from_secs(2);
 /// The longest hold-down, after repeated faults.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(60);
-/// Further gaps that light loss needs. A peer that shares it may have no gap for many seconds, by chance.
+/// Extra gaps needed to hand over for light loss. By chance, a peer with the same loss may see none for many seconds.
 const LIGHT_LOSS_MARGIN: u16 = 6;
 /// A peer with at most this health score may be unable to serve. A node keeps its traffic rather than hand it to that
 /// peer.
@@ -56,7 +56,7 @@ pub struct OwnCondition {
     pub node: NodeId,
     /// Its health score, 0 to 100.
     pub health: u8,
-    /// Whether its health asks to move everything away.
+    /// Whether its health score is so low that it should give up all slots and VIPs.
     pub is_critical: bool,
     /// Whether it sheds load.
     pub is_overloaded: bool,
@@ -118,7 +118,7 @@ impl Fault {
         Self::Loss,
     ];
 
-    /// Returns how much later a peer may notice the same fault.
+    /// Returns the *dwell time*: how long to wait before a handover, since a peer may notice the same fault later.
     fn dwell(self, own: &OwnCondition) -> Duration {
         match self {
             Self::Reach(Reach::NoCarrier) | Self::Loss => Duration::from_millis(250),
@@ -197,7 +197,8 @@ impl EligibilityRule {
         let was_confirmed = self.is_confirmed();
         for (fault, active) in Fault::ALL.into_iter().zip(&mut self.faults) {
             // Without a successor this node must serve, even with a confirmed fault.
-            if !fault.affects(own) || !has_successor && active.is_some_and(|active| active.is_confirmed) {
+            let must_serve_anyway = !has_successor && active.is_some_and(|active| active.is_confirmed);
+            if !fault.affects(own) || must_serve_anyway {
                 *active = None;
                 continue;
             }
@@ -233,11 +234,12 @@ impl EligibilityRule {
     /// peers'.
     fn skip_stall(&mut self, now: Time) {
         let pause = now - std::mem::replace(&mut self.stepped_at, now);
+        let has_stalled = pause > STALL;
         // Loss is exempt, since gaps count for many seconds. An agent on overloaded CPUs stalls all the time, and must
         // still hand over.
         let of_reach = Fault::ALL.iter().zip(&mut self.faults).filter(|(fault, _)| **fault != Fault::Loss);
-        for active in of_reach.filter_map(|(_, active)| active.as_mut()).filter(|_| pause > STALL) {
-            if let Some(unshared_since) = &mut active.unshared_since {
+        for active in of_reach.filter_map(|(_, active)| active.as_mut()) {
+            if has_stalled && let Some(unshared_since) = &mut active.unshared_since {
                 active.since += now - *unshared_since;
                 *unshared_since = now;
             }

@@ -1,4 +1,5 @@
-//! Chooses the hosts that get the pings of the [meter](super::meter).
+//! Chooses the hosts that this node pings to [measure its links](super::meter): peers, next hops, and its *upstreams*,
+//! which are the tracked addresses or default routers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,12 +14,12 @@ use super::meter::{Role, Target};
 
 /// Most peers that get pings.
 const PEERS_MAX: usize = 2;
-/// Most targets on an interface, besides upstreams. Two must be left if the peers' firewalls drop pings and a backend is dead.
+/// Most targets per interface, besides upstreams. Two still reply if the peers filter pings and a backend is dead.
 const NEIGHBOURS_MAX: usize = PEERS_MAX + 3;
 /// Most backends in which to look for next hops, and most hosts that get large pings. There may be tens of thousands.
 const BACKENDS_MAX: usize = 64;
 
-/// Returns the targets of the node `me`. Each of the `further` hosts comes with the index of the interface that leads to it.
+/// Returns the targets of node `me`. `further` has the next hops to witnesses and tracked addresses, with ifindexes.
 pub fn choose(me: NodeId, desired: &DesiredTables, further: &[(u32, IpAddr)], upstreams: &[Target]) -> Vec<Target> {
     let mut targets: Vec<Target> = Vec::new();
     for (index, address, role) in neighbours(me, desired, further) {

@@ -109,7 +109,7 @@ pub struct Peer {
     pub false_suspicions: u64,
     /// Number of full syncs that were requested for its returns. Flow sync starts one whenever this number changes.
     pub(crate) resyncs: u64,
-    /// Whether the present return has had its request.
+    /// Whether a full sync was requested since the peer replies again.
     has_resynced: bool,
     /// Whether it was suspected and has not become alive again.
     was_suspected: bool,
@@ -161,20 +161,24 @@ impl Peer {
             return None;
         }
         let is_active = matches!(seen.node_status.state, state::ACTIVE | state::DRAINING);
-        // Its connection may have outlasted the suspicion, and an old "in sync" does not cover the replicas that this node
-        // has got since. Their sender may be cut off from the peer. The sync runs during the end of the hold-down.
+
+        // The flow sync connection may have outlasted the suspicion. Its old "in sync" does not cover the replicas that
+        // this node has received since, and their sender may be cut off from the peer. So request a full sync, timed to
+        // run during the end of the hold-down.
         let needs_resync = self.was_suspected && self.incarnation == seen.incarnation && !self.has_resynced;
         if needs_resync && is_active && !self.damping.holds(now + HOLD_DOWN) {
             self.resyncs += 1;
             self.has_resynced = true;
         }
-        let ready = is_active && seen.delivered && seen.is_committed && !needs_resync;
+
+        let is_ready = is_active && seen.delivered && seen.is_committed && !needs_resync;
         let responds_since = *self.responds_since.get_or_insert(now);
         let is_settling = self.was_suspected && now - responds_since < SETTLING;
-        if !ready || is_settling || self.damping.holds(now) {
+        if !is_ready || is_settling || self.damping.holds(now) {
             self.enter(PeerState::Syncing, now);
             return None;
         }
+
         if std::mem::take(&mut self.was_suspected) && self.incarnation == seen.incarnation {
             self.false_suspicions += 1;
         }

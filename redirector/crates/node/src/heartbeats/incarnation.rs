@@ -1,6 +1,6 @@
-//! Numbers the incarnations of a host. A new incarnation begins whenever the host has lost its maps.
+//! Numbers the incarnations of a host. A new one begins whenever the host has lost its BPF maps, as in a reboot.
 //!
-//! The number also selects the *boot range*: the source NAT ports that the node starts with. The ranges take turns.
+//! The number also selects the *boot range*: the source NAT ports that the node starts with. The ranges rotate.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -32,7 +32,7 @@ impl IncarnationHistory {
         self.0.rotate_right(1);
         self.0[0] = number;
 
-        // The last incarnation with the same range had ended when its successor began, and a number is a start time.
+        // Numbers are start times. The last user of this boot range had ended by the time that its successor started.
         let rested_for = Duration::from_secs(clock_s.saturating_sub(successor).into());
         Incarnation { number, is_first: last == 0, boot_range_rested_for: (same_range != 0).then_some(rested_for) }
     }

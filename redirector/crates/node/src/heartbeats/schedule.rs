@@ -18,9 +18,9 @@ const STARTING_INTERVAL_NS: u64 = 4_000_000;
 /// The timer notices an agent within this time, even if some of its rounds are late.
 const TIMER_DELAY_NS: u64 = 10 * IDLE_ROUND;
 
-/// Returns the time between two rounds of the kernel timer while no response is overdue: a tenth of the heartbeat interval.
+/// Returns the period of the kernel timer while no response is overdue: a tenth of the heartbeat interval.
 ///
-/// The timer keeps its full rate where it switches to another link or path, since nothing announces the loss of a carrier.
+/// The timer keeps its full rate if it can fail over to another link or path, since it must poll for a lost carrier.
 pub(super) fn idle_round(interval: Duration, desired: &DesiredTables) -> Duration {
     let has_alternatives =
         desired.links.len() > desired.peers.len() || desired.backends.values().any(|backend| backend.paths[1] != 0);

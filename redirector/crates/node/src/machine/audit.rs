@@ -1,4 +1,4 @@
-//! Runs the [audit](crate::ownership::audit), and repairs what it finds.
+//! Runs the [audit](crate::ownership::audit), which compares the maps with the committed state, and repairs them.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ impl Node {
     }
 
     fn audit_maps(&mut self, context: &mut Context<'_, impl MapTypes>) -> Result<()> {
-        let wrong = self.read_maps(context)?;
+        let wrong = self.diff_maps(context)?;
         if wrong.is_empty() {
             return Ok(());
         }
@@ -62,13 +62,13 @@ impl Node {
         }
 
         self.audit.repair(&self.reconciler, context.desired, context.tables).context("cannot repair the tables")?;
-        let outcome = if self.read_maps(context)?.is_empty() { Event::MapsRewritten } else { Event::MapsStillWrong };
+        let outcome = if self.diff_maps(context)?.is_empty() { Event::MapsRewritten } else { Event::MapsStillWrong };
         self.outputs.push_back(Output::Event(outcome));
         Ok(())
     }
 
-    /// Returns how the maps differ from the committed state.
-    fn read_maps(&mut self, context: &Context<'_, impl MapTypes>) -> Result<Vec<String>> {
+    /// Reads the maps, publishes their digests, and returns how they differ from the committed state.
+    fn diff_maps(&mut self, context: &Context<'_, impl MapTypes>) -> Result<Vec<String>> {
         let result =
             self.audit.check(&self.reconciler, context.desired, &*context.tables).context("cannot read the tables")?;
         // Heartbeats report the actual tables, so that peers see a difference too.

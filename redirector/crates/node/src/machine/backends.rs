@@ -1,4 +1,5 @@
-//! Feeds the rules for backends from health checks, heartbeats, scans of the flow tables and the peers' counts.
+//! The node's steps for backends. They collect health checks, heartbeats, flow table scans and the peers' flow reports,
+//! and pass them to the [backend policy](redirector_policy::backend), which decides each backend's state.
 
 use std::time::Duration;
 
@@ -22,12 +23,11 @@ use crate::flow_report::{Ejection, FlowReport};
 use crate::heartbeats::detector::PeerState;
 use crate::path_health::backends::cluster_view;
 
-/// How long a peer counts as just returned. The limit keeps a peer that stays behind from pinning new UDP flows for
-/// ever.
+/// How long a peer counts as just returned. Otherwise a peer that stays outdated would pin new UDP flows for ever.
 const JUST_BACK: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Adds the shed level and the states of backends to the `next` tables. The caller then writes them over the `current` ones.
+    /// Adds the shed level and the backend states to the `next` tables, which will replace the `current` ones.
     pub fn prepare_tables(
         &mut self,
         current: &DesiredTables,
@@ -73,7 +73,7 @@ impl Node {
             backends.checks.behind_faulty_links.extend(unchecked);
         }
 
-        // Peers still forward the flows of its slots to this node. Its own backends cannot reply to their clients.
+        // Peers still forward flows to this node, but the backends that run on it cannot reply to their clients.
         if controller.record().verdict == Verdict::LinkFault {
             backends.checks.behind_faulty_links.extend(context.desired.own_backends());
         }
@@ -171,7 +171,8 @@ impl Node {
     }
 }
 
-/// Keeps the backends on this node and on live peers from being down. Heartbeats show for them what ARP does for others.
+/// Softens `Down` to `Filtered` for backends on this node or on live peers. Heartbeats prove that their host is alive,
+/// as ARP does for other backends.
 fn spare_live_nodes(checks: &mut CheckResults, desired: &DesiredTables, live_peers: &[NodeId]) {
     for (id, verdict) in checks.failed.iter_mut().filter(|(_, verdict)| **verdict == BackendVerdict::Down) {
         if desired.runs_here_or_on(*id, live_peers) && !checks.behind_faulty_links.contains(id) {
@@ -180,7 +181,7 @@ fn spare_live_nodes(checks: &mut CheckResults, desired: &DesiredTables, live_pee
     }
 }
 
-/// Worsens the verdict on backends that are out, and do not answer their remaining UDP flows. These then move.
+/// Marks a failed backend as stalled if a passive check finds its remaining UDP flows unanswered. These then move.
 fn note_stalled_servers(checks: &mut CheckResults, catalog: &Catalog) {
     for (id, services) in checks.ejected.iter().chain(&checks.ejected_by_peers) {
         if let Some(verdict) = checks.failed.get_mut(id)

@@ -23,7 +23,7 @@ impl Node {
         if !self.reconciler.is_behind(&committed.state) {
             return;
         }
-        // New keys go to disk before the next step. So no report tells the leader of keys that a restart would lose.
+        // New keys are saved before the next step, so that no report confirms keys that a restart would lose.
         self.outputs.push_back(Output::ApplyMembers(committed.state.clone()));
         self.target = Some(committed);
         self.steps.schedule(Step::Configuration);

@@ -1,4 +1,4 @@
-//! What a node reads and writes directly. All of it is in memory, so no access waits.
+//! The maps, configuration and Raft status that the caller lends to a [`Node`](crate::Node). No access blocks.
 
 use std::sync::Arc;
 

@@ -18,9 +18,9 @@ use crate::shedding::metric::MetricValue;
 
 /// An event, or the result of an [`Output`](crate::Output).
 pub enum Input {
-    /// Time has passed. It does no harm before [`Node::poll_timeout`](crate::Node::poll_timeout).
+    /// Time has passed. It may also be sent before [`Node::poll_timeout`](crate::Node::poll_timeout).
     Timeout,
-    /// The [holder of addresses](crate::addresses::holder) runs. Peers must not count on this node before.
+    /// The [address holder](crate::addresses::holder) runs. Until then, peers must not rely on this node for failover.
     Started,
     /// Raft has committed a new state.
     Committed,
@@ -34,7 +34,7 @@ pub enum Input {
     NextHopsStale,
     /// Something has changed that the holder of addresses depends on, such as a carrier.
     AddressesStale,
-    /// The maps have other tables, or the heartbeats other keys.
+    /// The tables in the maps or the heartbeat keys have changed.
     TablesChanged,
     /// A scan of the flow tables has ended.
     FlowsScanned(Box<ScanResult>),

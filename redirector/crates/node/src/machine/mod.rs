@@ -1,4 +1,4 @@
-//! The state machine of a node. Inputs schedule [`steps`], and polling runs them in their fixed order.
+//! [`Node`], the agent's control loop without I/O. Inputs schedule [`steps`]; polling runs them in their fixed order.
 //!
 //! ```text
 //! a commit ─► ReadState ─► Configuration ─► Checks ─► Backends ─► Slots ─► Planner, Addresses ─┐
@@ -83,7 +83,7 @@ pub struct Node {
     is_unlisted: bool,
     /// Whether this node has failed to install the committed configuration, ever since it returned to the cluster.
     cannot_catch_up: bool,
-    /// Whether the members refuse its connections.
+    /// Whether the members reject this node's connections.
     is_refused: bool,
     /// Set while all nodes serve and nothing changes. `None`: the next tick checks the peers.
     quiet: Option<Quiet>,
@@ -92,7 +92,7 @@ pub struct Node {
 
     /// The last report to the leader, and when it was sent.
     reported: Option<(NodeReport, Time)>,
-    /// What the holder of addresses was told last.
+    /// The last view and unserved addresses that were sent to the [address holder](crate::addresses::holder).
     view: ClusterLiveness,
     unserved: BTreeSet<Prefix>,
     rejoin: Rejoin,

@@ -1,4 +1,4 @@
-//! What a node asks its caller to do.
+//! The I/O that a [`Node`](crate::Node) asks its caller to do.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ pub enum Output {
     RestoreRemovedBackends(Arc<ClusterState>),
     /// Apply the running configuration to heartbeats, health checks and flow sync. Result: `ChecksConfigured`.
     ConfigureChecks,
-    /// Write the overlay of the desired tables. The value is the overlay that it replaces. `None`: only retry a failed
-    /// write.
+    /// Write the overlay: the part of the desired tables that follows from backend health. The value is the overlay
+    /// that it replaces. `None`: only retry a failed write.
     WriteOverlay(Option<Box<Overlay>>),
     /// The maps have the slots of a new state. The text says why they lack its configuration, if they do.
     StateApplied(Option<String>),
@@ -47,8 +47,8 @@ pub enum Output {
     ConfigureAddresses,
     /// Measure this host. Result: `Measured`.
     Measure(DueMeasurements),
-    /// Write this level, if the maps have another. It follows each sample, since the kernel timer lowers the level while the
-    /// agent stalls.
+    /// Write this shed level, if the maps have another. It is sent after each sample, since the kernel timer lowers the
+    /// level while the agent stalls.
     ShedLevel(ShedLevel),
     /// Send these pings. Result: `PingsSent`.
     SendPings(Vec<(Target, Ping)>),

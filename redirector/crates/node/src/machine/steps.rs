@@ -1,4 +1,4 @@
-//! The steps of a node, and their one order.
+//! The work queue of a [`Node`](crate::Node). Inputs schedule steps, which always run in the order of [`Step`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,11 +54,8 @@ impl Step {
     fn runs_while_busy(self) -> bool {
         let is_for_failover =
             matches!(self, Self::Checks | Self::Evaluate | Self::Measure | Self::Tick | Self::Unserved | Self::View);
-        let is_for_events = matches!(self, Self::Quorum | Self::Events);
-        is_for_failover
-            || is_for_events
-            || matches!(self, Self::FlowScan | Self::Drains)
-            || matches!(self, Self::Timer(timer) if timer != Timer::Repair)
+        let is_bookkeeping = matches!(self, Self::Quorum | Self::Events | Self::FlowScan | Self::Drains);
+        is_for_failover || is_bookkeeping || matches!(self, Self::Timer(timer) if timer != Timer::Repair)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The tick: updates flow sync, the alive bits and the backends, reports to the leader, and passes on the new view.
+//! The periodic tick: updates flow sync, alive bits and backends, and reports to the leader and to VIP failover.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::heartbeats::detector::PeerState;
 /// How often to check the peers while all nodes serve. A change of an alive bit or of a peer's state is handled at once.
 const PEERS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Interval of equal reports to the leader.
+/// An unchanged report is resent to the leader at this interval.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Set while nothing changes, so that ticks can skip the peers.
@@ -66,7 +66,7 @@ impl Node {
             self.outputs.push_back(Output::Resign);
         }
 
-        // The end of the deferral depends on the alive bits and on the time, and no commit announces it.
+        // Poll a deferred slot table: its wait ends by the alive bits or by a timeout, and not by a new commit.
         if self.reconciler.awaited().is_some() {
             self.steps.schedule(Step::ReadState);
         }
@@ -90,6 +90,7 @@ impl Node {
         // After isolation, flow sync already has the slot table that XDP is still waiting for.
         let for_lease = delivered.clone().filter(|_| self.reconciler.awaited().is_none());
         if let Some(delivered) = &mut delivered {
+            // Keep these peers from being marked alive: their newer state may list this node as down.
             let ahead = self.controller.peers_ahead(maps, self.reconciler.known());
             delivered.to.retain(|peer| !self.reconciler.blocks_new_peers() && !ahead.contains(peer));
         }
@@ -153,20 +154,17 @@ impl Node {
             reaches_no_backend: self.backends.checks.is_isolated,
             served_packets: self.measurement.served_packets,
         };
-        self.rejoin.step(
-            seen,
-            || match self.reconciler.followed() {
-                Some(state) => self.controller.other_side(context.liveness, state, now),
-                None => OtherSide::NotServing,
-            },
-            now,
-        );
+        let other_side = || match self.reconciler.followed() {
+            Some(state) => self.controller.other_side(context.liveness, state, now),
+            None => OtherSide::NotServing,
+        };
+        self.rejoin.step(seen, other_side, now);
         self.controller.set_awaits_checks(self.rejoin.awaits_checks(now));
     }
 
-    /// Gives up the addresses that this node cannot serve even as the last one, and takes them again afterwards: VIPs that
-    /// have no carrier or only paused pools with `one_active`, and source addresses whose replies cannot reach the clients. It
-    /// also gives them up while it [rejoins](crate::addresses::rejoin) its peers.
+    /// Updates the addresses that this node must not hold, even as the last node: VIPs without a carrier or with only
+    /// [`paused`] pools, source addresses whose replies cannot reach the clients, and its VIPs while it
+    /// [rejoins](crate::addresses::rejoin) its peers.
     pub(super) fn update_unserved(&mut self, config: &Config) {
         let mut unserved = if self.backends.policy.is_paused() { paused::unserved(config) } else { BTreeSet::new() };
         let mut peers = config.members.iter().filter(|member| member.id != config.node.id);
@@ -185,8 +183,8 @@ impl Node {
             // Keep this node's own source addresses, which get the replies to its health checks.
             let me = config.members.iter().find(|member| member.id == config.node.id);
             let own_sources = me.map_or(&[][..], |me| &me.sources);
-            unserved
-                .extend(config.vips.iter().map(|vip| vip.address).filter(|vip| !own_sources.contains(&vip.address())));
+            let vips = config.vips.iter().map(|vip| vip.address);
+            unserved.extend(vips.filter(|vip| !own_sources.contains(&vip.address())));
         }
         if unserved != self.unserved {
             self.unserved.clone_from(&unserved);

@@ -3,8 +3,8 @@
 //!
 //! Digests count as different if they differ for some time at the same log index.
 //!
-//! A large configuration has millions of Maglev entries. So each audit reads the pools that have changed, and some others in
-//! turn.
+//! A large configuration has millions of Maglev entries. So each audit reads only the pools that have changed, and some
+//! others in round-robin order.
 //!
 //! | finding | reaction |
 //! |---|---|
@@ -77,7 +77,7 @@ pub enum Finding {
     },
 }
 
-/// What the maps should contain for a pool, and from what it was computed.
+/// The Maglev entries that a pool should have, cached with the inputs from which they were computed.
 struct Expected {
     pool: Arc<Pool>,
     target: DesiredPool,
@@ -85,7 +85,7 @@ struct Expected {
     maglev_entries: Vec<MaglevEntry>,
 }
 
-/// Memory of the audit between calls.
+/// The state that the audit keeps between runs.
 #[derive(Default)]
 pub(crate) struct Audit {
     /// The expected Maglev entries, by pool id.
@@ -127,10 +127,11 @@ impl Audit {
     ) -> Result<AuditResult, MapsError> {
         let slots = tables.slots()?;
         let mut wrong = Vec::new();
-        let count = self.digests.len();
+        let known_pools = self.digests.len();
         self.digests.retain(|id, _| desired.pools.contains_key(id));
         // A removed pool is never read again, so it would stay in the combined digest.
-        self.digest = self.digest.filter(|_| self.digests.len() == count);
+        self.digest.take_if(|_| self.digests.len() != known_pools);
+
         let mut due: BTreeSet<u16> =
             desired.pools.keys().copied().filter(|id| !self.digests.contains_key(id)).collect();
         if let Some(state) = reconciler.followed() {
@@ -147,7 +148,7 @@ impl Audit {
                 wrong.push(format!("{count} slots differ from the committed state {}", state.index));
             }
         }
-        self.add_next(&mut due, desired);
+        self.add_round_robin_pools(&mut due, desired);
         for id in due {
             let maglev_entries = tables.maglev_entries(&tables.pool(id)?)?;
             let digest = digest_of_pool(&maglev_entries, &desired.registry);
@@ -165,8 +166,8 @@ impl Audit {
         Ok(AuditResult { slots: digest(&slots), pools, wrong })
     }
 
-    /// Adds unchanged pools in turn, with at most [`ENTRIES_AT_ONCE`].
-    fn add_next(&mut self, due: &mut BTreeSet<u16>, desired: &DesiredTables) {
+    /// Adds the next pools in round-robin order, until they have [`ENTRIES_AT_ONCE`].
+    fn add_round_robin_pools(&mut self, due: &mut BTreeSet<u16>, desired: &DesiredTables) {
         let before = desired.pools.range(..self.next);
         let after = desired.pools.range(self.next..);
         let mut count = 0;
@@ -269,8 +270,9 @@ impl Audit {
 fn is_wrong(own: TableDigests, leader: Option<NodeId>, me: NodeId, peers: &BTreeMap<NodeId, TableDigests>) -> bool {
     let mut votes: BTreeMap<TableDigests, (usize, bool)> = BTreeMap::from([(own, (1, leader == Some(me)))]);
     for (node, theirs) in peers.iter().filter(|(_, theirs)| theirs.applied == own.applied) {
-        let vote = votes.entry(*theirs).or_default();
-        *vote = (vote.0 + 1, vote.1 || leader == Some(*node));
+        let (count, has_leader) = votes.entry(*theirs).or_default();
+        *count += 1;
+        *has_leader |= leader == Some(*node);
     }
     let own_vote = votes[&own];
     votes.into_values().any(|vote| vote > own_vote)

@@ -29,8 +29,8 @@ use crate::heartbeats::controller;
 use crate::heartbeats::controller::LivenessController;
 use crate::heartbeats::detector::PeerState as Peer;
 
-/// Prepares the desired tables when the agent starts. `present` are the slots in the maps. With committed state, the tables
-/// keep them and the Maglev entries from the maps until this node hears of a newer state. Otherwise both follow from the configuration.
+/// Prepares the desired tables when the agent starts. `present` are the slots in the maps. With committed state, the
+/// slots and Maglev entries in the maps stay until a newer state arrives. Otherwise both follow from the configuration.
 ///
 /// # Errors
 /// Fails if the incarnation must be cleared, and the heartbeat configuration cannot be read or written.
@@ -118,8 +118,8 @@ impl Reconciler {
     pub fn is_behind(&self, state: &ClusterState) -> bool {
         let is_first = self.followed.index == LogIndex::NONE;
         // A repaired state may have the same index as the wrong one before it.
-        let is_other = state.index == self.followed.index && *state != *self.followed;
-        state.index > self.installed || is_first && state.index == self.installed || is_other
+        let is_repaired = state.index == self.followed.index && *state != *self.followed;
+        state.index > self.installed || (is_first && state.index == self.installed) || is_repaired
     }
 
     /// Forgets all versions after the loss of the log. The node applies the next state that it receives.
@@ -192,15 +192,14 @@ impl Reconciler {
 
     /// Returns whether this node was isolated, and other nodes cannot serve all its slots yet.
     fn needs_current_slots(&self, state: &ClusterState, slots: &[Slot], alive: &NodeSet) -> bool {
-        let served = self.has_served();
+        if !self.has_served() {
+            return false;
+        }
         match state.members.get(&self.me).map(|member| member.serving_state) {
-            Some(ServingState::Down) => served,
-            Some(ServingState::Syncing) => {
-                served
-                    && slots.iter().zip(&state.slots).any(|(now, next)| {
-                        self.has_live_owner(now.ranks.map(NodeId), alive) && !self.has_live_owner(next.ranks, alive)
-                    })
-            }
+            Some(ServingState::Down) => true,
+            Some(ServingState::Syncing) => slots.iter().zip(&state.slots).any(|(current, next)| {
+                self.has_live_owner(current.ranks.map(NodeId), alive) && !self.has_live_owner(next.ranks, alive)
+            }),
             Some(ServingState::Up | ServingState::Witness) | None => false,
         }
     }
@@ -220,8 +219,8 @@ impl Reconciler {
         (slots, digest)
     }
 
-    /// Returns whether to keep all other peers out for now. A node that was isolated with this one may not have sent
-    /// its flows to the new owners yet. If this node forwarded packets, they could get another backend.
+    /// Returns whether to mark no further peer alive yet. A node that was isolated with this one may not have sent its
+    /// flows to the new owners. If this node forwarded their packets, they could get another backend.
     pub(crate) fn blocks_new_peers(&self) -> bool {
         self.awaited.as_ref().is_some_and(|awaited| awaited.since.is_none())
     }
@@ -384,27 +383,28 @@ impl Reconciler {
         let registry = &desired.registry;
         let is_reverted = self.reverted_version == Some(state.config.version);
         let follows_revert = self.reverted_version.is_some_and(|version| version < state.config.version);
-        let pools = state.pools.iter();
-        pools
-            .filter_map(|(name, pool)| {
-                let id = registry.id(kind::POOL, name).map(|id| id as u16).filter(|id| is_needed(name, *id))?;
-                let backend_id =
-                    |backend: &str| registry.id(kind::BACKEND, &format!("{name}/{backend}")).unwrap_or(0) as u16;
-                // Until the cluster switches tables, its current one is still that of the reverted version.
-                let switched = follows_revert.then(|| pool.switched()).flatten();
-                let pool = switched.as_ref().unwrap_or(pool);
-                let mut maglev_entries = pool.maglev_entries_from(backend_id, &desired.maglev_tables);
-                if let Some(running) = desired.pools.get(&id).filter(|_| is_reverted) {
-                    maglev_entries =
-                        reverted_pools::migrate(maglev_entries, pool, running, backend_id, &desired.maglev_tables);
-                }
-                for entry in maglev_entries.iter_mut().filter(|entry| entry.previous_backend() == 0) {
-                    // The previous backend does not exist here, so this node has no flow that could stay on it.
-                    *entry = MaglevEntry::new(entry.backend(), entry.backend(), entry.is_migrating());
-                }
-                Some((id, maglev_entries))
-            })
-            .collect()
+        let mut by_pool = BTreeMap::new();
+        for (name, pool) in &state.pools {
+            let Some(id) = registry.id(kind::POOL, name).map(|id| id as u16) else { continue };
+            if !is_needed(name, id) {
+                continue;
+            }
+            let backend_id =
+                |backend: &str| registry.id(kind::BACKEND, &format!("{name}/{backend}")).unwrap_or(0) as u16;
+            // Until the cluster switches tables, its current one is still that of the reverted version.
+            let switched = if follows_revert { pool.switched() } else { None };
+            let pool = switched.as_ref().unwrap_or(pool);
+            let mut entries = pool.maglev_entries_from(backend_id, &desired.maglev_tables);
+            if is_reverted && let Some(running) = desired.pools.get(&id) {
+                entries = reverted_pools::migrate(entries, pool, running, backend_id, &desired.maglev_tables);
+            }
+            for entry in entries.iter_mut().filter(|entry| entry.previous_backend() == 0) {
+                // The previous backend does not exist here, so this node has no flow that could stay on it.
+                *entry = MaglevEntry::new(entry.backend(), entry.backend(), entry.is_migrating());
+            }
+            by_pool.insert(id, entries);
+        }
+        by_pool
     }
 
     /// Records from a scan which migrating Maglev entries may have flows that are not on the current backend. Ignores
@@ -454,15 +454,13 @@ impl Reconciler {
         let unresponsive: BTreeSet<NodeId> =
             unresponsive.chain(controller.outdated_peers(time).map(|(id, _)| id)).collect();
         if let Some(state) = self.followed() {
-            // A serving node may have flows that this node needs. A node that is down cannot send any.
-            let me = self.me;
-            // Also wait until this node has marked the serving peers alive. Once it is up it attracts clients, and must
-            // be able to forward their packets to the owners.
-            let mut kept_out: BTreeSet<NodeId> = controller.peers_in(&[Peer::Syncing]).collect();
-            kept_out.retain(|id| !controller.record().may_serve() && !controller.faulty_peers().contains_key(id));
+            // This node is in sync once each serving peer has sent its flows, and is marked alive here. The mark is
+            // needed since this node attracts clients once it is up, and must forward their packets to the owners.
+            let mut not_yet_alive: BTreeSet<NodeId> = controller.peers_in(&[Peer::Syncing]).collect();
+            not_yet_alive.retain(|id| !controller.record().may_serve() && !controller.faulty_peers().contains_key(id));
             let awaits_peer = state.members.iter().any(|(&id, member)| {
-                let serves = id != me && member.serving_state == ServingState::Up && !unresponsive.contains(&id);
-                serves && (kept_out.contains(&id) || complete_from.is_some_and(|from| !from.contains(&id)))
+                let serves = id != self.me && member.serving_state == ServingState::Up && !unresponsive.contains(&id);
+                serves && (not_yet_alive.contains(&id) || complete_from.is_some_and(|from| !from.contains(&id)))
             });
             if !awaits_peer {
                 self.resynced = state.index;
@@ -483,8 +481,8 @@ impl Reconciler {
     }
 }
 
-/// Returns the nodes that need a slot's flows while this node uses other ranks than the committed ones. They are the
-/// next owners by both tables, since packets still go to some nodes by the old one.
+/// Returns the nodes that need a slot's flows while this node defers the committed slot table. They are the next owners
+/// in both tables, since packets still reach some nodes by the old table.
 fn sync_targets(now: Ranks, next: Ranks, me: NodeId) -> Ranks {
     first_distinct(next[..2].iter().chain(&now).chain(&next[2..]).copied().filter(|id| *id != me))
 }

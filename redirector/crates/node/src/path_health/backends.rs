@@ -1,4 +1,5 @@
-//! Connects the [rules for backends](redirector_policy::backend) to the tables.
+//! Runs the [backend policy](redirector_policy::backend) on the results of the health checks. Its output is the
+//! *overlay*: the part of the tables that follows from the health of backends.
 
 use std::collections::BTreeSet;
 
@@ -50,8 +51,8 @@ pub trait PathChecks {
     /// Returns a number that rises whenever the state of a path changes.
     fn changes(&self) -> u64;
 
-    /// Returns the monotonic time at which any of these paths last passed its checks: for one service, or for any. That is
-    /// the present if one has no checks. Downtime counts from then, and not from the end of the failed checks.
+    /// Returns when any of these paths last passed its checks, for one service or for any; `now` if a path has no
+    /// checks. Downtime counts from then, and not from the detection of the failure.
     fn alive_at(&self, paths: &[u16], service: Option<u16>, now: Time) -> Time;
 }
 

@@ -1,4 +1,5 @@
-//! One path, with the results of its checks.
+//! One network path to a backend. It combines the results of the path's L4 checks, probe, heartbeats and passive check
+//! into a verdict. A path is *out* while it is not marked alive.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -20,7 +21,7 @@ use super::service_results::ServiceResults;
 use super::shared_probe::SharedProbe;
 use super::tracking::Tracking;
 
-/// How badly a path fails. The least among a backend's paths is the fallback if none is alive.
+/// How badly a path fails. If none of a backend's paths is alive, packets take the one with the lowest severity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Severity {
     has_no_carrier: bool,
@@ -92,7 +93,7 @@ impl<P: SharedProbe> CheckedPath<P> {
             matches!(target.probe.request, ProbeKind::Udp { .. } | ProbeKind::Dns { .. } | ProbeKind::Sip { .. })
         });
 
-        // A restart of a drained backend is no fault.
+        // Restarts during a drain must not count as flapping. The flag is still that of the previous configuration.
         if self.is_in_maintenance {
             self.forget_outages();
         }
@@ -159,7 +160,7 @@ impl<P: SharedProbe> CheckedPath<P> {
             return BackendVerdict::Down;
         }
         let Some(CheckFailure { verdict, .. }) = self.failure() else { return self.verdict_without_result() };
-        let only_probe_fails = self.health.why == Some(PathFault::ProbesFail) && self.is_usable();
+        let only_probe_fails = self.health.why == Some(PathFault::ProbesFail) && self.carries_packets();
         // A frozen server accepts connections only until its listen queue is full.
         let has_stalled = self.probed.as_ref().is_some_and(|probe| probe.machine().stalls > 0);
         match verdict {
@@ -180,7 +181,7 @@ impl<P: SharedProbe> CheckedPath<P> {
             None | Some(PathFault::ProbesFail | PathFault::ServiceFails | PathFault::HostUnreachable) => {
                 BackendVerdict::NotReady(ServerState::Unhealthy)
             }
-            Some(PathFault::Unreachable) if self.is_usable() => BackendVerdict::NotReady(ServerState::Stalled),
+            Some(PathFault::Unreachable) if self.carries_packets() => BackendVerdict::NotReady(ServerState::Stalled),
             Some(_) => BackendVerdict::Down,
         }
     }
@@ -215,9 +216,9 @@ impl<P: SharedProbe> CheckedPath<P> {
     }
 
     /// Returns whether a check that takes the same path as the clients' packets is healthy.
-    fn is_usable(&self) -> bool {
+    fn carries_packets(&self) -> bool {
         let [services, probe] = self.results();
-        services == CheckResult::Healthy || self.probe_uses_path && probe == CheckResult::Healthy
+        services == CheckResult::Healthy || (self.probe_uses_path && probe == CheckResult::Healthy)
     }
 
     /// Returns whether only a new result, a passive check or the loss of a carrier can change its state.
@@ -227,7 +228,7 @@ impl<P: SharedProbe> CheckedPath<P> {
             && self.closed.is_empty()
             && self.busy_since().is_none()
             && self.flapping_failure().is_none();
-        // Nothing announces a missed heartbeat, so such a path must be polled.
+        // A missed heartbeat raises no event, so a path with heartbeats must be polled.
         self.health.admitted && is_healthy && self.tracking.monitor.is_none()
     }
 
@@ -236,7 +237,7 @@ impl<P: SharedProbe> CheckedPath<P> {
         let [services, probe] = self.seen_results;
         // Single services close after some time, and that can change why the path is out.
         let fails =
-            services == CheckResult::Unhealthy || probe == CheckResult::Unhealthy && !self.services.has_failure();
+            services == CheckResult::Unhealthy || (probe == CheckResult::Unhealthy && !self.services.has_failure());
         // Missed heartbeats can still make another path the fallback.
         fails && self.health.state == PathState::Suspect && self.tracking.monitor.is_none()
     }

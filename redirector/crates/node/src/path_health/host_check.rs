@@ -1,4 +1,4 @@
-//! The checks of one host's services: a state machine without sockets and clocks.
+//! Schedules and evaluates the L4 checks of one backend host: a state machine without sockets and clocks.
 //!
 //! Each service is checked once per interval, and more often while its result is changing. A host with thousands of
 //! services has a long interval, but two rules detect its death as fast as any other:
@@ -26,7 +26,7 @@ use redirector_types::time::Time;
 use super::rise_fall::{ProbeStateMachine, Rules};
 use super::shared_probe::SharedProbe;
 
-/// Hosts send one ICMP error per second to each address. Closed UDP ports take turns at this pace.
+/// Hosts rate-limit ICMP errors to one per second and address. So closed UDP ports are checked in turn, at this pace.
 const ICMP_PACE: Duration = Duration::from_millis(1100);
 
 /// How long an ICMP error about a closed UDP port counts.
@@ -38,7 +38,7 @@ const HOST_PACE: Duration = Duration::from_millis(5);
 /// Least time between two control requests for a service. Two of them fit into the time before connections are reset.
 const CONTROL_PACE: Duration = Duration::from_secs(2);
 
-/// The first control request accompanies this request without a response, so that its result is there when the service fails.
+/// The first control request is sent with this unanswered request, so that its result is in when the service fails.
 const CONTROL_FROM: u8 = 3;
 
 /// Successes after which an unhealthy service is healthy.
@@ -67,7 +67,7 @@ pub struct OwnLoss {
 
 impl OwnLoss {
     fn explains_timeout<P>(self, service: &Service<P>) -> bool {
-        self.dropped_at >= Some(service.sent) || self.is_link_lossy && service.unanswered <= LOSSY_TIMEOUTS
+        self.dropped_at >= Some(service.sent) || (self.is_link_lossy && service.unanswered <= LOSSY_TIMEOUTS)
     }
 }
 
@@ -180,8 +180,8 @@ impl<P> Service<P> {
         }
     }
 
-    /// Returns when its next regular check is due. If that followed from the last request, a stall would leave all
-    /// services in lockstep: they would be checked in bursts, and a dead host would be noticed up to an interval later.
+    /// Returns when its next regular check is due, keeping its phase. Otherwise a stall would leave all services in
+    /// lockstep: they would be checked in bursts, and a dead host would be noticed up to an interval later.
     fn next_regular_check(&self, interval: Duration) -> Time {
         let delay = (self.sent - self.phase).as_nanos() % interval.as_nanos();
         self.sent + interval - Duration::from_nanos(delay as u64)
@@ -282,7 +282,7 @@ impl<P: SharedProbe> HostCheck<P> {
         self.schedule = self.services.iter().map(|service| service.due).zip(0..).collect();
     }
 
-    /// Returns the next request that is due. Checks without a response end first, unless `own_loss` explains them.
+    /// Returns the next request that is due. Overdue checks time out first, or are retried if `own_loss` explains them.
     pub fn next(&mut self, now: Time, own_loss: OwnLoss) -> Option<DueCheck> {
         if let Some(service) = self.control.take() {
             return Some(DueCheck { service, asks_neighbour: self.is_neighbour });
@@ -291,7 +291,7 @@ impl<P: SharedProbe> HostCheck<P> {
             let (_, index) = self.schedule.first().copied().filter(|(due, _)| *due <= now)?;
             let service = &mut self.services[index];
             if service.is_pending && (service.has_response() || !own_loss.explains_timeout(service)) {
-                self.end(index, self.result_at_timeout(index, now), now);
+                self.finish_check(index, self.result_at_timeout(index, now), now);
                 continue;
             }
             service.is_pending = true;
@@ -365,12 +365,13 @@ impl<P: SharedProbe> HostCheck<P> {
         }
     }
 
-    /// Processes a response from a VIP and port. Returns a service that it is about.
+    /// Processes a response from a VIP and port. Returns the first service on that port, if there is one.
     pub fn answered(&mut self, now: Time, from: (IpAddr, u16), kind: ResponseKind) -> Option<CheckedService> {
         self.answered_at = now;
         self.unreachable_services = 0;
         let first = self.services.partition_point(|service| (service.checked.vip, service.checked.port) < from);
         let end = self.services.partition_point(|service| (service.checked.vip, service.checked.port) <= from);
+        // A response to a control request proves that the host is alive.
         if from.1 == DISCARD {
             let at_address = self.services.iter_mut().filter(|service| service.checked.vip == from.0);
             for service in at_address.filter(|service| service.control_sent_at.is_some()) {
@@ -392,13 +393,13 @@ impl<P: SharedProbe> HostCheck<P> {
                 (Expected::OpenUdpPort, _) => continue,
             };
             if service.is_pending {
-                self.end(index, Some(result), now);
+                self.finish_check(index, Some(result), now);
             }
         }
         self.services[first..end].first().map(|service| service.checked)
     }
 
-    /// Returns the result of a check whose time is over. `None`: it says nothing.
+    /// Returns the result of a check that has timed out. `None` if it is inconclusive.
     fn result_at_timeout(&self, index: usize, now: Time) -> Option<Result<(), Failure>> {
         let service = &self.services[index];
         // The comparisons are strict: a response that was read just as this request left belongs to the one before.
@@ -411,13 +412,13 @@ impl<P: SharedProbe> HostCheck<P> {
         } else if self.is_neighbour {
             Some(if self.neighbour_answered_at > service.sent { Ok(()) } else { Err(Failure::NoNeighbour) })
         } else {
-            // Only a closed UDP port can have made it unhealthy, and that is over.
+            // Only a closed UDP port can have made such a service unhealthy, and the ICMP errors have stopped.
             matches!(service.results.check_result(), CheckResult::Healthy | CheckResult::Unhealthy).then_some(Ok(()))
         }
     }
 
     /// Ends the open check of a service, and schedules its next one.
-    fn end(&mut self, index: usize, result: Option<Result<(), Failure>>, now: Time) {
+    fn finish_check(&mut self, index: usize, result: Option<Result<(), Failure>>, now: Time) {
         let service = &mut self.services[index];
         service.is_pending = false;
         let before = service.results.check_result();
@@ -480,8 +481,8 @@ impl<P: SharedProbe> HostCheck<P> {
         }
     }
 
-    /// Checks other services at once whose result is `contradicted`. One service has just left that result, and the
-    /// whole host may have changed.
+    /// Makes some other services due at once whose result is `contradicted`. The check of service `except` has just
+    /// contradicted that result, so the whole host may have failed or recovered.
     fn expedite(&mut self, except: usize, contradicted: CheckResult, now: Time) {
         if now - self.expedited_at < self.timing.interval {
             return;

@@ -1,4 +1,5 @@
-//! Assigns ids to path monitors, and sets their heartbeat interval and timeout.
+//! Assigns ids to path monitors, and sets their heartbeat interval and timeout. A *path monitor* sends heartbeats over
+//! one combination of interface, VLAN, next hop and tunnel. All paths with that combination share it.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,4 +1,4 @@
-//! The heartbeats that a node sends to the ends of its paths.
+//! Which heartbeats a node sends to monitor its paths to backends. The sender thread follows this plan.
 
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::tables::liveness::slot;

@@ -127,11 +127,13 @@ impl PathStateMachine {
         let failure = self.first_failure(seen);
         if self.admitted {
             // The timer has cleared the alive bit. If the path has never replied, only its carrier can be the cause.
-            let timer_fault = (!seen.on).then_some(if seen.carrier && seen.streak.is_some() {
-                PathFault::Unreachable
+            let timer_fault = if seen.on {
+                None
+            } else if seen.carrier && seen.streak.is_some() {
+                Some(PathFault::Unreachable)
             } else {
-                PathFault::NoCarrier
-            });
+                Some(PathFault::NoCarrier)
+            };
             let Some(why) = timer_fault.or(failure) else {
                 self.enter(if has_replied(seen) { PathState::Alive } else { PathState::Unchecked }, now);
                 return None;
@@ -139,6 +141,7 @@ impl PathStateMachine {
             self.mark_down(now, why);
             return Some(PathAction::ClearAlive);
         }
+
         if failure.is_some() {
             self.why = failure;
             self.enter(PathState::Suspect, now);
@@ -183,7 +186,7 @@ impl PathStateMachine {
         failed.map(|(fault, _)| fault)
     }
 
-    /// Whether the hold-down still applies. If the path is needed, it is as long as after one failure.
+    /// Whether the hold-down still applies. For a path that the backend needs, it is not doubled.
     fn is_held_down(&self, now: Time, seen: &Observation) -> bool {
         self.damping.holds(now) && !(seen.is_needed && self.damping.is_hold_down_over(now, HOLD_DOWN))
     }

@@ -20,10 +20,10 @@ use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
 use redirector_tables::desired::checks::Target;
 use redirector_types::time::Time;
 
-/// A check flaps if three outages begin within this time. It ends when as much time has passed as they took.
+/// A check flaps if three outages begin within this time. It stops flapping after as long as these three spanned.
 const SLOW_FLAP_SPAN: Duration = Duration::from_secs(60);
 
-/// A check also flaps if two outages begin within this time, and then for this long.
+/// A check also flaps if two outages begin within this time. It stops flapping this long after the second began.
 const FAST_FLAP_SPAN: Duration = Duration::from_secs(5);
 
 /// When to probe, and how many results in a row change the state.
@@ -145,7 +145,8 @@ impl ProbeStateMachine {
         let is_sure = self.stalls > 1
             || self.check_result == CheckResult::Unhealthy
             || self.failure.as_ref().is_some_and(|failure| !failure.verdict.is_timeout());
-        if !is_good && is_sure && self.succeeded > 0 && self.outages[0] < Some(self.succeeded_at) {
+        let has_succeeded_since_outage = self.succeeded > 0 && self.outages[0] < Some(self.succeeded_at);
+        if !is_good && is_sure && has_succeeded_since_outage {
             self.outages = [Some(now), self.outages[0], self.outages[1]];
         }
         self.is_flapping = self.flaps_at(now);
@@ -168,7 +169,8 @@ impl ProbeStateMachine {
         self.failed += 1;
         let has_stalled = failure.verdict == BackendVerdict::NotReady(ServerState::Stalled);
         self.stalls = if failure.verdict.is_timeout() { self.stalls.saturating_add(has_stalled.into()) } else { 0 };
-        // One slow response must not raise an alert for a standby, or move the calls of a server that shuts down.
+        // A server that responds "unhealthy" keeps that verdict until it has stalled `fall` times. One slow response
+        // must not raise an alert for a standby, or move the calls of a server that shuts down.
         let has_responded = self.verdict() == Some(BackendVerdict::NotReady(ServerState::Unhealthy));
         if !has_stalled || !has_responded || self.stalls >= self.rules.fall {
             self.failure = Some(failure);

@@ -63,7 +63,7 @@ impl<P: SharedProbe> ServiceResults<P> {
     /// Returns the services that fail while the host works. Leaves out a service that may only be the first to fail, or
     /// the last to recover, in an outage of the whole host.
     pub fn closed(&self, now: Time) -> BTreeSet<u16> {
-        let others = self.with_result(CheckResult::Healthy).map(|(_, other)| other.machine().since).min();
+        let healthy_since = self.with_result(CheckResult::Healthy).map(|(_, other)| other.machine().since).min();
         let mut closed = BTreeSet::new();
         for (service, port) in self.with_result(CheckResult::Unhealthy) {
             let port = port.machine();
@@ -71,7 +71,7 @@ impl<P: SharedProbe> ServiceResults<P> {
                 // The whole host may have been unreachable. So the port must time out once more while the others
                 // respond.
                 Some(verdict) if verdict.is_timeout() => {
-                    others.is_some_and(|others| port.since.max(others) + FAILURE_SPREAD <= port.failed_at)
+                    healthy_since.is_some_and(|since| port.since.max(since) + FAILURE_SPREAD <= port.failed_at)
                 }
                 _ => port.since + FAILURE_SPREAD <= now,
             };
@@ -94,7 +94,7 @@ impl<P: SharedProbe> ServiceResults<P> {
         self.0.iter().any(|(_, port)| {
             let port = port.machine();
             let was_refused = port.failure.as_ref().is_some_and(|failure| failure.verdict.is_refusal());
-            port.succeeded_at > time || was_refused && port.failed_at > time
+            port.succeeded_at > time || (was_refused && port.failed_at > time)
         })
     }
 
@@ -108,7 +108,7 @@ impl<P: SharedProbe> ServiceResults<P> {
         self.with_result(CheckResult::Pending).next().is_some()
     }
 
-    /// Returns the least grave of the present failures, or else a past one.
+    /// Returns the least severe of the current failures, or else a past one.
     pub fn failure(&self) -> Option<CheckFailure> {
         let present = self.with_result(CheckResult::Unhealthy).filter_map(|(_, port)| port.failure());
         let mildest = present.min_by_key(|failure| failure.verdict);

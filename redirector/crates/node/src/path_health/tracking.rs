@@ -1,4 +1,4 @@
-//! A path's row in the kernel timer's list.
+//! A path's row in the map from which the kernel timer sets the alive bits of paths.
 
 use redirector_ebpf::tables::path_monitor::{NO_MONITOR, TrackedPath};
 use redirector_tables::paths::PathTables;
@@ -7,7 +7,8 @@ use redirector_tables::paths::PathTables;
 pub(super) struct Tracking {
     pub(super) path: u16,
     pub(super) row: usize,
-    /// 0 while the agent does not mark the path alive.
+    /// The agent writes a new epoch to mark the path alive, and 0 to take it out. The timer suspects a path by copying
+    /// its epoch to the path's latch.
     pub(super) alive_epoch: u32,
     pub(super) monitor: Option<u16>,
     pub(super) interface: u8,

@@ -39,8 +39,8 @@ impl Levels {
         let next = if reached > self.level {
             reached
         } else {
-            let own = usize::from(self.level).checked_sub(1).and_then(|index| LEVELS.get(index));
-            let is_below = own.is_some_and(|own| load < own - HYSTERESIS);
+            let threshold = usize::from(self.level).checked_sub(1).and_then(|index| LEVELS.get(index));
+            let is_below = threshold.is_some_and(|threshold| load < threshold - HYSTERESIS);
             let has_held = now - self.since >= DWELL;
             self.level - u8::from(is_below && has_held)
         };

@@ -18,8 +18,8 @@ const WINDOW: Duration = Duration::from_millis(500);
 const SAMPLES: usize = 64;
 /// Estimated CPU time of one packet, in ns. That is about the cost of the slow path.
 const PACKET_COST_NS: u64 = 1_000;
-/// Drops or squeezes in a window from which a CPU counts as saturated. Such a CPU has a squeeze at least every two
-/// ticks.
+/// Backlog drops or `time_squeeze` events per window from which a CPU counts as saturated. A saturated CPU has a
+/// squeeze at least every two ticks.
 const OVERRUNS_MIN: u32 = 20;
 
 /// The counters of one CPU.
@@ -40,11 +40,11 @@ pub struct CpuSample {
 impl CpuSample {
     fn load_since(&self, before: &Self, elapsed_ns: u64, has_receive_drops: bool) -> u8 {
         let softirq =
-            share(self.softirq_ticks.saturating_sub(before.softirq_ticks), self.ticks.saturating_sub(before.ticks));
-        let of_xdp = share(self.packets.saturating_sub(before.packets) * PACKET_COST_NS, elapsed_ns);
+            percent(self.softirq_ticks.saturating_sub(before.softirq_ticks), self.ticks.saturating_sub(before.ticks));
+        let of_xdp = percent(self.packets.saturating_sub(before.packets) * PACKET_COST_NS, elapsed_ns);
         // A host that keeps up has squeezes too. They only show which CPU causes the drops of a NIC.
         let is_squeezed = self.squeezes.wrapping_sub(before.squeezes) >= OVERRUNS_MIN;
-        let is_behind = has_receive_drops && is_squeezed || self.drops.wrapping_sub(before.drops) >= OVERRUNS_MIN;
+        let is_behind = (has_receive_drops && is_squeezed) || self.drops.wrapping_sub(before.drops) >= OVERRUNS_MIN;
         if is_behind { softirq } else { softirq.min(of_xdp) }
     }
 }
@@ -102,8 +102,8 @@ pub struct Meter {
     cpu_loads: Vec<u8>,
 }
 
-fn share(part: u64, of: u64) -> u8 {
-    part.saturating_mul(100).checked_div(of).map_or(0, |share| share.min(100) as u8)
+fn percent(part: u64, total: u64) -> u8 {
+    part.saturating_mul(100).checked_div(total).map_or(0, |share| share.min(100) as u8)
 }
 
 impl Meter {
@@ -114,14 +114,14 @@ impl Meter {
         {
             self.samples.pop_front();
         }
-        let mut load = Load { queue: share(sample.queue.0, sample.queue.1), ..Load::default() };
+        let mut load = Load { queue: percent(sample.queue.0, sample.queue.1), ..Load::default() };
         let flows = self.samples.iter().chain([&sample]).map(|sample| sample.flows);
-        load.flows = share(flows.clone().map(|part| part.used).sum(), flows.map(|part| part.capacity).sum());
+        load.flows = percent(flows.clone().map(|part| part.used).sum(), flows.map(|part| part.capacity).sum());
         if let Some(first) = self.samples.front() {
             let nanos = (sample.at - first.at).as_nanos() as u64;
             let packets = sample.packets.saturating_sub(first.packets);
             let possible = (u128::from(capacity) * u128::from(nanos) / 1_000_000_000) as u64;
-            load.packets = share(packets, possible);
+            load.packets = percent(packets, possible);
             self.cpu_loads.clear();
             for (cpu, before) in sample.cpus.iter().zip(&first.cpus) {
                 let own = if softirq { cpu.load_since(before, nanos, sample.has_receive_drops) } else { 0 };

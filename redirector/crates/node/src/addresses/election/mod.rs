@@ -1,8 +1,8 @@
-//! State machine that decides which VIPs this node holds. It uses no clock, socket or map. Inputs are views, responses
-//! to probes and the time; outputs are actions.
+//! Elects the holder of each VIP: the node that answers ARP and ND for it. This state machine has no I/O. Its inputs
+//! are views of the cluster, responses to ARP or ND *probes*, and the time; its outputs are actions.
 //!
-//! For each VIP, the plan lists nodes; those before this node are *better*. This node holds the VIP if every better
-//! node is *out*, that is: the node reports that it holds no VIPs, or a majority of the members suspect it. This node's
+//! The committed *plan* ranks the nodes for each VIP; those before this node are *better*. This node holds the VIP if
+//! every better node is *out*: it reports that it holds no VIPs, or a quorum of the members suspects it. This node's
 //! own view is one vote; the views in the peers' heartbeats are the others. Without a quorum in sight, probes for the
 //! VIP must also time out.
 //!
@@ -26,7 +26,7 @@
 //! | temporary holder | after the hold-down, another node answers → standby or off; every better node is out again → held |
 //! | any | this node is unhealthy → off |
 //!
-//! A VIP for which a foreign host answers stays contested until it is free, unless the cluster has held it before.
+//! A *foreign host* is one outside the cluster. While it answers, a VIP that the cluster never held stays contested.
 //!
 //! So two nodes may hold a VIP for a moment. That does no harm, because every node serves it. A VIP is without a holder
 //! at most for the detection time, plus the time for the probes.
@@ -68,7 +68,7 @@ const LIVE_HOLDER_FACTOR: u8 = 4;
 /// Within this time, a running agent has noticed a failure and announced its new VIPs, or has been found late.
 const TAKEOVER_TIME: Duration = Duration::from_secs(1);
 
-/// Least time between two probes of all VIPs that foreign hosts have. Switches drop more than 1,000 per second.
+/// Least average time between two probes for VIPs that foreign hosts hold. Switches drop more than 1,000 per second.
 const FOREIGN_PROBE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// What the caller must do.
@@ -156,7 +156,7 @@ pub(crate) struct VipStateMachine {
     without_successor: BTreeSet<IpAddr>,
     defended: BTreeMap<IpAddr, Defence>,
     /// VIPs that this node has held, or for which a peer has answered. No foreign host delays their failover.
-    taken: BTreeSet<IpAddr>,
+    once_held: BTreeSet<IpAddr>,
     /// The other VIPs for which a foreign host has answered.
     foreign: BTreeSet<IpAddr>,
     /// VIPs that have entered the plan since the start.
@@ -175,7 +175,7 @@ impl VipStateMachine {
             let state = if held.contains(vip) { VipState::Held } else { VipState::Off };
             (*vip, (ranks.clone(), state))
         });
-        Self { me, vips: vips.collect(), taken: held.clone(), ..Self::default() }
+        Self { me, vips: vips.collect(), once_held: held.clone(), ..Self::default() }
     }
 
     /// Returns the states of all VIPs.
@@ -190,20 +190,22 @@ impl VipStateMachine {
         }
         let old = std::mem::replace(&mut self.view, view);
         self.note_takeover(&old, now);
-        let gained = has_new_node(&old.alive, &self.view.alive);
-        let lost = has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.ineligible, &self.view.ineligible);
-        let was_suspected = old.suspecting(self.me).ne(self.view.suspecting(self.me));
-        let draining = self.view.eligibility == Eligibility::Draining;
-        self.release_at = if draining { self.release_at.or(Some(now + HOLD_DOWN)) } else { None };
+        let has_gained_node = has_new_node(&old.alive, &self.view.alive);
+        let has_lost_node =
+            has_new_node(&self.view.alive, &old.alive) || has_new_node(&old.ineligible, &self.view.ineligible);
+        let have_suspicions_changed = old.suspecting(self.me).ne(self.view.suspecting(self.me));
+        let is_draining = self.view.eligibility == Eligibility::Draining;
+        self.release_at = if is_draining { self.release_at.or(Some(now + HOLD_DOWN)) } else { None };
+
         let mut actions = Vec::new();
         self.update_all(|machine, vip, ranks, state| {
-            let next = machine.after_change(vip, ranks, state, lost, now, &mut actions);
+            let next = machine.after_change(vip, ranks, state, has_lost_node, now, &mut actions);
             // Clients may have learned the MAC address of a node that was away, has just failed, or has suspected this
             // one.
             let must_announce = match (state, next) {
-                (VipState::Held, VipState::Held) => gained || lost || was_suspected,
+                (VipState::Held, VipState::Held) => has_gained_node || has_lost_node || have_suspicions_changed,
                 // This node still answers probes, so the successor of a failed holder may not take over.
-                (VipState::TemporaryHolder { .. }, VipState::TemporaryHolder { .. }) => lost && !draining,
+                (VipState::TemporaryHolder { .. }, VipState::TemporaryHolder { .. }) => has_lost_node && !is_draining,
                 _ => false,
             };
             if must_announce {
@@ -217,12 +219,12 @@ impl VipStateMachine {
     /// Tracks whether clients may still use the MAC address of a failed node. That period must end: otherwise each
     /// stall of the new holder's agent would move its VIPs, for as long as the failed node is away.
     fn note_takeover(&mut self, old: &ClusterLiveness, now: Time) {
-        let was_held_up = self.takeover_since.is_some() && old.lacks_an_agent();
+        let was_waiting_for_agent = self.takeover_since.is_some() && old.lacks_an_agent();
         let has_new_failure = has_new_failure(old, &self.view, self.me);
         if has_new_failure {
             self.announced.clear();
         }
-        if was_held_up || has_new_failure {
+        if was_waiting_for_agent || has_new_failure {
             self.takeover_since = Some(now);
         }
         self.takeover_since.take_if(|since| now - *since >= TAKEOVER_TIME);
@@ -252,7 +254,7 @@ impl VipStateMachine {
             (*vip, (ranks.clone(), state))
         });
         self.vips = vips.collect();
-        self.taken.retain(|vip| plan.contains_key(vip));
+        self.once_held.retain(|vip| plan.contains_key(vip));
         self.foreign.retain(|vip| plan.contains_key(vip));
         self.update_all(|machine, vip, ranks, state| machine.after_change(vip, ranks, state, false, now, &mut actions));
         actions
@@ -262,7 +264,7 @@ impl VipStateMachine {
     pub(crate) fn handle_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
         let mut actions = Vec::new();
         let Some((ranks, state)) = self.vips.get(&vip) else { return actions };
-        self.taken.insert(vip);
+        self.once_held.insert(vip);
         self.foreign.remove(&vip);
         let next = match *state {
             VipState::Probing { .. } => match self.should_hold(ranks) {
@@ -279,6 +281,7 @@ impl VipStateMachine {
                 // Without a quorum, this node cannot know whether the other one is about to release the VIP.
                 turn => VipState::Contested { turn, due: now + CONTESTED_RETRY },
             },
+            // Fewer than `PROBES` are left, so this node has begun to probe for a successor, and one has answered.
             VipState::TemporaryHolder { left, .. } if left < PROBES => {
                 // The holder's interface works again, but may have missed this node's announcements. Announce once
                 // more: the holder then defends the VIP, which moves the clients back to it.
@@ -306,7 +309,7 @@ impl VipStateMachine {
 
     /// Handles a response for a VIP from a host outside the cluster.
     pub(crate) fn handle_foreign_response(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
-        if self.taken.contains(&vip) {
+        if self.once_held.contains(&vip) {
             return self.overrule_foreign_host(vip, now);
         }
         if let Some((_, state)) = self.vips.get_mut(&vip) {
@@ -327,7 +330,9 @@ impl VipStateMachine {
         match self.vips.get(&vip) {
             Some((_, VipState::Held)) => self.defend(vip, now, &mut actions).has_foreign_rival = true,
             // A VIP with `preempt` that is new to the cluster waits for one hold-down.
-            Some((_, VipState::Probing { .. })) if !self.taken.contains(&vip) => return self.handle_response(vip, now),
+            Some((_, VipState::Probing { .. })) if !self.once_held.contains(&vip) => {
+                return self.handle_response(vip, now);
+            }
             _ => {}
         }
         actions
@@ -377,7 +382,7 @@ impl VipStateMachine {
         let Some((_, state @ VipState::Standby)) = self.vips.get_mut(&vip) else { return Vec::new() };
         *state = VipState::TemporaryHolder { left: PROBES, due: now + HOLD_DOWN };
         self.without_successor.insert(vip);
-        self.taken.insert(vip);
+        self.once_held.insert(vip);
         self.foreign.remove(&vip);
         vec![VipAction::Hold(vip), VipAction::Announce(vip)]
     }
@@ -390,11 +395,11 @@ impl VipStateMachine {
     /// Handles the timers that are due. Call it at the time that [`VipStateMachine::due`] returns.
     pub(crate) fn handle_time(&mut self, now: Time) -> Vec<VipAction> {
         let mut actions = self.repeat_defences(now);
-        for (vip, (_, state)) in self.vips.iter().filter(|_| self.release_at.is_none()) {
-            // The node that should take over does not answer, and clients may have its address.
-            if matches!(state, VipState::TemporaryHolder { left: 0, due } if *due <= now)
-                && self.without_successor.insert(*vip)
-            {
+        let is_draining = self.release_at.is_some();
+        for (vip, (_, state)) in &self.vips {
+            // The node that should take over does not answer, and clients may have its MAC address.
+            let have_probes_timed_out = matches!(state, VipState::TemporaryHolder { left: 0, due } if *due <= now);
+            if !is_draining && have_probes_timed_out && self.without_successor.insert(*vip) {
                 actions.push(VipAction::Announce(*vip));
             }
         }
@@ -432,7 +437,7 @@ impl VipStateMachine {
             let before = *state;
             *state = next(self, *vip, ranks, before);
             if state.holds() && !before.holds() {
-                self.taken.insert(*vip);
+                self.once_held.insert(*vip);
                 self.foreign.remove(vip);
             }
         }
@@ -445,13 +450,13 @@ impl VipStateMachine {
         if self.view.eligibility == Eligibility::Ready { VipState::Standby } else { VipState::Off }
     }
 
-    /// Returns the next state of a VIP after a change of view or plan. `lost`: a node is not available any more.
+    /// Returns the next state of a VIP after a change of view or plan.
     fn after_change(
         &self,
         vip: IpAddr,
         ranks: &[NodeId],
         state: VipState,
-        lost: bool,
+        has_lost_node: bool,
         now: Time,
         actions: &mut Vec<VipAction>,
     ) -> VipState {
@@ -486,7 +491,7 @@ impl VipStateMachine {
             (_, ShouldHold::Other) => VipState::Standby,
             // This node saw the holder before, and knows that it is out now.
             (VipState::Standby, ShouldHold::Mine) if !self.may_be_foreign(vip) => hold(vip, actions),
-            (VipState::Contested { .. }, _) if !lost => state,
+            (VipState::Contested { .. }, _) if !has_lost_node => state,
             // The lost node may be the holder. It could answer one last probe, and start another hold-down.
             (VipState::Contested { .. }, ShouldHold::Mine) if !self.foreign.contains(&vip) => hold(vip, actions),
             (VipState::Probing { .. }, _) => state,
@@ -537,9 +542,9 @@ impl VipStateMachine {
         }
     }
 
-    /// Returns whether a foreign host may have a VIP. Only the node that probes for a new one hears such a host.
+    /// Returns whether a foreign host may hold a VIP. For a new VIP, only the node that has probed for it would know.
     fn may_be_foreign(&self, vip: IpAddr) -> bool {
-        self.foreign.contains(&vip) || self.added.contains(&vip) && !self.taken.contains(&vip)
+        self.foreign.contains(&vip) || (self.added.contains(&vip) && !self.once_held.contains(&vip))
     }
 
     /// Returns how many probes must time out.
@@ -570,6 +575,7 @@ fn hold(vip: IpAddr, actions: &mut Vec<VipAction>) -> VipState {
     VipState::Held
 }
 
+/// Returns whether `to` has a node that `from` lacks.
 fn has_new_node(from: &NodeSet, to: &NodeSet) -> bool {
     from.words.iter().zip(to.words).any(|(from, to)| to & !from != 0)
 }

@@ -1,4 +1,4 @@
-//! Which node should hold a VIP, by the view of one node.
+//! Which node should hold a VIP. `ranks` lists its nodes, the best first; see the [election](super) for *out*.
 
 use redirector_types::node::NodeId;
 
@@ -37,8 +37,8 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
 }
 
-/// Returns whether a peer is cut off from a better node that has no agent. It cannot know that this node will take no
-/// VIP, so it takes none either.
+/// Returns whether a peer suspects a better node that is alive, but has no agent. No quorum confirms that suspicion, so
+/// the peer waits for that node, and neither of them takes the VIP.
 fn waits_for_node_without_agent(view: &ClusterLiveness, me: NodeId, peer: NodeId, ranks: &[NodeId]) -> bool {
     let mut better = ranks.iter().copied().take_while(|node| *node != peer);
     better.any(|node| {
@@ -98,8 +98,8 @@ fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) ->
     if member == me {
         return !view.alive.is_alive(node.0);
     }
-    let peer_view = view.peers.get(&member).filter(|_| view.has_vote(member) && member != node);
-    peer_view.is_some_and(|view| !view.is_alive(node.0))
+    let may_vote = member != node && view.has_vote(member);
+    may_vote && view.peers.get(&member).is_some_and(|sees_alive| !sees_alive.is_alive(node.0))
 }
 
 pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {

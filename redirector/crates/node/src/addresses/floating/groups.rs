@@ -86,10 +86,10 @@ impl FloatingGroups {
         actions
     }
 
-    /// Acts on new moves. Those in the first committed state that this agent sees are old.
+    /// Acts on the operator's moves that are new in the committed state.
     fn apply_moves(&mut self, moves: BTreeMap<IpAddr, VipMove>, now: Time) {
         for (vip, new) in &moves {
-            // Without known moves, the agent has just started, and would repeat a move that is long over.
+            // An agent that has just started knows no moves yet. It must not replay those that are long over.
             if self.moves.as_ref().is_some_and(|known| known.get(vip) != Some(new))
                 && let Some((_, machine)) = self.groups.get_mut(vip)
             {

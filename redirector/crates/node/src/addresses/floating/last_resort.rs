@@ -1,4 +1,4 @@
-//! In a VIP group with `last_resort`, a failed local check counts only while another node passes its own.
+//! With `last_resort`, a node whose local check fails gives its floating VIPs up only if another node passes its own.
 
 use std::collections::BTreeMap;
 

@@ -9,8 +9,9 @@
 //! | does not hold it | without a response | takes it; each better node that is alive adds two rounds |
 //! | holds it | in which another host answers | releases it; each worse node adds two rounds |
 //!
-//! So a node takes nothing while another one answers, unless the group has `preempt`. A holder without an agent is
-//! [evicted](redirector_ebpf::tables::held_vip) first.
+//! *Better* and *worse* nodes are before and after this one in the group's list. A node takes nothing while another one
+//! answers, unless the group has `preempt`. A holder without an agent is first
+//! [evicted](redirector_ebpf::tables::held_vip): a frame tells its XDP to stop answering.
 
 pub(super) mod groups;
 pub mod last_resort;
@@ -123,7 +124,7 @@ impl Situation<'_> {
     }
 
     /// Returns the number of nodes that take the group before this one. A draining node comes last.
-    fn ahead(&self) -> usize {
+    fn nodes_ahead(&self) -> usize {
         match self.view.eligibility {
             Eligibility::Ready => self.better().filter(|node| self.view.can_take_over(*node)).count(),
             _ => self.others().filter(|node| self.view.can_take_over(*node)).count() + self.better().count(),
@@ -136,6 +137,7 @@ impl Situation<'_> {
         members.iter().filter(|node| self.view.alive.is_alive(node.0)).count() * 2 > members.len()
     }
 
+    /// Returns whether this node must not even keep the group.
     fn is_barred(&self) -> bool {
         let is_listed = self.group.nodes.contains(&self.me);
         !is_listed
@@ -228,7 +230,9 @@ impl GroupStateMachine {
     /// order holds.
     pub(crate) fn handle_view(&mut self, situation: Situation<'_>, now: Time) {
         let alive = situation.others().filter(|node| situation.view.alive.is_alive(node.0)).count();
-        if alive < std::mem::replace(&mut self.alive, alive) && !self.is_held && situation.ahead() == 0 {
+        let has_lost_node = alive < self.alive;
+        self.alive = alive;
+        if has_lost_node && !self.is_held && situation.nodes_ahead() == 0 {
             self.expedite(now, INTERVAL);
         }
     }
@@ -261,10 +265,12 @@ impl GroupStateMachine {
         }
         let needs_announcement = self.is_held && is_unclaimed && self.conflicts > 0;
         self.conflicts = if self.is_held && is_answered { self.conflicts + 1 } else { 0 };
+        // A response after a few misses shows that the holder is alive, and that the segment loses probes.
         if is_answered && (1..MISSES).contains(&self.misses) {
             self.loss_until = now + LOSS_TIME;
         }
         self.misses = if !self.is_held && is_unclaimed && situation.may_take() { self.misses + 1 } else { 0 };
+
         let must_yield = self.must_yield(situation);
         let may_preempt = self.may_preempt(situation, now);
         if self.is_held {
@@ -277,6 +283,7 @@ impl GroupStateMachine {
         } else if self.misses >= self.needed_misses(situation, now) {
             self.take();
         }
+
         self.is_probing = self.is_held || situation.may_take();
         self.due = now + if now < self.fast_rounds_until { SHORT_INTERVAL } else { INTERVAL };
         let needs_eviction = self.must_evict(situation, now);
@@ -293,8 +300,8 @@ impl GroupStateMachine {
     /// Returns true once per interval while a peer has no agent, if this node can serve in its place.
     fn must_evict(&mut self, situation: Situation<'_>, now: Time) -> bool {
         let view = situation.view;
-        let can_serve = self.is_held || situation.may_take() && view.eligibility == Eligibility::Ready;
-        // A holder may have left the group's list since its agent has ended.
+        let can_serve = self.is_held || (situation.may_take() && view.eligibility == Eligibility::Ready);
+        // Any member counts: a holder may have been removed from the group's list after its agent stopped.
         let lacks_agent = view.lacks_an_agent();
         if !can_serve || !lacks_agent || now < self.eviction_due {
             return false;
@@ -323,7 +330,7 @@ impl GroupStateMachine {
 
     /// Returns after how many unanswered rounds this node takes the group.
     fn needed_misses(&self, situation: Situation<'_>, now: Time) -> usize {
-        let by_rank = MISSES + ROUNDS_PER_RANK * situation.ahead();
+        let by_rank = MISSES + ROUNDS_PER_RANK * situation.nodes_ahead();
         let may_have_yielded = situation.others().any(|node| situation.view.ineligible.contains(node.0));
         match self.moving_to.filter(|(_, until)| now < *until) {
             Some((target, _)) if target == situation.me => MISSES,
@@ -335,7 +342,7 @@ impl GroupStateMachine {
         }
     }
 
-    /// Returns after how many rounds with another holder this node releases the group.
+    /// Returns after how many rounds of split brain this node releases the group. The best holder waits longest.
     fn rounds_before_release(&self, situation: Situation<'_>, now: Time) -> usize {
         let all = situation.group.nodes.len();
         let worse = situation.others().count() - situation.better().count();
@@ -347,7 +354,7 @@ impl GroupStateMachine {
         ROUNDS_PER_RANK * (1 + priority)
     }
 
-    /// Returns true once in a drain, when another node could take the group. If none does, this node takes it again.
+    /// Returns true once per drain, when another node could take the group. If none does, this node takes it back.
     fn must_yield(&mut self, situation: Situation<'_>) -> bool {
         if situation.view.eligibility == Eligibility::Ready {
             self.has_yielded = false;

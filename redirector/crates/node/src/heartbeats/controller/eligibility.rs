@@ -1,4 +1,4 @@
-//! Feeds the [rule of eligibility](crate::eligibility) from heartbeats.
+//! Reads the peers' health and link grades from heartbeats, to [decide](crate::eligibility) on a handover.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ impl LivenessController {
                 }
                 _ => false,
             };
-            if serves && self.allowed.contains(&node) {
+            if serves && self.configured_peers.contains(&node) {
                 let is_active = self.node_status.get(&node).is_some_and(|status| status.state == state::ACTIVE);
                 let is_alive = is_active && alive.is_alive(node.0);
                 let reported_at = is_recent.then_some(reported_at);

@@ -1,4 +1,4 @@
-//! The events for changes of a peer's state, and of this node's.
+//! Turns state changes of peers and of this node into entries for the event log.
 
 use redirector_policy::event::{Detection, Event};
 use redirector_tables::liveness::LivenessTables;

@@ -104,23 +104,23 @@ impl LivenessController {
 
         let before = std::mem::take(&mut self.headless.requested);
         let alive = maps.alive();
-        let mut away = Vec::new();
+        let mut without_agent = Vec::new();
         for (&node, status) in self.node_status.iter().filter(|(node, _)| alive.is_alive(node.0)) {
-            // The peer starts headless forwarding only after a longer silence of its agent. The request must have arrived
-            // by then, or clients would keep reaching a failed backend.
+            // The peer starts headless forwarding only after its agent has been inactive for longer than this. The
+            // request must have arrived by then, or clients would keep reaching a failed backend.
             let is_late = status.agent_age >= HEADLESS_AGENT_AGE_MS;
             if !is_late && !before.contains_key(&node) {
                 continue;
             }
             let links = self.live_links(maps, time).filter(|(peer, _)| *peer == node);
             let applied = LogIndex(links.map(|(_, rx)| rx.applied.load()).max().unwrap_or(0));
-            away.extend((!self.has_active_agent(node)).then_some((node, applied)));
+            without_agent.extend((!self.has_active_agent(node)).then_some((node, applied)));
             let has_caught_up =
                 applied >= own_applied && delivered.is_none_or(|delivered| delivered.to.contains(&node));
-            let last_away = match before.get(&node) {
+            let last_without_agent = match before.get(&node) {
                 Some(_) if is_late => time,
                 Some(&at) if !has_caught_up && time - at < FLOW_SYNC_TIMEOUT => at,
-                // Otherwise the peer would send new flows to a port that has closed while its agent was away.
+                // Otherwise the peer would send new flows to a port that has closed while its agent was without_agent.
                 Some(&at) if has_uncommitted_choices(desired) && time - at < FIRST_CHECKS => at,
                 Some(_) => continue,
                 None if !has_outdated_tables(node, applied, desired, committed) => continue,
@@ -132,18 +132,18 @@ impl LivenessController {
                     time
                 }
             };
-            self.headless.requested.insert(node, last_away);
+            self.headless.requested.insert(node, last_without_agent);
         }
 
         // Two nodes without an agent do not forward headless, since packets could circle between them.
-        self.headless.capable = match away[..] {
+        self.headless.capable = match without_agent[..] {
             [(node, applied)] if applied >= frontend_since => Some(node),
             _ => None,
         };
     }
 }
 
-/// Returns whether this node avoids backends by its own checks, so that the committed state does not show it.
+/// Returns whether this node avoids backends because of its own checks, which the committed state does not show.
 fn has_uncommitted_choices(desired: &DesiredTables) -> bool {
     let overlay = &desired.overlay;
     let has_substitutes = overlay.pool_overrides.values().any(|pool_override| pool_override.substitutes[0] != 0);

@@ -1,7 +1,7 @@
-//! Notices when failures of nodes may have destroyed all entries of a connection.
+//! Notices when node failures may have destroyed a connection's flow entry and all its replicas.
 //!
-//! Such a connection usually keeps working by its hash. But no node counts it while it is idle, so a drain must not
-//! report its backend as empty.
+//! Such a connection usually keeps working, since its hash leads to the same backend. But no node counts it while it is
+//! idle, so a drain must not report its backend as empty.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ impl LivenessController {
     /// Returns whether a peer has just failed with flows that only it knew.
     fn has_lost_unreplicated_peer(&mut self, state: &ClusterState) -> bool {
         let mut has_lost_one = false;
-        for id in &self.allowed {
+        for id in &self.configured_peers {
             let has_failed =
                 self.detector.peer_mut(*id).is_some_and(|peer| std::mem::take(&mut peer.has_failed_unreplicated));
             // A drained node opens no flows, and one that is down has failed before this agent stopped.
@@ -62,6 +62,8 @@ impl LivenessController {
         }
         self.lost_flows.has_rebooted = false;
         let nodes = 1 + self.detector.peers().len();
-        nodes >= self.lost_flows.peers_with_flows.len() + RANKS.min(nodes)
+        let replicas_per_flow = RANKS.min(nodes);
+        let nodes_without_flows = nodes.saturating_sub(self.lost_flows.peers_with_flows.len());
+        nodes_without_flows >= replicas_per_flow
     }
 }

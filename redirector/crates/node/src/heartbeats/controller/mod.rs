@@ -44,8 +44,8 @@ use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Reach, Ver
 use crate::flow_sync::FlowSyncStatus;
 use crate::record::{NodeRecord, SelfState};
 
-/// A peer whose agent is inactive for this long cannot be relied on to take a VIP over. It is less than the default
-/// timeout of heartbeats. An agent that is only busy costs some probes.
+/// A peer whose agent is inactive for this long cannot be relied on to take a VIP over. This is below the default
+/// heartbeat timeout. If the agent is merely busy, the only cost is some ARP probes.
 const AGENT_LATE_MS: u32 = 250;
 
 /// The state of the peers and of this node.
@@ -53,7 +53,8 @@ const AGENT_LATE_MS: u32 = 250;
 pub struct LivenessController {
     detector: FailureDetector,
     /// The configured members other than this node.
-    allowed: BTreeSet<NodeId>,
+    configured_peers: BTreeSet<NodeId>,
+    /// Each link as peer and interface, sorted by peer.
     links: Vec<(NodeId, u8)>,
     /// For each peer, the interface that packets to it use while it replies there.
     preferred_interface: BTreeMap<NodeId, u8>,
@@ -66,7 +67,7 @@ pub struct LivenessController {
     port_sync: PortSync,
     record: NodeRecord,
     self_report: SelfReport,
-    /// A shed level up to this one is configured, and no sign of load.
+    /// The configured minimum shed level. Only a higher level shows overload.
     min_shed_level: u8,
     rule: EligibilityRule,
     /// The peers that have given their traffic up because of their links.
@@ -125,8 +126,8 @@ impl LivenessController {
         Self { me, ..Self::default() }
     }
 
-    /// Applies a configuration. Heartbeats are sent with the first of the `keys`, and one or two are accepted. Returns
-    /// which peers get heartbeats, and how.
+    /// Applies a configuration, and returns which peers get heartbeats. The first of the `keys` signs them; the first
+    /// two are accepted.
     ///
     /// # Errors
     /// Fails if a map cannot be read or written, or if there is no new incarnation.
@@ -139,17 +140,10 @@ impl LivenessController {
         host: Host<impl FnOnce() -> Result<Incarnation>>,
     ) -> Result<HeartbeatPlan> {
         let before = maps.heartbeat_config().context("liveness")?;
-        self.allowed =
+        self.configured_peers =
             config.members.iter().filter(|member| member.id != config.node.id).map(|member| member.id).collect();
-        let mut interfaces: BTreeMap<NodeId, u16> = BTreeMap::new();
-        for (node, interface) in desired.links.keys() {
-            *interfaces.entry(*node).or_default() |= 1 << interface;
-        }
-        let listed = interfaces
-            .iter()
-            .map(|(node, mask)| (*node, *mask, desired.peers.get(node).map_or(0, |path| path.interface)));
-        let listed: Vec<_> = listed.collect();
-        let nodes: Vec<NodeId> = interfaces.keys().copied().collect();
+        let tracked = tracked_peers(desired);
+        let nodes: Vec<NodeId> = tracked.iter().map(|(node, ..)| *node).collect();
         let interval = config.liveness.heartbeat.interval;
 
         // Maps without an incarnation are new, so this node has lost its flows.
@@ -171,12 +165,12 @@ impl LivenessController {
             multiplier: config.liveness.heartbeat.multiplier,
             key_ids: [0, 1].map(|index| keys.get(index).map_or(0, |key| key.number())),
             idle_round_ms: idle_round(interval, desired).as_millis() as u16,
-            peers: maps.track_peers(&listed),
+            peers: maps.track_peers(&tracked),
         };
         maps.set_heartbeat_config(&heartbeat_config).context("liveness")?;
         if before.incarnation == 0 {
             self.readiness.starting_since = Some(host.time);
-            maps.local_status().lacks_flows.store(u64::from(!self.allowed.is_empty()));
+            maps.local_status().lacks_flows.store(u64::from(!self.configured_peers.is_empty()));
         }
 
         self.incarnation = heartbeat_config.incarnation;
@@ -202,7 +196,7 @@ impl LivenessController {
     /// Continues from the maps of an earlier agent: alive peers stay alive, suspects stay suspect.
     pub fn adopt(&mut self, maps: &impl LivenessTables) {
         self.readiness.served = maps.local_status().serves.load() != 0 && self.readiness.starting_since.is_none();
-        for &node in &self.allowed {
+        for &node in &self.configured_peers {
             let (Some((row, tracked_peer)), Some(peer)) = (maps.find_tracked_peer(node), self.detector.peer_mut(node))
             else {
                 continue;
@@ -217,8 +211,7 @@ impl LivenessController {
 
     /// Returns the peers in one of these states.
     pub fn peers_in<'a>(&'a self, states: &'a [Peer]) -> impl Iterator<Item = NodeId> + 'a {
-        let those = self.detector.peers().iter().filter(|(_, peer)| states.contains(&peer.state));
-        those.map(|(&node, _)| node)
+        self.detector.peers().iter().filter(|(_, peer)| states.contains(&peer.state)).map(|(&node, _)| node)
     }
 
     /// Returns this node's id.
@@ -276,10 +269,10 @@ impl LivenessController {
     /// Returns the alive peers that serve and neither drain nor sync, with their health scores.
     pub fn serving(&self, maps: &impl LivenessTables) -> impl Iterator<Item = (NodeId, u8)> {
         let alive = maps.alive();
-        let node_status = self.node_status.iter();
-        let serve =
-            node_status.filter(move |(node, node_status)| alive.is_alive(node.0) && node_status.state == state::ACTIVE);
-        serve.map(|(&node, node_status)| (node, node_status.health))
+        self.node_status
+            .iter()
+            .filter(move |(node, status)| alive.is_alive(node.0) && status.state == state::ACTIVE)
+            .map(|(&node, status)| (node, status.health))
     }
 
     /// Sets the status that the next step puts into heartbeats.
@@ -294,8 +287,8 @@ impl LivenessController {
         }
     }
 
-    /// Among the peers that reply and have several links, returns how many reply on the preferred link, and how many
-    /// there are.
+    /// Counts the peers that have several links and reply on any. Returns those that reply on their preferred link,
+    /// and the total.
     pub fn preferred_link_replies(&self, maps: &impl LivenessTables, time: Time) -> (usize, usize) {
         let mut on_preferred = 0;
         let mut all = 0;
@@ -334,9 +327,9 @@ impl LivenessController {
         time: Time,
     ) {
         let is_bootstrapped = self.is_bootstrapped(maps, time);
-        self.node_status.retain(|node, _| self.allowed.contains(node));
+        self.node_status.retain(|node, _| self.configured_peers.contains(node));
         let isolated_peers = self.peers_isolated_one_way(maps, time);
-        for &node in &self.allowed {
+        for &node in &self.configured_peers {
             let mut seen = self.observe(maps, node, time, delivered);
             if seen.responds {
                 self.node_status.insert(node, seen.node_status);
@@ -361,10 +354,11 @@ impl LivenessController {
             if self.record.verdict == Verdict::Lossy || self.self_report.links.reach.shows_isolation() {
                 peer.forgive(time);
             }
+
             let before = peer.clone();
             match peer.observe(time, &seen) {
                 Some(PeerAction::MarkAlive(incarnation)) => {
-                    if !delivered.is_none_or(|delivered| delivered.to.contains(&node)) {
+                    if delivered.is_some_and(|delivered| !delivered.to.contains(&node)) {
                         tracing::warn!(
                             node = name(node),
                             "peer marked alive without all flows: flow sync took longer than {FLOW_SYNC_TIMEOUT:?}"
@@ -402,7 +396,7 @@ impl LivenessController {
 
         self.emit_record_events(before);
         // Only peers act on this state, so a single node does not log it.
-        if self.record.state() != before.state() && !self.allowed.is_empty() {
+        if self.record.state() != before.state() && !self.configured_peers.is_empty() {
             tracing::info!(from = ?before.state(), to = ?self.record.state(), "this node's state changed");
         }
     }
@@ -525,6 +519,16 @@ impl LivenessController {
         view.eligibility = if attached { self.record.vip_eligibility() } else { Eligibility::Ineligible };
         view
     }
+}
+
+/// Returns the peers for the kernel timer, each with a bit mask of its interfaces and with its preferred interface.
+fn tracked_peers(desired: &DesiredTables) -> Vec<(NodeId, u16, u8)> {
+    let mut masks: BTreeMap<NodeId, u16> = BTreeMap::new();
+    for (node, interface) in desired.links.keys() {
+        *masks.entry(*node).or_default() |= 1 << interface;
+    }
+    let preferred = |node: NodeId| desired.peers.get(&node).map_or(0, |path| path.interface);
+    masks.into_iter().map(|(node, mask)| (node, mask, preferred(node))).collect()
 }
 
 /// Returns which nodes each peer considers alive. Peers that were unreachable for the timeout are left out.

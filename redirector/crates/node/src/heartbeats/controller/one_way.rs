@@ -1,8 +1,8 @@
 //! Notices a peer that replies to heartbeats, but is isolated because its own requests are lost.
 //!
-//! XDP sends a reply back to the sender's MAC address, while a request follows the peer's routes and neighbour entries. If one
-//! of these is wrong, only the peer sees a failure. It then treats this node as dead, and resets the connections of a backend
-//! here. So it must get no packets.
+//! XDP sends a reply back to the sender's MAC address, while a request follows the peer's routes and neighbour entries.
+//! If one of these is wrong, only the peer sees a failure. It then treats this node as dead, and resets the connections
+//! to backends on this node. So this node must forward no packets to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ use redirector_types::time::Time;
 
 use super::{LivenessController, reported_view};
 
-/// Replies in a row without a request between them. A peer that was isolated for another reason sends its next request
-/// sooner, and has flows that this node lacks.
+/// A peer counts as isolated one way after this many replies without a request. A peer that returns from another kind
+/// of isolation sends a request sooner. It must not be avoided, since it has flows that this node lacks.
 const REPLIES_WITHOUT_REQUEST: u64 = 3;
 
 /// An agent that has been inactive for this long has stalled. That explains its missing requests.
@@ -48,7 +48,8 @@ impl LivenessController {
         let mut isolated = BTreeSet::new();
         for (node, rx) in self.newest_heartbeats(maps).filter(|(node, _)| only_replies.get(node) == Some(&true)) {
             let view = reported_view(rx);
-            let sees_peer = self.allowed.iter().chain([&self.me]).any(|other| *other != node && view.is_alive(other.0));
+            let mut others = self.configured_peers.iter().chain([&self.me]).filter(|other| **other != node);
+            let sees_peer = others.any(|other| view.is_alive(other.0));
             if !sees_peer && self.has_active_agent(node) {
                 isolated.insert(node);
             }

@@ -1,4 +1,5 @@
-//! Tells source NAT which of this node's ports a peer may still use.
+//! Keeps source NAT from reusing a port that an older flow may still have, on a peer or from before a reboot. The agent
+//! writes times of flow sync and of quarantines to [`LocalStatus`], and XDP chooses ports by them.
 //!
 //! A node with new maps does not know which ports its earlier flows had. So for one UDP timeout, it gives UDP flows
 //! only ports of its *boot range*, which its last incarnations did not start with.
@@ -144,7 +145,8 @@ impl PortSync {
         }
     }
 
-    /// Keeps UDP flows off the addresses that other members had within the timeout: this node does not know their ports.
+    /// Applies new source addresses. Those that another member had within the UDP timeout are quarantined for UDP,
+    /// since this node does not know which of their ports are in use.
     fn follow_sources(&mut self, status: &LocalStatus, node: &LocalNode, now_s: u64) {
         let until_s = now_s + PortRange::udp_timeout_s(&node.idle);
         let before = std::mem::replace(&mut self.sources, node.snat_sources);

@@ -1,4 +1,5 @@
-//! Decides when this node may serve, and when peers may mark it alive again.
+//! Decides when a node that starts or returns may serve, and when peers may mark it alive again. It first needs the
+//! committed state and its peers' flows. Also finds *outdated* nodes, which have stopped receiving committed state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -82,8 +83,8 @@ impl LivenessController {
         self.readiness.awaits_checks = awaits_checks;
     }
 
-    /// Lets source NAT bind new flows in new maps, once all reachable peers have sent their flows. Until then, an unknown
-    /// flow may have a binding there.
+    /// Clears `lacks_flows` once all reachable peers have sent their flows. Until then, source NAT creates no bindings
+    /// in new maps, since an unknown flow may already have one on a peer.
     pub(super) fn update_lacks_flows(
         &mut self,
         maps: &impl LivenessTables,
@@ -94,14 +95,14 @@ impl LivenessController {
         if lacks_flows.load() == 0 || self.is_starting(time) {
             return;
         }
-        if delivered.is_none_or(|delivered| self.live_links(maps, time).all(|(node, _)| delivered.from.contains(&node)))
-        {
+        let mut peers = self.live_links(maps, time).map(|(node, _)| node);
+        if delivered.is_none_or(|delivered| peers.all(|node| delivered.from.contains(&node))) {
             lacks_flows.store(0);
         }
     }
 
-    /// Returns whether a peer that serves has applied newer committed state for long, while this node's tables stay the
-    /// same. Then its agent cannot reach the others.
+    /// Returns whether this node has been stuck behind a serving peer's committed state for [`OUTDATED_TIMEOUT`]. Its
+    /// agent then cannot reach the other agents.
     pub(super) fn is_outdated(&mut self, maps: &impl LivenessTables, time: Time) -> bool {
         let applied = LogIndex(maps.local_status().applied.load());
         let ahead = self.peers_ahead(maps, Some(applied));
@@ -140,9 +141,8 @@ impl LivenessController {
     /// Returns the peers whose agents have got no new state for long, and so cannot send their flows either. Each
     /// comes with the index of its state.
     pub(crate) fn outdated_peers(&self, time: Time) -> impl Iterator<Item = (NodeId, LogIndex)> + '_ {
-        let peers = self.readiness.outdated_peers.iter();
-        peers
-            .filter_map(move |(&node, &(applied, since))| (time - since >= OUTDATED_TIMEOUT).then_some((node, applied)))
+        let stuck = self.readiness.outdated_peers.iter().filter(move |(_, (_, at))| time - *at >= OUTDATED_TIMEOUT);
+        stuck.map(|(&node, &(applied, _))| (node, applied))
     }
 
     /// Returns whether the peers that respond serve without this node, which has applied `state`.
@@ -162,7 +162,7 @@ impl LivenessController {
             let has_links = !LinkGrade::of(status.link_grade).may_lose_packets();
             // A peer that has booted waits for this node.
             if has_links && status.state != DRAINING && state.is_up_as(node, rx.incarnation.load() as u32) {
-                let has_peer = self.allowed.iter().any(|other| *other != node && view.is_alive(other.0));
+                let has_peer = self.configured_peers.iter().any(|other| *other != node && view.is_alive(other.0));
                 let is_connected = has_peer || ahead.contains(&node);
                 other_side = other_side.max(if is_connected { OtherSide::Connected } else { OtherSide::Serving });
             }
@@ -211,7 +211,8 @@ impl LivenessController {
             if !is_up && (!is_ahead || NodeStatus::of(rx.node_status.load()).state == SYNCING) {
                 booting_peers.insert(node, time);
             }
-            hears_one |= (is_up || is_ahead) && !(self.readiness.served && booting_peers.contains_key(&node));
+            let is_ignored = self.readiness.served && booting_peers.contains_key(&node);
+            hears_one |= (is_up || is_ahead) && !is_ignored;
         }
         self.readiness.booting_peers = booting_peers;
         hears_one

@@ -28,7 +28,7 @@ impl LivenessController {
         now: Time,
     ) {
         let is_granted = match (committed, delivered) {
-            _ if self.allowed.is_empty() => true,
+            _ if self.configured_peers.is_empty() => true,
             (CommittedView::Applied(state), Some(delivered)) => self.has_current_replicas(state, delivered),
             // Without a cluster, only two ranks of a slot get copies.
             _ => false,
@@ -46,7 +46,7 @@ impl LivenessController {
     }
 }
 
-/// Returns whether a peer can change no flow unnoticed. `is_up` is its committed state.
+/// Returns whether this node would learn of every flow change on a peer. `is_up` is the peer's committed state.
 fn allows_lease(peer: PeerState, is_up: bool, is_in_sync: bool) -> bool {
     match peer {
         PeerState::Alive | PeerState::Syncing => is_in_sync,

@@ -1,4 +1,4 @@
-//! Emits the events about backends and services.
+//! Emits the events about backends and services, by comparing their state with the last published summary.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -48,8 +48,8 @@ impl Node {
         }
     }
 
-    /// Returns the summary for events about backends, if it has changed. A last node that reaches no backend ejects none,
-    /// so all would stay suspects, and no hook would run.
+    /// Returns the summary for events about backends, if it has changed. If the last node reaches no backend, its
+    /// suspects count as down here: it ejects none, so otherwise no hook would run.
     fn new_verdicts(
         &mut self,
         context: &Context<'_, impl MapTypes>,
@@ -64,14 +64,14 @@ impl Node {
         published.backends_source = summary.clone();
         // The first host that responds must not make the others count as up.
         let has_suspects = summary.backends.values().any(|trouble| *trouble == Trouble::Suspect);
-        published.has_own_verdicts = is_alone || published.has_own_verdicts && has_suspects;
+        published.has_own_verdicts = is_alone || (published.has_own_verdicts && has_suspects);
 
         let mut decided = summary.clone();
         if published.has_own_verdicts {
             let troubles = Arc::make_mut(&mut decided).backends.values_mut();
-            troubles
-                .filter(|trouble| **trouble == Trouble::Suspect)
-                .for_each(|trouble| *trouble = Trouble::DownWithPool);
+            for trouble in troubles.filter(|trouble| **trouble == Trouble::Suspect) {
+                *trouble = Trouble::DownWithPool;
+            }
         }
         Some(decided)
     }
@@ -83,9 +83,8 @@ impl Node {
         // The checks of an unplugged node time out one after the other.
         let may_be_disconnected = hears_no_peer && checks.has_unconfirmed_timeout;
         let was_disconnected = now < self.published.disconnected_until;
-        if checks.is_isolated
-            && (checks.has_link_fault || hears_no_peer && (was_disconnected || !self.is_last_node(context, now)))
-        {
+        let is_unplugged = || hears_no_peer && (was_disconnected || !self.is_last_node(context, now));
+        if checks.is_isolated && (checks.has_link_fault || is_unplugged()) {
             if !was_disconnected {
                 self.emit(Event::Disconnected);
             }
@@ -115,9 +114,8 @@ impl Node {
     ) {
         let mut backends = keys_not_in(&summary.backends, &before.backends);
         backends.retain(|backend| !is_on_draining_node(context, backend));
-        if let Some(last_seen) =
-            backends.iter().filter_map(|backend| self.backend_last_seen(context, backend, now)).min()
-        {
+        let last_seen = backends.iter().filter_map(|backend| self.backend_last_seen(context, backend, now)).min();
+        if let Some(last_seen) = last_seen {
             let services = services_of_backends(context.config, &backends);
             let fault = Detection { last_seen_ms: last_seen.as_millis(), detected_at_ms: now.as_millis(), services };
             self.emit(Event::BackendsSuspected { backends, fault });

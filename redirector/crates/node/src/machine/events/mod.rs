@@ -1,4 +1,4 @@
-//! Emits the events about peers, the quorum and the committed members.
+//! Emits the events about peers, the quorum and members, by comparing their state with the last [`Published`] one.
 
 mod backends;
 
@@ -24,7 +24,7 @@ use crate::heartbeats::detector::PeerState;
 /// A new agent knows the state after this time. Its checks have had their first results, and it has met its peers.
 pub const SETTLING_TIME: Duration = Duration::from_secs(3);
 
-/// How long after its drill a node still attributes a missing quorum to the drill.
+/// How long after its failover drill a node still attributes a missing quorum to the drill.
 const DRILL_RETURN_TIME: Duration = Duration::from_secs(10);
 
 /// The state that the emitted events describe. It is not updated while this node is cut off or in a drill.
@@ -95,7 +95,7 @@ impl Node {
         }
         if let Some(state) = context.committed() {
             let suspects = self.controller.peers_in(&[PeerState::Suspect]).collect();
-            self.emit_ejections(context, &state, &suspects, now);
+            self.emit_node_ejections(context, &state, &suspects, now);
             self.emit_down_nodes(&state, &suspects);
         }
         self.emit_backend_events(context, now);
@@ -138,7 +138,7 @@ impl Node {
     }
 
     /// Emits the peers that a new committed state has as down.
-    fn emit_ejections(
+    fn emit_node_ejections(
         &mut self,
         context: &Context<'_, impl MapTypes>,
         state: &ClusterState,
@@ -170,7 +170,7 @@ impl Node {
                 // It stays down while it syncs, and while a new quorum has not committed its death yet.
                 !state.is_up(node) || suspects.contains(&node)
             } else {
-                !self.published.present.contains(&node) || lacks_quorum && suspects.contains(&node)
+                !self.published.present.contains(&node) || (lacks_quorum && suspects.contains(&node))
             };
             if is_down != was_down {
                 self.emit(if is_down { Event::NodeDown(node) } else { Event::NodeUp(node) });

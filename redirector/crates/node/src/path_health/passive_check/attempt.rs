@@ -1,4 +1,4 @@
-//! Reads from a sampled flow what its client has experienced.
+//! Classifies a flow that XDP has sampled for the passive check: has its client got a handshake, and a response?
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -65,7 +65,7 @@ impl SampledFlow {
         self.began_at + self.delay
     }
 
-    /// Applies what is known about the path's replies. An unanswered datagram uses up one of the `answers`.
+    /// Applies the path's reply counts. An unanswered datagram consumes one of the `answers`, and counts as answered.
     pub(super) fn match_replies(&mut self, replies: &Replies, answers: &mut usize, now: Time) {
         self.watched_for = replies.watched_for(self.changed_at(), now);
         if self.state == state::DATAGRAM && *answers > 0 {

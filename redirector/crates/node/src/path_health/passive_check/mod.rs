@@ -1,4 +1,5 @@
-//! The passive check: finds the paths on which clients fail, although all other checks pass.
+//! The passive check, a form of outlier detection: finds the paths on which real clients fail although all active
+//! checks pass. XDP samples flows into a table of *cells*, which the agent reads once per round.
 //!
 //! ```text
 //! XDP's samples ─► attempt ─► rule ─► ejection ─► the backend's next path, or the service's other backends
@@ -30,8 +31,8 @@ use crate::flap_damping::FlapDamping;
 /// Flows count for this long after their first packet.
 pub(super) const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
 
-/// So many samples of a UDP service outlast their cells. A client that keeps its port overwrites its own sample, so a few
-/// such clients would never give enough evidence. A TCP sample cannot be kept, since its connection may still progress.
+/// Samples of a UDP service that are kept after XDP overwrites their cells. A client that keeps its port overwrites its
+/// own sample, so a few such clients would never give enough evidence. TCP samples are not kept: they may still change.
 const KEPT_DATAGRAMS: usize = 256;
 
 /// How long a path stays out at first.
@@ -40,7 +41,7 @@ const EJECTION_MIN: Duration = Duration::from_secs(10);
 /// How long it stays out at most.
 const EJECTION_MAX: Duration = Duration::from_secs(80);
 
-/// A backend on trial is still reported for at least this long, so that it has had some clients.
+/// After an ejection ends, the fault is still reported for at least this long, so that some clients can try the path.
 const TRIAL_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// A record without flows is kept for this long, so that the next ejection is still a longer one.
@@ -110,7 +111,7 @@ impl PassiveCheck {
         let flow = SampledFlow::read(sample);
         let record = self.services.entry(ServiceId(sample.target().service())).or_default();
         let known = record.flows.entry((flow.began_at, sample.key().cell())).or_insert(flow);
-        // The cell knows nothing of a reply that has passed another node.
+        // Keep a flow that counts as answered: its cell does not show a reply that has passed another node.
         if known.served_client().is_none() {
             *known = flow;
         }
@@ -164,7 +165,7 @@ impl PassiveCheck {
         let mut cause = None;
         for record in self.services.values_mut().filter(|_| self.mode == PassiveCheckMode::Eject) {
             let scope = match record.fault.filter(|fault| fault.is_total) {
-                // A fabric may fail for all backends at once, and another path costs no capacity. So this needs no comparison.
+                // No outlier test: a fabric may fail for all backends at once, and switching paths costs no capacity.
                 Some(PassiveFault { milestone: Milestone::Handshake, .. }) if has_spare_path => Scope::Path,
                 Some(PassiveFault { is_significant: true, .. }) => Scope::Backend,
                 _ => continue,
@@ -184,7 +185,7 @@ impl ServiceRecord {
         *self = Self { counts_from: now, sampled_at: self.sampled_at, ..Self::default() };
     }
 
-    /// Lets a peer's ejection count as this node's own. Otherwise the nodes would take turns with the shortest one.
+    /// Counts a peer's ejection in the flap damping. Otherwise the nodes would take turns at the shortest ejection.
     pub(super) fn follow_peers(&mut self, is_ejected: bool, now: Time) {
         let was_ejected = std::mem::replace(&mut self.is_ejected_by_peer, is_ejected);
         if !is_ejected || self.ejection.is_some() {

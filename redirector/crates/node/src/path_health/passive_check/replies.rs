@@ -1,4 +1,4 @@
-//! What a node knows about the replies on a path.
+//! Tells the passive check whether this node would have seen a backend's reply, so that a missing one is a failure.
 //!
 //! In mode `nat`, a reply passes the backend's gateway, which may not be the node that has sampled its request. So the
 //! nodes exchange their counts of replies.
@@ -10,7 +10,7 @@ use redirector_types::time::Time;
 /// How the replies on a path reach their clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ReplyRoute {
-    /// Past the nodes.
+    /// By direct server return, so no node sees them.
     #[default]
     Direct,
     /// Through the node that has sent the request.

@@ -25,11 +25,11 @@ const STREAK_TIME_MIN: Duration = Duration::from_secs(1);
 /// beside 14 successes, or ten beside ten.
 const CHANCE_MAX: f64 = 1e-5;
 
-/// A path with so many failures in a row is no standard for others. Otherwise two broken backends would excuse each other.
+/// A path with this many failures in a row is no baseline for others. Two broken backends would hide each other.
 const BROKEN_STREAK: usize = 10;
 
 /// Most paths that a path is compared with. This limits the work during a flood.
-const PEERS_MAX: usize = 32;
+const BASELINE_MAX: usize = 32;
 
 /// Lost handshakes are reported from this share on, in per cent, even if nothing can be ejected.
 const REPORTED_PERCENT: usize = 30;
@@ -94,16 +94,16 @@ impl History {
         if self.failures() < FAILURES_MIN {
             return None;
         }
-        let peers: Vec<&Self> = others.filter(|other| other.streak < BROKEN_STREAK).take(PEERS_MAX).collect();
+        let baseline: Vec<&Self> = others.filter(|other| other.streak < BROKEN_STREAK).take(BASELINE_MAX).collect();
         let streak = self.lasting_streak(now);
         let is_total = streak.iter().map(|attempt| attempt.client).collect::<BTreeSet<_>>().len() >= CLIENTS_MIN;
-        if chance(streak.len(), Tally::during(streak, &peers)) < CHANCE_MAX {
+        if chance(streak.len(), Tally::during(streak, &baseline)) < CHANCE_MAX {
             return Some(PassiveFault { milestone, is_outlier: true, is_total, is_significant: true });
         }
 
         // Many protocols need no response, but all need their handshakes.
         let lossy = self.lossy_period(now).filter(|_| milestone == Milestone::Handshake)?;
-        let is_outlier = peers.iter().any(|peer| Tally::during(lossy, &[peer]).is_healthy());
+        let is_outlier = baseline.iter().any(|other| Tally::during(lossy, &[other]).is_healthy());
         Some(PassiveFault { milestone, is_outlier, is_total, is_significant: false })
     }
 
@@ -143,11 +143,11 @@ impl Tally {
         tally
     }
 
-    /// Counts the peers' attempts in the period of these. After a fault of all paths, later ones would blame the path that
-    /// gets its first new flow last.
-    fn during(attempts: &[Attempt], peers: &[&History]) -> Self {
+    /// Counts the attempts on the other paths during the time span of `attempts`. If later ones counted too, a fault of
+    /// all paths would be blamed on the path that is last to get a new flow.
+    fn during(attempts: &[Attempt], baseline: &[&History]) -> Self {
         let Some(period) = period(attempts) else { return Self::default() };
-        Self::of(peers.iter().flat_map(|peer| &peer.attempts).filter(|attempt| period.contains(&attempt.began_at)))
+        Self::of(baseline.iter().flat_map(|other| &other.attempts).filter(|attempt| period.contains(&attempt.began_at)))
     }
 
     /// Whether there are some attempts, of which at most 5 % have failed.
@@ -160,9 +160,9 @@ fn period(attempts: &[Attempt]) -> Option<RangeInclusive<Time>> {
     Some(attempts.first()?.began_at..=attempts.last()?.began_at)
 }
 
-/// Returns the probability that so many attempts all fail on a path that is as good as its peers: Fisher's exact test.
-fn chance(failures: usize, peers: Tally) -> f64 {
-    (1..=failures).map(|drawn| (peers.failed + drawn) as f64 / (peers.all + drawn) as f64).product()
+/// Returns the probability that so many attempts all fail on a path that is as good as the others: Fisher's exact test.
+fn chance(failures: usize, baseline: Tally) -> f64 {
+    (1..=failures).map(|drawn| (baseline.failed + drawn) as f64 / (baseline.all + drawn) as f64).product()
 }
 
 #[cfg(test)]

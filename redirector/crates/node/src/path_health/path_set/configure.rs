@@ -1,4 +1,4 @@
-//! Keeps the paths, the timer's list and the path monitors in step with the configuration.
+//! Applies a configuration to the paths and their monitors, and adopts the states that an earlier agent has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -27,8 +27,8 @@ use super::path_state::{Observation, PathAction, PathState};
 use super::shared_probe::SharedProbe;
 use crate::flow_report::PeerFlowReports;
 
-/// A timeout may be this node's own fault. It is confirmed as the host's once another host has responded, at most this
-/// long before the timeout. L4 checks take longer than this to fail, and most other hosts are checked in that time.
+/// A timeout may be this node's own fault. The host is blamed only if another host has responded since this long before
+/// the timeout. L4 checks take longer than this to fail, and most other hosts are checked in that time.
 const CONFIRMATION_WINDOW: Duration = Duration::from_millis(400);
 
 /// Most faulty paths that are reported. The agent's loop collects them, and a large site may lose all its paths at
@@ -173,35 +173,35 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
     /// Updates the state of a path. Returns whether it has changed.
     fn observe(&mut self, id: u16, now: Time) -> bool {
         let Some(path) = self.paths.get(&id) else { return false };
-        // Read first, so that a result that comes in between is seen at the next step.
+        // Another thread updates the results. Read them first, so that a concurrent change is seen at the next step.
         let results = path.results();
         let mut closed = path.services.closed(now);
         let mut seen = self.observation(path, now);
         // If a service fails on this path only, the backend's next path serves.
-        if !closed.is_empty()
-            && self.with_ids(&path.siblings).any(|other| other.is_verified() && !other.services.has_failure())
-        {
+        let is_fully_healthy = |other: &CheckedPath<P>| other.is_verified() && !other.services.has_failure();
+        if !closed.is_empty() && self.with_ids(&path.siblings).any(is_fully_healthy) {
             seen.services = CheckResult::Unhealthy;
         }
 
         let Some(path) = self.paths.get_mut(&id) else { return false };
         path.seen_results = results;
         let severity = path.severity(&seen, now);
-        let has_other_severity = severity != path.seen_severity;
+        let has_changed_severity = severity != path.seen_severity;
         path.seen_severity = severity;
         let state_before = path.health.state;
         let why_before = path.health.why;
         let action = path.health.observe(now, &seen);
-        closed.retain(|_| path.health.admitted || results[0] == CheckResult::Healthy);
-        let has_other_services = closed != path.closed;
+        let [l4_result, _] = results;
+        closed.retain(|_| path.health.admitted || l4_result == CheckResult::Healthy);
+        let has_changed_services = closed != path.closed;
         path.closed = closed;
-        self.changes += u64::from(action.is_some() || has_other_services);
+        self.changes += u64::from(action.is_some() || has_changed_services);
 
-        let has_other_state = path.health.state != state_before || path.health.why != why_before;
-        if has_other_state {
+        let has_changed_state = path.health.state != state_before || path.health.why != why_before;
+        if has_changed_state {
             self.write_change(id, action, state_before);
         }
-        has_other_state || has_other_services || has_other_severity
+        has_changed_state || has_changed_services || has_changed_severity
     }
 
     /// Combines the results of a path's checks with what the maps say.
@@ -303,8 +303,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
 
     /// Returns the verdict on a backend with these paths; `None` if a path is alive.
     fn verdict(&self, paths: &[u16]) -> Option<BackendVerdict> {
-        let watched = self.with_ids(paths);
-        watched.map(CheckedPath::verdict).min().filter(|_| self.are_down(paths))
+        self.with_ids(paths).map(CheckedPath::verdict).min().filter(|_| self.are_down(paths))
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) struct PassiveRounds {
     pub(super) ejected: ClosedServices,
     /// The same according to the peers.
     pub(super) ejected_by_peers: ClosedServices,
-    /// The paths that have had flows lately. A large site has far more.
+    /// The paths that have had flows lately. On a large site, these are few of all paths.
     active: BTreeSet<u16>,
     ran_at: Time,
 }
@@ -86,7 +86,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             let lacks_large_pings = self.without_large_pings.contains(&path.backend);
             let by_peers = self.passive.ejected_by_peers.get(&path.backend);
             for (service, record) in path.passive.records() {
-                let has_flows = !is_out || keeps_udp_flows && self.passive.udp_services.contains(&service);
+                let has_flows = !is_out || (keeps_udp_flows && self.passive.udp_services.contains(&service));
                 if !has_flows || has_returned || lacks_large_pings || path.closed.contains(&service.0) {
                     record.reset(now);
                 } else {

@@ -25,8 +25,8 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
 
     /// Returns when a path was last known to work. `None` if no check has a result.
     pub(super) fn worked_at(&self, path: &CheckedPath<P>, service: Option<u16>) -> Option<Time> {
-        // The peers may commit a failure before this node's checks notice it. Taking such a path for working until now
-        // would hide the time of detection from the downtime.
+        // The peers may commit a failure before this node's checks notice it. So use the last passed check, and not the
+        // present: otherwise the downtime would lack the detection time.
         self.failed_after(path, service).or_else(|| path.checks().filter_map(|check| check.passed_at()).min())
     }
 
