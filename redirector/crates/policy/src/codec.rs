@@ -1,4 +1,4 @@
-//! The frame around everything that is stored or sent.
+//! The checksummed frame around Raft records on disk, and around messages between agents.
 //!
 //! ```text
 //! kind (1) | version (1) | flags (1) | 0 | length (4) | key (8) | payload | CRC-32C (4)

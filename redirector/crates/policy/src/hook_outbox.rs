@@ -1,14 +1,14 @@
-//! What one hook still has to get. Without I/O.
+//! The delivery queue of one notification hook, which the operator configures to learn of events. Without I/O.
 //!
-//! Changes come first, in their order. Repeats of the present state follow when no change waits. So the last notice about
-//! an object is always its present state.
+//! Changes are delivered first, in order. A *repeat* resends the current state of an object, such as a VIP or backend,
+//! once no change is queued. So the last notice about an object is always its current state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use redirector_config::HookEvent;
 use serde::{Deserialize, Serialize};
 
-/// Most changes that wait. Beyond it, a hook gets only the last state of each object.
+/// Maximum number of queued changes. Beyond it, a hook gets only the last state of each object.
 const CHANGES_MAX: usize = 1024;
 
 /// What a hook gets as JSON.
@@ -26,7 +26,7 @@ pub struct Notice {
     pub is_repeat: bool,
 }
 
-/// An object: the event for its good state, and its name.
+/// Identifies an object by its kind and name. The event for its good state, such as `NodeUp`, stands for the kind.
 type Object = (HookEvent, String);
 
 /// The notices that wait for one hook.
@@ -106,7 +106,7 @@ impl Outbox {
         }
     }
 
-    /// Makes the states due again that could not be delivered. Returns whether there are any.
+    /// Queues a retry for each state that could not be delivered. Returns whether any repeat is queued.
     pub fn repeat_missed(&mut self) -> bool {
         self.repeats.append(&mut self.missed);
         !self.repeats.is_empty()

@@ -21,7 +21,7 @@ pub struct PoolId(pub u16);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServiceId(pub u16);
 
-/// What the rules need to know about the configuration.
+/// What the backend policy needs to know about the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     /// The configured services.
@@ -84,7 +84,7 @@ pub struct PoolRules {
     pub panic_threshold: u8,
     /// Whether only one backend gets packets at a time.
     pub has_one_active: bool,
-    /// Whether backends may fail its probe on purpose.
+    /// Whether its probe selects a role, such as replica, so that healthy backends in another role fail it.
     pub probe_selects_role: bool,
     /// How long its probe takes to fail: `fall` times `interval`. Zero without a probe.
     pub probe_patience: Duration,
@@ -123,7 +123,7 @@ pub struct BackendSpec {
     pub server: Server,
 }
 
-/// The end of a backend's first path.
+/// Identifies the server at the far end of a backend's first path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Server {
     /// Id of the next hop.

@@ -1,4 +1,6 @@
 //! Computes the [`BackendRecord`] of each backend from the configuration, the committed state and this node's checks.
+//!
+//! With a quorum, the committed state says which backends are down. Without one, this node's [`Findings`] do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +28,8 @@ pub(super) struct Decision {
     pub(super) committed_down: BTreeSet<BackendId>,
     /// Backends that are unreachable from this node, but not from a majority.
     pub(super) lost_paths: BTreeSet<BackendId>,
-    /// Backends that are used only after a good check: added ones, those whose role the leader must know, and those of a
-    /// pool that rejects its clients.
+    /// Backends that must pass a check before they are used: added backends, backends whose role (such as primary) the
+    /// leader must know, and all backends of a pool that rejects its clients.
     pub(super) candidates: BTreeSet<BackendId>,
 }
 
@@ -76,9 +78,8 @@ impl Decision {
             view.down_by_commit(input.catalog)
         };
         // If the Maglev table still names a backend that is out, a pool override must keep new flows off it.
-        if committed.unreferenced(down_backends.out.iter()).count() < down_backends.out.len()
-            || view.has_restored_backend_among(&down_backends.out, input.catalog)
-        {
+        let is_any_still_in_table = committed.unreferenced(down_backends.out.iter()).count() < down_backends.out.len();
+        if is_any_still_in_table || view.has_restored_backend_among(&down_backends.out, input.catalog) {
             self.frozen_pools.insert(view.id);
         }
         let pool_mode = if pool.backup.is_some() && committed.is_drained() {
@@ -121,13 +122,10 @@ impl Decision {
             record.keeps_only_tcp =
                 matches!(input.installed.state(id), BackendState::Refusing | BackendState::Orphaned);
             self.lost_paths.extend(record.is_only_path_lost.then_some(id));
-            if let Some(failure) = record.failure.as_mut().filter(|_| down_backends.panic_share == Some(0)) {
-                if has_died_last(failure, pool, findings) {
-                    failure.is_dead |= failure.is_reset_due;
-                } else if matches!(pool.rules.mode, Mode::Ipip | Mode::Gue) {
-                    // ARP and ND do not cross routers, so nothing rules out a firewall that drops only the checks.
-                    failure.is_reset_due = false;
-                }
+            if let Some(failure) = &mut record.failure
+                && down_backends.panic_share == Some(0)
+            {
+                decide_reset_in_dead_pool(failure, pool, findings);
             }
             self.records.insert(id, record);
         }
@@ -167,10 +165,11 @@ impl CommittedPool<'_> {
     fn down_by_commit(&self, catalog: &Catalog) -> DownBackends {
         let out: BTreeSet<String> = self.committed.unreferenced_backends().cloned().collect();
         let leaving = &self.committed.down - &out;
-        // A change has taken the last healthy backend away, and the table names all others before the leader reacts.
+        // After a change removes the last healthy backend, the table falls back to the backends that are down. Reject
+        // new flows at once, without waiting for the leader.
         let must_close =
             self.pool.rules.panic_threshold == 0 && leaving.iter().any(|name| self.committed.latest().has_weight(name));
-        // The same with a backup, also if this node has reverted the change that added the healthy backend.
+        // Likewise, switch to the backup at once, also if this node has reverted the change that added the healthy one.
         let needs_backup = self.pool.backup.is_some() && self.are_all_down(catalog);
         let committed_share = self.state.pools_in_panic.get(&self.pool.name).copied();
         DownBackends { out, leaving, panic_share: committed_share.or((must_close || needs_backup).then_some(0)) }
@@ -242,12 +241,20 @@ impl CommittedPool<'_> {
     }
 }
 
-/// Returns whether a backend counts as dead, although no other host may be left to show that the network works. If several
-/// have vanished together, the network is the likelier cause, and their connections may survive.
-fn has_died_last(failure: &Failure, pool: &PoolSpec, findings: &Findings) -> bool {
+/// Decides whether to reset a backend's connections in a pool without a healthy backend, where no other host may be
+/// left to prove that the network works.
+fn decide_reset_in_dead_pool(failure: &mut Failure, pool: &PoolSpec, findings: &Findings) {
+    // If several backends have failed together, the network is the likelier cause, and their connections may survive.
     let failures = pool.backends.iter().filter_map(|id| findings.failures.get(id));
     let mut recent = failures.filter(|other| other.since + RESET_AFTER > failure.since);
-    pool.rules.on_down == DownAction::Reset || recent.nth(1).is_none()
+    let has_failed_alone = recent.nth(1).is_none();
+
+    if pool.rules.on_down == DownAction::Reset || has_failed_alone {
+        failure.is_dead |= failure.is_reset_due;
+    } else if matches!(pool.rules.mode, Mode::Ipip | Mode::Gue) {
+        // ARP and ND do not cross routers, so nothing rules out a firewall that drops only the checks.
+        failure.is_reset_due = false;
+    }
 }
 
 /// Returns whether a backend is removed and has no L4 check, so that its UDP flows could fail unnoticed.

@@ -1,4 +1,7 @@
 //! Progress of draining backends: flows left on this node and on all nodes, and the timeout.
+//!
+//! A count of zero is not enough: an idle connection may be *untracked*, in no node's flow table, because its service
+//! is stateless or its entry was lost. A drain then also waits for the pool's migration time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -8,8 +11,7 @@ use redirector_types::node::{NodeId, name};
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::PoolId;
-use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog};
+use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog, PoolId};
 use super::overlay::Overlay;
 use super::record::BackendPhase;
 use crate::event::{DrainState, Event};
@@ -67,7 +69,7 @@ struct Drain {
     local_flows: Option<u64>,
     /// Until when idle connections that no node tracks may show up, as far as this node knows.
     own_untracked_until: Option<Time>,
-    /// The same with the reports of the peers, which may have had a full table, or have run for longer.
+    /// The latest such time of all nodes. A peer may have had a full table, or have run for longer.
     untracked_until: Option<Time>,
     /// Since when no flow was found.
     empty_since: Option<Time>,
@@ -149,7 +151,7 @@ impl Drain {
         }
     }
 
-    /// Follows the configuration and the committed progress of the timeout.
+    /// Updates the drain from the configuration, and from the committed progress of its timeout.
     fn configure(&mut self, id: BackendId, backend: &BackendSpec, input: &DrainInput<'_>, now: Time) {
         self.name.clone_from(&backend.name);
         self.admin = backend.admin;
@@ -308,13 +310,7 @@ impl BackendDrains {
         // A lost peer's flows are in no count until the new owners of its slots have scanned again.
         let is_count_outdated = self.lost_peer_at.is_some_and(|at| self.scanned_at < at + COUNTED_AFTER);
 
-        self.stateless_at.retain(|id, _| {
-            let modes = self.modes.get(id).zip(input.catalog.pools.get(id));
-            modes.is_some_and(|(before, pool)| before.keeps_connections_in(pool.rules.mode))
-        });
-        self.modes = input.catalog.pools.iter().map(|(id, pool)| (*id, pool.rules.mode)).collect();
-        let stateless = input.catalog.services.values().filter(|service| service.is_tcp && !service.is_stateful);
-        self.stateless_at.extend(stateless.map(|service| (service.pool, now)));
+        self.update_stateless_pools(input.catalog, now);
 
         let mut before = std::mem::take(&mut self.all);
         let mut events = Vec::new();
@@ -347,6 +343,18 @@ impl BackendDrains {
             self.all.insert(id, drain);
         }
         events
+    }
+
+    /// Updates `stateless_at`. It forgets a pool that is removed, or whose new mode has ended its connections.
+    fn update_stateless_pools(&mut self, catalog: &Catalog, now: Time) {
+        self.stateless_at.retain(|id, _| {
+            let modes = self.modes.get(id).zip(catalog.pools.get(id));
+            modes.is_some_and(|(before, pool)| before.keeps_connections_in(pool.rules.mode))
+        });
+        self.modes = catalog.pools.iter().map(|(id, pool)| (*id, pool.rules.mode)).collect();
+
+        let stateless = catalog.services.values().filter(|service| service.is_tcp && !service.is_stateful);
+        self.stateless_at.extend(stateless.map(|service| (service.pool, now)));
     }
 
     /// Returns until when idle connections that no node tracks can still reach a backend. `None` if it can have none.

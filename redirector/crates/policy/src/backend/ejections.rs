@@ -1,4 +1,5 @@
-//! Applies the ejections of all nodes' passive checks, as far as a pool can afford them.
+//! Applies the ejections of all nodes' passive checks (outlier detection): a service's new flows avoid the ejected
+//! backends. At most half of a pool is ejected, rounded up, and none if the passive checks eject all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +34,7 @@ pub(super) fn close_ejected(
     }
 }
 
-/// This is false in a pool with `one_active`, which has no other backend to use.
+/// Returns whether a backend gets a service's new flows. False with `one_active`, where no other backend could serve.
 fn gets_new_flows(
     id: BackendId,
     service: ServiceId,

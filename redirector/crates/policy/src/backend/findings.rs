@@ -1,4 +1,7 @@
 //! Interprets check results over time: how long a backend has failed, and whether the fault may be this node's own.
+//!
+//! [`CheckResults`] are the current state of this node's health checks. The *findings* add their history, and are the
+//! input of the decision about each backend. A service is *closed* on a backend if its new flows avoid that backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -54,7 +57,7 @@ pub struct CheckResults {
     pub closed_on_failed: Vec<(BackendId, ServiceId)>,
     /// The services for which this node's passive check has ejected a backend.
     pub ejected: ClosedServices,
-    /// The same from its peers. This node must not report these, or an ejection would never end.
+    /// The peers' ejections. This node must not report these, or an ejection would never end.
     pub ejected_by_peers: ClosedServices,
     /// The backends that pass their checks but fail clients, since they run on a node with a faulty link.
     pub behind_faulty_links: BTreeSet<BackendId>,
@@ -100,7 +103,8 @@ pub struct Failure {
     pub verdict: BackendVerdict,
     /// Whether its host has been unreachable for long enough to reset its connections, and this node is not to blame.
     pub is_dead: bool,
-    /// Whether it has only just been unreachable for that long. It may be the only host that this node had reached.
+    /// True for a few seconds once it has been unreachable for that long. Unlike `is_dead`, it may also hold if this
+    /// node reaches no other host, provided that the cluster confirms the failure.
     pub is_reset_due: bool,
     /// Whether the last decision found it unreachable from this node, but not from a majority.
     pub is_unconfirmed: bool,
@@ -117,7 +121,7 @@ pub(super) struct Findings {
     pub(super) failures: Arc<BTreeMap<BackendId, Failure>>,
     /// Failed backends of pools with `one_active` whose probe has not yet had the time to fail.
     pub(super) tolerated: BTreeSet<BackendId>,
-    /// Backends of such pools that have failed a service for too long, while another backend would serve more services.
+    /// Backends of pools with `one_active` that have failed a service for too long, while another one would serve more.
     pub(super) degraded: BTreeSet<BackendId>,
     pub(super) busy: BTreeSet<BackendId>,
     pub(super) verified: BTreeSet<BackendId>,
@@ -209,10 +213,10 @@ impl CheckHistory {
         }
         // Keep deciding alone until the restored quorum has committed the failures. Otherwise failed backends would get
         // new flows again in between.
-        let is_alone = lacks_quorum || !has_own_fault && self.awaits_commit(before, now);
+        let is_alone = lacks_quorum || (!has_own_fault && self.awaits_commit(before, now));
 
-        let failures = if Arc::ptr_eq(&self.catalog, catalog) && self.has_same_failures(before, lost_paths, checks, now)
-        {
+        let is_same_catalog = Arc::ptr_eq(&self.catalog, catalog);
+        let failures = if is_same_catalog && self.has_same_failures(before, lost_paths, checks, now) {
             before.failures.clone()
         } else {
             self.catalog = catalog.clone();
@@ -247,9 +251,9 @@ impl CheckHistory {
         let mut tolerated = BTreeSet::new();
         for &(id, probe_time) in &self.failed_in_one_active {
             let Some(failure) = failures.get(&id) else { continue };
-            // Without a failed probe, this verdict means that the backend responds again and waits out its hold-down.
+            // A backend that responds again, and has failed no probe, only waits out its hold-down. It stays tolerated.
             let is_too_early = now < failure.since + probe_time
-                || failure.verdict.does_server_respond() && before.tolerated.contains(&id);
+                || (failure.verdict.does_server_respond() && before.tolerated.contains(&id));
             if is_too_early && !checks.failed_probes.contains(&id) {
                 tolerated.insert(id);
             }
@@ -343,7 +347,8 @@ impl CheckHistory {
         let since = before.map_or(now, |before| before.since);
         let mut verdict_since =
             before.filter(|before| before.verdict == verdict).map_or(now, |before| before.verdict_since);
-        // Count from the cluster's verdict. A node that lost its path long ago would reset connections at a short outage.
+        // Count from the cluster's verdict. Otherwise a node that lost its path long ago would reset connections at
+        // a short outage.
         if !is_unconfirmed && before.is_some_and(|before| before.is_unconfirmed) {
             verdict_since = verdict_since.max(now - EJECTION_TIME);
         }

@@ -1,7 +1,7 @@
 //! Turns the results of health checks into the states of backends and pools.
 //!
 //! ```text
-//! states of paths ─► findings ───────────────────┐                  ┌─► Overlay: what the maps shall hold
+//! states of paths ─► findings ───────────────────┐                  ┌─► Overlay: health state for the maps
 //! configuration ─► catalog ──────────────────────┼─► BackendRecord ─┼─► BackendReport: this node's vote
 //! committed state ─► pool_verdict ───────────────┘                  └─► Summary: events and `status`
 //! ```

@@ -1,6 +1,6 @@
 //! Finds the TCP services that no backend serves, so that XDP can let their clients wait for a restart.
 //!
-//! This node's own checks decide. Clients would be refused during a vote, and a wrong decision only delays them.
+//! This node decides by its own checks: waiting for a vote would get clients refused, and a mistake only delays them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use super::record::Rotation;
 /// How long clients wait for a backend, as with the three retries of HAProxy.
 const QUEUE_TIME: Duration = Duration::from_secs(3);
 
-/// Clients wait for busy backends only once in this time. The probes of a server near its limit pass and fail in turn, and
-/// it would get no clients for half of the time.
+/// Clients wait for busy backends only once in this time. Otherwise a server near its limit, whose probes pass and fail
+/// in turn, would get no clients for half of the time.
 const BUSY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The state that is kept between the outages of a service.

@@ -7,7 +7,7 @@ use redirector_types::time::Time;
 
 use super::catalog::{BackendId, Catalog, PoolId, PoolRules, ServiceId, ServiceSpec};
 
-/// What the maps hold beyond the configuration. Without schedulers, it is empty while all backends are healthy.
+/// Health state on top of the configured tables. Without schedulers, it is empty while all backends are healthy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overlay {
     /// The states of all backends that are not active.
@@ -24,7 +24,7 @@ pub struct Overlay {
     pub drained: BTreeSet<BackendId>,
     /// The services whose flows are not all where their pool's Maglev table puts them.
     pub pool_overrides: BTreeMap<ServiceId, PoolOverride>,
-    /// The TCP services that no backend serves. Their clients wait at first.
+    /// The TCP services that no backend serves. XDP lets their clients wait for a few seconds.
     pub outages: BTreeMap<ServiceId, Outage>,
     /// The services whose backup pools serve.
     pub on_backup: BTreeSet<ServiceId>,
@@ -104,7 +104,7 @@ impl Overlay {
     }
 }
 
-/// Returns a service's pool override under the new catalog. It needs one if it had one, or has a new pool or a canary.
+/// Returns a service's pool override under the new catalog. `None` if it had none, and has neither moved nor a canary.
 fn carry_over_service(
     installed: Option<&PoolOverride>,
     pool_before: PoolId,

@@ -1,4 +1,4 @@
-//! Decides which services have a [`PoolOverride`].
+//! Decides which services have a [`PoolOverride`], which sends new flows elsewhere than the pool's Maglev table does.
 //!
 //! | cause | new flows go to |
 //! |---|---|
@@ -7,12 +7,12 @@
 //! | it has a canary | the canary's pool, for some of them |
 //! | no backend of its pool serves it | the backup |
 //! | it is closed on some backends, while other services work there | the other backends |
-//! | some backends are busy, and others are up | those that are up, be it in the backup |
+//! | some backends are busy, and others are up | the backends that are up, also those of the backup |
 //! | a backend on another node is unreachable | the other backends |
 //! | backends are down, and there is no quorum to change the Maglev table | the other backends |
 //!
-//! A node starts an override at once, and reports that. The leader then makes all nodes track the service's flows, until
-//! no node has a cause or a displaced flow left.
+//! A node starts an override at once, and reports it. The leader then makes all nodes track the service's flows, until
+//! no node has a cause left, nor a *displaced* flow: a flow on another backend than its Maglev entry names.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -161,8 +161,8 @@ impl OverrideTracker {
 
     /// Returns the names of the services that have lost a scheduler during their override.
     pub(super) fn formerly_scheduled(&self, catalog: &Catalog) -> BTreeSet<String> {
-        let those = self.progress.iter().filter(|(_, progress)| progress.was_scheduled);
-        those.filter_map(|(id, _)| Some(catalog.services.get(id)?.name.clone())).collect()
+        let scheduled = self.progress.iter().filter(|(_, progress)| progress.was_scheduled);
+        scheduled.filter_map(|(id, _)| Some(catalog.services.get(id)?.name.clone())).collect()
     }
 }
 
@@ -180,8 +180,7 @@ impl OverrideProgress {
             Some(committed) => catalog.pool_id(&committed.pool),
             None => None,
         };
-        // The state and the catalog may be a version apart, and name the pool differently. Then keep what the maps
-        // have.
+        // If the state and the catalog are a version apart and name the pool differently, keep what the maps have.
         let previous = previous.or(installed.map(|installed| PoolId(installed.previous_pool)));
         Self {
             previous: previous.unwrap_or(service.pool),

@@ -31,7 +31,7 @@ pub struct BackendSummary {
     pub down_services: BTreeSet<String>,
 }
 
-/// How far the failure of a backend has got.
+/// How the cluster treats a failed backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
     /// This node does not reach it, and the cluster has not decided.
@@ -77,7 +77,7 @@ impl BackendSummary {
         self.backends.get(backend).is_some_and(|trouble| *trouble != Trouble::Suspect)
     }
 
-    /// Returns whether a backend is a standby that responds, be it as a replica or as a primary.
+    /// Returns whether a backend is a standby that responds, whether its server is a replica or a primary.
     pub fn is_standby(&self, backend: &str) -> bool {
         self.standbys.contains(backend)
     }

@@ -1,7 +1,7 @@
-//! Whether this node may follow the active backends in its committed state.
+//! Split-brain protection for pools with `one_active`, in which only one backend may get traffic at a time.
 //!
-//! Only the leader changes the active backend of a pool with `one_active`. A node that misses that change would cause a
-//! split brain. So it follows its committed state only while it has [`Trust`] in it.
+//! Only the Raft leader changes the active backend. A node that misses that change would keep using the old one. So a
+//! node pauses these pools when it loses [`Trust`] in its copy of the committed state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

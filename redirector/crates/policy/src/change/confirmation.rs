@@ -1,4 +1,5 @@
-//! The rules for a version that awaits its confirmation.
+//! The rules for a configuration version with `confirm_within`, which is rolled back unless the operator confirms it in
+//! time, like `commit confirmed` on a router.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use redirector_config::Config;
 use super::UnsafeChange;
 use crate::event::Moment;
 
-/// Checks that a version that awaits its confirmation is only confirmed or undone: the deadline would undo any other
-/// change too. `before` is the version before it.
+/// Checks that an unconfirmed version is only confirmed or rolled back. Any other change would be lost in the automatic
+/// rollback. `before` is the version before `running`.
 ///
 /// # Errors
 /// [`UnsafeChange::Unconfirmed`] if `running` awaits confirmation, and `next` neither confirms, repeats nor undoes it.
@@ -25,12 +26,12 @@ pub fn check(running: &Config, next: &Config, before: Option<&Config>) -> Result
     Err(UnsafeChange::Unconfirmed)
 }
 
-/// Returns for how long a node has run a version that must be confirmed `within` a time.
+/// Returns the time since a version was `applied`. If that is unknown, it returns the whole time limit, `within`.
 pub fn age(applied: Moment, now: Moment, within: Duration) -> Duration {
     if applied.boot == now.boot {
         return Duration::from_millis(now.uptime_ms.saturating_sub(applied.uptime_ms));
     }
-    // Only the wall clock spans a reboot. If it has gone back, the time may be over, and the operator may be locked out.
+    // Only the wall clock spans a reboot. If it was set back, assume the limit is over: the operator may be locked out.
     let passed_ms = now.at_ms.checked_sub(applied.at_ms).filter(|passed_ms| *passed_ms >= now.uptime_ms);
     passed_ms.map_or(within, Duration::from_millis)
 }

@@ -50,7 +50,7 @@ pub fn is_refused(running: &Config, file: &Config) -> bool {
 pub fn without_old_members(file: &str, base: Option<Arc<str>>, running: &str) -> (String, Option<Arc<str>>) {
     let Some(base) = base else { return (file.to_owned(), None) };
     let members = text::members(file);
-    if members == text::members(running) || !members.is_empty() && members != text::members(&base) {
+    if members == text::members(running) || (!members.is_empty() && members != text::members(&base)) {
         return (file.to_owned(), Some(base));
     }
     (text::without_members(file), Some(text::without_members(&base).into()))

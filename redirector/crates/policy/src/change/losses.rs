@@ -1,4 +1,5 @@
-//! The rule for all changes: nothing that is served stops, or loses its last copy or its redundancy, without consent.
+//! Finds the *losses* of a configuration change: each service, VIP or backend that it stops, and the redundancy that it
+//! removes. A change with losses needs the operator's [`Consent`].
 //!
 //! The rule compares what is served before and after a change. It reads no counter: an idle service has clients too, and a
 //! dry run must give the same list as the change itself, on each node.
@@ -29,12 +30,12 @@ pub struct Consent<'a> {
 pub struct Loss {
     /// What happens, as a sentence.
     pub text: String,
-    /// The objects whose edit plainly asks for it. Without any, it is always a side effect.
+    /// An edit of any of these objects counts as consent to the loss. If there are none, only `--force` does.
     objects: Vec<(ObjectKind, String)>,
 }
 
 impl Consent<'_> {
-    /// Checks that it covers all losses of a change.
+    /// Checks that the consent covers all losses of a change.
     ///
     /// # Errors
     /// [`UnsafeChange::Stops`], with the other losses.
@@ -69,7 +70,7 @@ impl Loss {
 /// Returns what a change would stop. `state` says which backends work, and which copies are in sync. The
 /// `down_services` have no working backend to lose, so their repair needs no consent.
 pub fn losses(running: &Config, next: &Config, state: &ClusterState, down_services: &BTreeSet<String>) -> Vec<Loss> {
-    // An unconfirmed version can only be kept or undone, and its operator has asked for the way back.
+    // An unconfirmed version can only be confirmed or rolled back, and `confirm_within` is consent to the rollback.
     if !running.confirm_within.is_zero() {
         return Vec::new();
     }
@@ -156,7 +157,8 @@ impl<'a> Comparison<'a> {
             left.retain(|(pool, backend)| !of_new_pool.is_down(pool, backend));
         }
 
-        if !self.after.has_backends(new) || !working.is_empty() && left.is_empty() && !has_none_yet {
+        let loses_all_working = !working.is_empty() && left.is_empty() && !has_none_yet;
+        if !self.after.has_backends(new) || loses_all_working {
             self.lose(format!("service {name} stops, since no backend is left that is up"));
             return;
         }
@@ -176,13 +178,13 @@ impl<'a> Comparison<'a> {
     fn pool(&mut self, old: &PoolConfig) {
         let name = &old.name;
         let new = self.pool_after(name);
-        if new == Some(old) || old.backends.is_empty() && old.dns.is_none() {
+        if new == Some(old) || (old.backends.is_empty() && old.dns.is_none()) {
             return;
         }
         if old.group.is_some() {
             return self.group(old, new.filter(|new| new.group.is_some()));
         }
-        // Its services say what a removed pool takes along.
+        // The losses of a removed pool are reported for its services.
         let Some(new) = new else { return };
         if !old.mode.keeps_connections_in(new.mode) {
             self.lose(format!("the new mode ends the open connections of pool {name}")).of(ObjectKind::Pool, name);
@@ -220,9 +222,9 @@ impl<'a> Comparison<'a> {
         let mut removed = self.before.instances(old);
         removed.retain(|node, _| !kept.contains_key(node));
         let in_sync = self.state.groups.get(name).into_iter().flat_map(|record| record.in_sync.keys());
-        if in_sync.clone().any(|node| removed.contains_key(node))
-            && !in_sync.clone().any(|node| kept.contains_key(node))
-        {
+        let removes_copy_in_sync = in_sync.clone().any(|node| removed.contains_key(node));
+        let keeps_copy_in_sync = in_sync.clone().any(|node| kept.contains_key(node));
+        if removes_copy_in_sync && !keeps_copy_in_sync {
             self.lose(format!("standby group {name} loses its last copy that is in sync"));
         }
         for instance in removed.into_values() {
@@ -270,7 +272,7 @@ impl<'a> Comparison<'a> {
         let has_new_order = new.preempt && (!old.preempt || new.nodes != old.nodes);
         let has_new_probe =
             new.probe.is_some() && new.probe.as_ref().map(probe_request) != old.probe.as_ref().map(probe_request);
-        let is_stricter = has_new_probe || old.last_resort && !new.last_resort && new.probe.is_some();
+        let is_stricter = has_new_probe || (old.last_resort && !new.last_resort && new.probe.is_some());
         drops_a_node || has_new_order || is_stricter || new.follows != old.follows
     }
 
@@ -329,8 +331,6 @@ fn stays_active(old: &BackendConfig, new: &BackendConfig) -> bool {
 
 /// Returns whether a list of `clients` admits all that another one does. An empty list admits each client.
 fn admits_all(new: &[Prefix], old: &[Prefix]) -> bool {
-    let mut prefixes = old.iter();
-    new.is_empty()
-        || !old.is_empty()
-            && prefixes.all(|old| new.iter().any(|new| new.length() <= old.length() && new.contains(old.address())))
+    let is_covered = |old: &Prefix| new.iter().any(|new| new.length() <= old.length() && new.contains(old.address()));
+    new.is_empty() || (!old.is_empty() && old.iter().all(is_covered))
 }

@@ -1,11 +1,12 @@
-//! What no change may do to the members, not even by force. Hosts join and leave by commands.
+//! Rejects configuration changes that rename members or drop them by accident. `--force` does not override this.
 
 use redirector_config::Config;
+use redirector_types::node::NodeId;
 
 use super::UnsafeChange;
 use crate::state::{ClusterState, MemberState};
 
-/// Checks that members stay who they are.
+/// Checks that each member keeps its name and id, and that no node becomes a witness.
 ///
 /// # Errors
 /// [`UnsafeChange::NoMembers`] if the change removes all members. [`UnsafeChange::RenamesMember`] if a host gets another
@@ -48,12 +49,10 @@ pub fn check_removed_members(state: &ClusterState, next: &Config, named: &[&str]
         return Err(UnsafeChange::OmitsMembers(omitted.join(" and ")));
     }
 
-    // A removed node goes on alone with its flows. The others take its slots over, but not those of several nodes.
+    // The remaining nodes can take over the slots of one serving node, but not those of several at once.
     let serves = |member: MemberState| matches!(member, MemberState::Up | MemberState::Draining | MemberState::Syncing);
-    let removed = state
-        .members
-        .iter()
-        .filter(|(id, member)| serves(member.state()) && !next.members.iter().any(|member| member.id == **id));
+    let is_listed = |id: NodeId| next.members.iter().any(|member| member.id == id);
+    let removed = state.members.iter().filter(|(id, member)| serves(member.state()) && !is_listed(**id));
     let removed: Vec<String> = removed.map(|(&id, _)| state.name(id)).collect();
     if removed.len() > 1 { Err(UnsafeChange::RemovesNodes(removed.join(" and "))) } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! The rules for changes of the configuration.
+//! The checks that a new configuration must pass before a running cluster applies it, and the rules for rollbacks.
 
 pub mod confirmation;
 mod error;

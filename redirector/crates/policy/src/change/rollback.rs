@@ -11,13 +11,13 @@ use super::{HistoryError, SavedConfig};
 pub struct Target {
     /// The earlier version.
     pub version: ConfigVersion,
-    /// Its text, without the members if the running ones stay.
+    /// Its text. The members are left out if hosts have joined, left or moved since then.
     pub text: String,
-    /// Says so if they do.
+    /// The warning for the operator if the members are left out.
     pub warning: Option<String>,
 }
 
-/// Selects the return to a version. Without one, it undoes the last change, and never an earlier one in its place.
+/// Selects what a rollback to `version` applies. `None` undoes the last change, and never falls back to an earlier one.
 ///
 /// # Errors
 /// The history has no such version, or the last change cannot be undone.
@@ -29,11 +29,11 @@ pub fn select(saved: &SavedConfig, running: &Config, version: Option<ConfigVersi
     let earlier = content.objects.with_own(running);
     let text = content.text.to_string();
     let has_same_addresses = earlier.voters().collect::<BTreeSet<_>>() == running.voters().collect();
-    if is_last || has_same_addresses && earlier.names() == running.names() {
+    if is_last || (has_same_addresses && earlier.names() == running.names()) {
         return Ok(Target { version, text, warning: None });
     }
 
-    // A configuration cannot undo what was done on hosts. If the text is not TOML, `apply` reports that.
+    // A rollback cannot undo a join or a removal. If the text is not TOML, `apply` reports that.
     let warning = format!("hosts have joined, left or moved since version {version}, so the running members stay");
     Ok(Target { version, text: remove_members(&text).unwrap_or(text), warning: Some(warning) })
 }

@@ -59,7 +59,8 @@ impl<'a> Served<'a> {
         if let Some(same) = self.services.get(&*old.name).filter(|new| **new == old) {
             return vec![same];
         }
-        (self.config.services.iter())
+        let services = self.config.services.iter();
+        services
             .filter(|new| new.vip == old.vip && new.protocol == old.protocol)
             .filter(|new| new.ports.iter().any(|new| old.ports.iter().any(|old| old.overlaps(new))))
             // Another application that takes the port over does not serve these clients.
@@ -92,9 +93,8 @@ impl<'a> Served<'a> {
     /// Returns the names of the instances of a standby group, by node.
     pub(super) fn instances<'b>(&self, group: &'b PoolConfig) -> BTreeMap<NodeId, &'b str> {
         let members = &self.config.members;
-        (group.backends.iter())
-            .filter_map(|it| Some((members.iter().find(|member| member.address == it.address)?.id, &*it.name)))
-            .collect()
+        let node_of = |address: IpAddr| members.iter().find(|member| member.address == address).map(|member| member.id);
+        group.backends.iter().filter_map(|backend| Some((node_of(backend.address)?, &*backend.name))).collect()
     }
 }
 
@@ -109,7 +109,7 @@ pub(super) fn missing_port(old: &ServiceConfig, successors: &[&ServiceConfig]) -
 /// The committed health of the backends of one service. It is kept by address and port, since a change may rename them.
 pub(super) struct Health<'a> {
     state: &'a ClusterState,
-    /// The backends that serve, be it only by panic mode.
+    /// The backends that serve, including those that only panic mode uses.
     serving: HashMap<Endpoint, Vec<(&'a PoolConfig, Cow<'a, BackendConfig>)>>,
     down: HashMap<&'a str, HashSet<Endpoint>>,
 }
@@ -147,8 +147,8 @@ impl<'a> Health<'a> {
         self.down.get(&*pool.name).is_some_and(|down| down.contains(&(backend.address, backend.port)))
     }
 
-    /// Returns whether a backend serves in a running pool that reaches and evaluates it as `pool` will. A passed check
-    /// says nothing about another service, mode, path or probe.
+    /// Returns whether a backend is known to work: it serves now, with the mode, a path and the probe that it will have
+    /// in the new `pool`. A passed check proves nothing about another service, mode, path or probe.
     pub(super) fn is_proven(&self, pool: &PoolConfig, backend: &BackendConfig) -> bool {
         // Panic mode makes up for a wrong probe only if the whole pool has it.
         let decisive_probe = probe_of(pool, backend).filter(|_| backend.probe.is_some() || !fails_open(pool));
@@ -161,7 +161,7 @@ impl<'a> Health<'a> {
         })
     }
 
-    /// Returns whether a backend serves now, and `pool` will reach or evaluate it in an untried way.
+    /// Returns whether a backend serves now, but gets an untested mode, path or probe in the new `pool`.
     pub(super) fn is_at_risk(&self, pool: &PoolConfig, backend: &BackendConfig) -> bool {
         self.serving.contains_key(&(backend.address, backend.port)) && !self.is_proven(pool, backend)
     }

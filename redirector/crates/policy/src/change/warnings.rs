@@ -1,4 +1,4 @@
-//! What an operator should know before an allowed change.
+//! Warnings for the operator about configuration changes that are allowed, but may have unintended effects.
 
 use std::net::IpAddr;
 
@@ -46,10 +46,8 @@ pub fn panics(policy: &BackendPolicy, next: &Config) -> impl Iterator<Item = Str
 pub fn new_next_hops(running: &Config, next: &Config, interfaces: &[Interface]) -> Vec<((u32, IpAddr), String)> {
     let mut hops = Vec::new();
     for member in next.members.iter().filter(|member| member.id != next.node.id && member.vlan == 0) {
-        let is_known = running
-            .members
-            .iter()
-            .any(|known| known.interface == member.interface && known.next_hop == member.next_hop);
+        let mut running_members = running.members.iter();
+        let is_known = running_members.any(|old| old.interface == member.interface && old.next_hop == member.next_hop);
         if !is_known && let Some(interface) = interfaces.iter().find(|it| it.name == member.interface.as_str()) {
             hops.push(((interface.index, member.next_hop), member.name.clone()));
         }

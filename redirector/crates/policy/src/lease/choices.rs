@@ -1,4 +1,5 @@
-//! Tells the operator which copy of a group's files is the newest, and what the promotion of each one loses.
+//! Explains to the operator why a [standby group](super) cannot recover by itself: which copy of its files is the
+//! newest, and what a forced promotion of each copy would lose.
 
 use redirector_types::node::NodeId;
 
@@ -10,7 +11,7 @@ use super::view::View;
 pub fn describe_choices(group: &str, view: &View, copies: &Copies, awaited: Option<NodeId>) -> String {
     let name = |node: NodeId| view.hosts.get(&node).map_or("", |host| &host.name);
     let furthest = furthest(view, copies);
-    // The record outranks the disks: one that has lost the end of its journal is further than it can tell.
+    // Trust the committed record over the disks: a disk that has lost the end of its journal understates its position.
     let newest = furthest.filter(|(node, _)| !is_stale(view, *node));
     let in_sync: Vec<&str> =
         view.record.in_sync.keys().copied().filter(|node| copies.contains_key(node)).map(name).collect();

@@ -1,13 +1,14 @@
-//! What a copy of the replicated directory stores about its past. DRBD's generation identifiers serve the same purpose.
+//! The history that each copy of a [standby group](super)'s replicated directory stores. It shows which of two copies
+//! is newer, or that they have diverged, like DRBD's generation identifiers.
 
 use serde::{Deserialize, Serialize};
 
 use super::token::Token;
 
-/// A history with more gaps joins its oldest ones.
+/// Maximum number of gaps in a history. Beyond it, the two oldest are merged.
 const GAPS_MAX: usize = 64;
 
-/// How far a copy has come. A host stores its position before it acknowledges an `fsync`.
+/// The replication position of a copy. A host stores its position before it acknowledges an `fsync`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Position {

@@ -1,4 +1,4 @@
-//! An instance's part: it claims the lease, renews it, and gives it up.
+//! The client side of the [lease protocol](super): a standby group's instance claims, renews and releases the lease.
 //!
 //! ```text
 //! standby ─ its claim is committed ─► acquiring ─ a quorum grants ───► active ─ hands over ─► leaving
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A holder releases the lease only after its demotion. If that is [stuck](Activity::Stuck), the holder stops renewing,
-//! so that the next one fences it. Without a fence, it goes on renewing, so that there is no next one.
+//! so that its successor fences it. Without a fence, it keeps renewing, so that no successor is promoted.
 //!
 //! Call [`Instance::handle_response`] for each response. Then call [`Instance::update`], follow [`Instance::duty`], and
 //! send the result of [`Instance::poll`] to all voters.
@@ -25,8 +25,9 @@ use super::recovery::{Condition, Copies, FileState, recoverable};
 use super::token::Token;
 use super::view::View;
 
-/// Time between requests while a decision is due, and the longest one otherwise.
+/// Time between requests while the instance waits for a commit, or for its first grants.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Longest time between requests.
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// The shares of the lease after which its [`Deadlines`] are due.
@@ -40,7 +41,7 @@ const ACQUIRE_LEASES: u32 = 3;
 /// A claim of which no quorum has learnt for this long is given up.
 const UNKNOWN_CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A view that no voter confirms for this long yields to an older one. The cluster may have been restored from a backup.
+/// A standby accepts an older view if no voter has confirmed its own for this long, as after a restore from a backup.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
 /// A holder whose node is not up hands over after this time. A node that has booted is down or syncing for a while, and
@@ -59,7 +60,7 @@ pub enum Activity {
     Serving,
     /// The hook `demote` runs or is due. The host may still have what the hook `promote` gave it.
     Demoting,
-    /// The same after that hook has failed. The application has ended.
+    /// The hook `demote` has failed, and is retried. The application has ended.
     Stuck,
 }
 
@@ -132,12 +133,12 @@ pub struct Deadlines {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// With the time since which the lease has been free.
+    /// It does not hold the lease. The time is when it first found the lease free.
     Standby(Option<Time>),
-    /// With the time of its start.
+    /// Its claim is committed, and it has been waiting for grants since this time.
     Acquiring(Time),
     Active,
-    /// With the successor.
+    /// It hands over, to this successor if there is one.
     Leaving(Option<NodeId>),
 }
 
@@ -239,7 +240,8 @@ impl Instance {
     /// Returns whether the committed record names a node as in sync, or still might. The holder must wait for it then.
     pub fn may_be_in_sync(&self, node: NodeId) -> bool {
         let Some(View { record, .. }) = &self.view else { return true };
-        record.in_sync.contains_key(&node) || self.proposed_revision == record.revision && self.proposed.contains(&node)
+        let is_proposed = self.proposed_revision == record.revision && self.proposed.contains(&node);
+        record.in_sync.contains_key(&node) || is_proposed
     }
 
     /// Returns whether a quorum of the voters responds.
@@ -262,15 +264,16 @@ impl Instance {
         let revision = view.as_ref().filter(|_| is_current).map(|view| view.record.revision);
         self.responses.insert(from, LastResponse { at: now, revision, unreachable });
         let voters = view.as_ref().map(|view| view.voters.clone());
+
         // A voter that lags must not roll the view back. Only a standby accepts that, as after a restore from a backup.
-        if index >= self.view_index
-            || matches!(self.phase, Phase::Standby(_)) && now - self.view_confirmed_at >= FORGET_AFTER
-        {
+        let may_roll_back = matches!(self.phase, Phase::Standby(_)) && now - self.view_confirmed_at >= FORGET_AFTER;
+        if index >= self.view_index || may_roll_back {
             self.view = view;
             self.view_index = index;
             self.view_confirmed_at = now;
         }
         self.note_copies(reported_at, copies);
+
         let Some((grant, view)) = grant.zip(self.held_view()) else { return };
         // A voter delays first grants after a change of the voters. That helps only if it knows of the change.
         let counts = grant.is_established || voters.is_some_and(|voters| voters.keys().eq(view.voters.keys()));
@@ -296,7 +299,7 @@ impl Instance {
     pub fn update(&mut self, local: &Local, now: Time) {
         let is_holder = self.held_view().is_some();
         let is_established = matches!(self.phase, Phase::Active | Phase::Leaving(_));
-        // A lease that has ended stays so, whatever arrives later.
+        // Check this before the deadlines are extended: a late grant must not revive an expired lease.
         if is_established && (!is_holder || now >= self.deadlines.stop) {
             return self.retire(None);
         }
@@ -318,7 +321,7 @@ impl Instance {
                     self.phase = Phase::Active;
                 }
             }
-            // Without its generation on disk it can get no standby, so it could never hand over.
+            // A failed holder that has not stored its generation cannot sync a standby, so it could never hand over.
             Phase::Active
                 if !local.is_eligible && !self.held_view().is_some_and(|it| local.has_begun(it.record.token)) =>
             {
@@ -326,8 +329,8 @@ impl Instance {
             }
             Phase::Active => self.phase = self.handover(local, now).map_or(Phase::Active, Phase::Leaving),
             Phase::Leaving(successor) => {
-                let is_over = local.activity == Activity::Idle || local.activity == Activity::Stuck && local.has_fence;
-                if is_over && local.is_flushed {
+                let will_be_fenced = local.activity == Activity::Stuck && local.has_fence;
+                if (local.activity == Activity::Idle || will_be_fenced) && local.is_flushed {
                     self.retire(successor);
                 }
             }
@@ -355,11 +358,9 @@ impl Instance {
         let is_established = self.duty() != Duty::StandBy;
         // Without a fence, a host that is not demoted keeps renewing: promoting another one would cause split brain.
         let renewed = if self.blocks_promotions(local) { self.view.as_ref() } else { self.held_view() };
-        let renewal = renewed.map(|view| {
-            let token = view.record.token;
-            let lease = view.lease;
-            Renewal { token, lease, sent_at_ns: now.as_nanos(), is_established }
-        });
+        let sent_at_ns = now.as_nanos();
+        let renewal =
+            renewed.map(|view| Renewal { token: view.record.token, lease: view.lease, sent_at_ns, is_established });
         Some((renewal, change))
     }
 
@@ -432,13 +433,14 @@ impl Instance {
             {
                 Some(Some(node))
             }
-            (_, Some((node, host))) if is_failing || local.is_ending || is_last_resort && !host.is_last_resort => {
+            (_, Some((node, host))) if is_failing || local.is_ending || (is_last_resort && !host.is_last_resort) => {
                 Some(Some(*node))
             }
             _ => local.is_ending.then_some(None),
         }
     }
 
+    /// Returns the change of the record to propose now, if any.
     fn step(&self, view: &View, local: &Local, now: Time) -> Option<Step> {
         let is_named_as_serving = view.record.is_serving && view.record.holder_node() == Some(self.me.node);
         match self.phase {
@@ -447,10 +449,7 @@ impl Instance {
             Phase::Standby(_) if local.activity != Activity::Idle => None,
             Phase::Standby(free_since) => match self.retired {
                 Some((retired, successor)) if view.record.holder == Some(retired) => Some(Step::Release { successor }),
-                _ => match (now - free_since?, self.claim(view, local).zip(self.claim_delay(view, local))) {
-                    (free, Some((claim, delay))) => (free >= delay).then_some(claim),
-                    (free, None) => (view.record.holder.is_some() && free >= view.lease).then_some(Step::Expire),
-                },
+                _ => self.takeover_step(view, local, now - free_since?),
             },
             Phase::Acquiring(_) => None,
             Phase::Active if view.record.successor.is_some() && self.handover(local, now).is_none() => {
@@ -461,6 +460,15 @@ impl Instance {
         }
     }
 
+    /// Returns a standby's step for a lease that has been free for a time: it claims the lease once its delay is over.
+    /// If it cannot take over, it only expires the unreachable holder.
+    fn takeover_step(&self, view: &View, local: &Local, free_for: Duration) -> Option<Step> {
+        match (self.claim(view, local), self.claim_delay(view, local)) {
+            (Some(claim), Some(delay)) => (free_for >= delay).then_some(claim),
+            _ => (view.record.holder.is_some() && free_for >= view.lease).then_some(Step::Expire),
+        }
+    }
+
     /// Returns the step that makes it the holder. `None` if its copy must not be promoted.
     fn claim(&self, view: &View, local: &Local) -> Option<Step> {
         let record = &view.record;
@@ -468,7 +476,7 @@ impl Instance {
         let copy = local.copy;
         let Some(files) = local.files else {
             let is_unknown = record.in_sync.is_empty() && local.is_used && copy != CopyId::NONE;
-            let has_data = record.is_in_sync(me, copy) && !is_unknown || record.force(me) != Force::None;
+            let has_data = (record.is_in_sync(me, copy) && !is_unknown) || record.force(me) != Force::None;
             return has_data.then_some(Step::Claim { claim, copy });
         };
 
@@ -477,7 +485,7 @@ impl Instance {
         let may_claim = match files.condition {
             Condition::Consistent => is_in_sync || force != Force::None,
             // One bad block must not stop a group that has no better copy.
-            Condition::Damaged => is_in_sync && record.in_sync.len() == 1 || force == Force::Damaged,
+            Condition::Damaged => (is_in_sync && record.in_sync.len() == 1) || force == Force::Damaged,
             Condition::Inconsistent => force == Force::Damaged,
         };
         if may_claim {
@@ -501,7 +509,9 @@ impl Instance {
         // Instances claim one after the other. Their agents would otherwise split the votes of an election.
         let is_rival = |node: &NodeId| record.in_sync.contains_key(node) && record.holder_node() != Some(*node);
         let rank = hosts.range(..me).filter(|(node, host)| is_rival(node) && !host.is_last_resort).count() as u32;
-        Some(*lease * rank / 2 + *lease * (u32::from(record.successor.is_some()) + 2 * u32::from(host.is_last_resort)))
+        // It also leaves one lease to a named successor, and two leases to all others if it is a last resort.
+        let extra_leases = u32::from(record.successor.is_some()) + 2 * u32::from(host.is_last_resort);
+        Some(*lease * rank / 2 + *lease * extra_leases)
     }
 
     fn update_step(&self, view: &View, local: &Local, is_serving: bool) -> Option<Step> {

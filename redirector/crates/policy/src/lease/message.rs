@@ -1,5 +1,5 @@
-//! What instances and voters send each other. Each message is one QUIC datagram of `postcard`, so the layout is frozen
-//! within a cluster version. Lost, late and repeated messages do no harm.
+//! The messages of the [lease protocol](super). Each is one QUIC datagram of `postcard`, so the layout is frozen within
+//! a cluster version. Lost, late and duplicated messages do no harm.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub struct Request {
 pub struct Renewal {
     /// The holder's fencing token.
     pub token: Token,
-    /// For how long.
+    /// Length of the lease.
     pub lease: Duration,
     /// When it was sent, in ns of the holder's clock.
     pub sent_at_ns: u64,
@@ -81,7 +81,7 @@ impl Report {
     pub const PROBLEM_BYTES_MAX: usize = 400;
 }
 
-/// How far a standby is.
+/// The replication progress of a standby.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// Size of the changes that it has not acknowledged.

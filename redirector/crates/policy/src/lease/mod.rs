@@ -1,4 +1,7 @@
-//! Who is active, without I/O. The simulation runs the same code.
+//! The lease protocol that elects the active instance of a standby group. Without I/O, so the simulation runs it too.
+//!
+//! A *standby group* runs one application on several nodes. On each node, a supervisor runs one *instance* of it, with
+//! a *copy* of its state: checkpoints and replicated files. Only the *holder* of the lease may be active.
 //!
 //! ```text
 //! instance ─ request: renewal, change ─► each voter ─ response: view, grant, "the holder timed out" ─► instance

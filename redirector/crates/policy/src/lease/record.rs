@@ -1,4 +1,4 @@
-//! What Raft commits about a group. It has no data of the application.
+//! What Raft commits about a [standby group](super): its holder, its fencing token, and the copies that are in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::history::{Origin, Position};
 use super::token::Token;
 
-/// Voters assume at least this lease. It covers the usual leases also if a group was removed and added again.
+/// Lower bound of [`GroupRecord::longest_lease`]. It covers usual leases even if a group is removed and added again.
 const ASSUMED_LEASE: Duration = Duration::from_secs(3);
 
 /// Identifies one copy of the application's state. It changes with each start of a supervisor.
@@ -124,7 +124,7 @@ pub enum Step {
     Withdraw,
 }
 
-/// Why a record does not take a change.
+/// Why a record rejects a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum Refusal {
@@ -154,8 +154,8 @@ impl GroupRecord {
 
     /// Returns whether a copy has every acknowledged change.
     pub fn is_in_sync(&self, node: NodeId, copy: CopyId) -> bool {
-        self.in_sync.get(&node) == Some(&copy)
-            || self.is_stateless() && (copy == CopyId::NONE || self.in_sync.is_empty())
+        let has_nothing_to_miss = self.is_stateless() && (copy == CopyId::NONE || self.in_sync.is_empty());
+        self.in_sync.get(&node) == Some(&copy) || has_nothing_to_miss
     }
 
     fn is_stateless(&self) -> bool {
@@ -197,7 +197,9 @@ impl GroupRecord {
                 self.origin = Origin::InSync;
                 self.is_serving = *is_serving;
                 self.in_sync = in_sync.clone();
-                self.unfenced.retain(|_| !is_serving);
+                if *is_serving {
+                    self.unfenced.clear();
+                }
             }
             Step::Decline => self.successor = None,
             Step::Withdraw => self.is_serving = false,

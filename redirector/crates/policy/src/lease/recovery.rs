@@ -1,4 +1,4 @@
-//! Which copy of the files is promoted when no supervisor has run without a break.
+//! Chooses the copy of a [standby group](super)'s files to promote after all its supervisors have restarted.
 //!
 //! While a supervisor was not running, its disk may have been emptied, or restored from an image. Its copy cannot know
 //! that, so it must prove itself against the committed record and against the other hosts.
@@ -68,7 +68,7 @@ pub fn recoverable(view: &View, copies: &Copies) -> Result<BTreeSet<NodeId>, NoR
 
     // The first holder may have died before it stored anything.
     let is_unused = |(_, files): &(CopyId, FileState)| files.position.is_none() && !files.has_checkpoints;
-    if record.in_sync.is_empty() || record.floor.is_none() && copies.values().all(is_unused) {
+    if record.in_sync.is_empty() || (record.floor.is_none() && copies.values().all(is_unused)) {
         return first_copies(view, copies);
     }
 
@@ -128,7 +128,7 @@ fn newest_copies(record: &GroupRecord, copies: &Copies) -> BTreeSet<NodeId> {
             newest = position;
         }
     }
-    // A later generation than the record's means that the record is the old one.
+    // A copy with a later fencing token than the record shows that the record is outdated.
     if newest.token > record.token {
         return BTreeSet::new();
     }

@@ -1,4 +1,4 @@
-//! A group as users see it.
+//! The status of a [standby group](super) for the API and `redirector get groups`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 
 use super::{Condition, Copies, NoRecovery, Report, View, describe_choices, recoverable};
 
-/// An instance whose last report is older than this and than its lease is absent.
+/// An instance is absent if it has not reported for this long, or for its lease if that is longer.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A group.

@@ -1,4 +1,4 @@
-//! The part of the committed state that voters send to an instance. Its layout is frozen as that of all messages is.
+//! The part of the committed state that voters send to a [standby group](super)'s instances. Its layout is frozen.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

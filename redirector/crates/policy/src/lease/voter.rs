@@ -1,4 +1,5 @@
-//! A voter's part: it grants the lease of each standby group to one fencing token at a time. It stores nothing on disk.
+//! The server side of the [lease protocol](super): each Raft voter grants the lease of a standby group to one fencing
+//! token at a time. It stores nothing on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,7 +58,7 @@ impl Voter {
         let is_free = last == token || last == view.record.released || now >= promise.granted_until;
         // Grants from before a restart or a change of the voters are unknown here. So a new holder waits for the
         // longest lease, or two leases could overlap.
-        let grants = is_established || is_free && now >= self.changed_at + longest;
+        let grants = is_established || (is_free && now >= self.changed_at + longest);
         if grants {
             promise.granted_token = token;
             // A renewal with a shorter lease must not cut short an earlier grant, on which the holder still relies.

@@ -1,5 +1,5 @@
-//! When a supervisor starts, promotes, demotes and kills its application. The rules are the same with and without a
-//! standby group.
+//! The state machine by which a supervisor starts, promotes, demotes and kills its application, with or without a
+//! [standby group](crate::lease). A *cold* application runs only while it is active; a *hot* one also as a standby.
 //!
 //! ```text
 //! cold:  off ─ start ──────────────────────► promoting ─ healthy ───► active ─ signal ─► stopping ─► killed ─► off
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! An exit, a keepalive timeout or a missed deadline leads from any phase to *killed*. That does not undo what a hook
-//! `promote` has done to the host. So the hook `demote` then runs alone, again and again until it succeeds.
+//! `promote` has done to the host. So the hook `demote` then runs without the application, until it succeeds.
 //!
 //! Nothing here blocks, so the supervisor can renew its lease between steps. A [`Runner`] owns the processes.
 
@@ -20,7 +20,7 @@ use redirector_types::time::Time;
 
 use crate::lease::{Activity, Token};
 
-/// The pause after a failure doubles from the first to the longest one.
+/// Bounds of the exponential backoff after a failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -30,15 +30,15 @@ const STEADY_TIMEOUTS: u32 = 3;
 /// A hot application is not promoted before it has run this long. Its hooks may need it.
 const WARM_UP: Duration = Duration::from_millis(500);
 
-/// A killed process that still exists after this time waits for a dead disk. It runs no more code.
+/// A killed process that still exists after this time hangs in I/O, as on a dead disk. It runs no more code.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How an application becomes active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Promotion {
-    /// It is started. It does not run on a standby.
+    /// The supervisor starts it. It does not run on a standby.
     Start,
-    /// It confirms an event.
+    /// The supervisor sends it an event, which it confirms.
     Event,
     /// A hook succeeds. Its effects outlive the application.
     Hook,
@@ -147,6 +147,7 @@ pub struct Lifecycle {
     /// Number of failures in a row.
     failures: u32,
     failure: Option<String>,
+    /// The end of the backoff after the last failure.
     not_before: Time,
 }
 

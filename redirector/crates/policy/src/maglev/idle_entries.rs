@@ -1,4 +1,4 @@
-//! Decides which Maglev entries must go on migrating. No I/O.
+//! Decides which Maglev entries must stay in their [migration](super::migration). Without I/O.
 //!
 //! An idle connection from before a change is in no flow table. So an entry keeps migrating until it has had no old
 //! flow for as long as a connection may be idle.

@@ -20,7 +20,7 @@ pub(super) struct StepTimer {
 }
 
 impl StepTimer {
-    /// Follows the committed parts of a drain. Returns how many parts have passed by now.
+    /// Syncs the timer with the `committed` parts of a drain timeout. Returns how many parts have passed by now.
     fn advance_drain(&mut self, committed: u8, timeout: Duration, now: Time) -> u8 {
         let part = (timeout / u32::from(DRAIN_PARTS)).max(Duration::from_millis(1));
         // Advance by whole parts, so that the delays of commits do not add up. A smaller count means a new drain.
@@ -77,8 +77,7 @@ impl Planner {
         None
     }
 
-    /// Plans the progress of drain timeouts, in [`DRAIN_PARTS`] parts. Backends that are configured out get all at
-    /// once.
+    /// Plans the progress of drain timeouts, in [`DRAIN_PARTS`] parts. A backend configured as out times out at once.
     pub(super) fn drain_progress(&mut self, input: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = input.state;
         if state.drains.is_empty() && input.times.drains.is_empty() && input.times.out.is_empty() {

@@ -20,7 +20,7 @@ use crate::state::{ClusterState, Command, FailedBackends, Pool};
 const AWAITS_RETURN: BackendVerdict = BackendVerdict::NotReady(ServerState::Refusing);
 
 impl Planner {
-    /// Returns the nodes that vote on backends: the present ones, except those that are known to be unable to report.
+    /// Returns the nodes that vote on backends: those that are up or syncing, unless known to be unable to report.
     pub(super) fn evaluators(&self, state: &ClusterState, now: Time) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> =
             state.present_nodes().filter(|id| self.report(*id, now).is_some() || !self.is_away(*id)).collect();
@@ -54,7 +54,7 @@ impl Planner {
         let state = input.state;
         let nodes = self.evaluators(state, now);
         let reporters: Vec<NodeId> = nodes.iter().copied().filter(|id| self.report(*id, now).is_some()).collect();
-        // A new leader has no reports yet. It would take each dead backend for healthy.
+        // Wait for reports from a majority. A new leader has none yet, and would consider all dead backends healthy.
         if reporters.len() * 2 <= nodes.len() {
             return None;
         }
@@ -133,18 +133,15 @@ impl Planner {
             let was_out = pool.down.contains(backend);
             // Ignore nodes that have no results yet. Otherwise a restart would make the verdict uncertain, and panic mode
             // would use dead backends.
-            let is_known_dead = tally.unreachable > 0 || was_out;
             let checked = voters.saturating_sub(tally.unchecked);
             let is_unreachable = is_down && tally.unreachable * 2 > checked;
             unreachable.extend(is_unreachable.then(|| backend.clone()));
+            let is_known_dead = tally.unreachable > 0 || was_out;
+            let is_reached_by_none = is_known_dead && tally.unreachable + tally.unchecked == reporters;
             let verdict = if !is_down && was_out && !is_in_panic {
                 AWAITS_RETURN
-            } else if tally.refusing * 2 > checked {
-                BackendVerdict::NotReady(ServerState::Refusing)
-            } else if is_unreachable || is_known_dead && tally.unreachable + tally.unchecked == reporters {
-                if tally.filtered > 0 { BackendVerdict::NotReady(ServerState::Filtered) } else { BackendVerdict::Down }
             } else {
-                BackendVerdict::NotReady(ServerState::Stalled)
+                failure_verdict(tally, checked, is_unreachable || is_reached_by_none)
             };
 
             let is_stable = self.record_verdict(name, backend, is_down, now);
@@ -207,13 +204,24 @@ impl Planner {
     }
 }
 
+/// Returns how a backend has failed. `checked` is the number of voting nodes whose checks have a result.
+fn failure_verdict(tally: &Tally, checked: usize, is_unreachable: bool) -> BackendVerdict {
+    if tally.refusing * 2 > checked {
+        BackendVerdict::NotReady(ServerState::Refusing)
+    } else if is_unreachable {
+        if tally.filtered > 0 { BackendVerdict::NotReady(ServerState::Filtered) } else { BackendVerdict::Down }
+    } else {
+        BackendVerdict::NotReady(ServerState::Stalled)
+    }
+}
+
 /// Returns whether a pool has a healthy backend again, while its table still names those that are `out`. They would get
 /// clients if the pool stopped rejecting them, or left its backup.
 fn awaits_healthy_table(state: &ClusterState, name: &str, out: &BTreeSet<String>) -> bool {
     state.pools_in_panic.get(name) == Some(&0) && state.pools[name].unreferenced(out.iter()).count() < out.len()
 }
 
-/// With slow start, a backend comes back with its first step, which must be committed before.
+/// Returns whether a recovered backend must stay out until the first step of its slow start is committed.
 fn needs_first_step(input: &PlannerInput<'_>, name: &str, backend: &str) -> bool {
     input.state.pools[name].configured.0.contains_key(backend)
         && input.times.slow_starts.contains_key(name)

@@ -15,10 +15,8 @@ impl Planner {
     pub(super) fn key_rotation(&self, state: &ClusterState, now: Time) -> Option<Command> {
         // Wait even for a member that is down: after a missed step, it could never connect again.
         if let Some(rotation) = &state.ca_rotation {
-            let is_due = state
-                .members
-                .keys()
-                .all(|id| self.report(*id, now).is_some_and(|report| report.ca_step == rotation.since));
+            let has_taken_step = |id| self.report(id, now).is_some_and(|report| report.ca_step == rotation.since);
+            let is_due = state.members.keys().copied().all(has_taken_step);
             let next_keys =
                 state.members.keys().filter_map(|id| Some((*id, self.report(*id, now)?.next_key?))).collect();
             return is_due.then_some(Command::KeyRotationStep { since: rotation.since, next_keys });

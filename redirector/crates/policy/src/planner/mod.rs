@@ -1,4 +1,4 @@
-//! Decides what the leader proposes by itself, from the committed state and the reports of all nodes.
+//! The Raft leader's control loop. It decides what to propose, from the committed state and the reports of all nodes.
 //!
 //! | condition | proposal |
 //! |---|---|
@@ -69,7 +69,7 @@ pub struct PlannerTimeouts {
     pub down: Duration,
     /// A node's agent must be unreachable for this long before its slots move away.
     pub agent_down: Duration,
-    /// The same while the node may still send new flows to a failed backend, or lacks a new service.
+    /// Replaces `agent_down` while the node may still send new flows to a failed backend, or lacks a new service.
     pub agent_down_at_failure: Duration,
     /// A node that is down must report for this long, suspected by no node, before it is marked syncing.
     pub back: Duration,
@@ -84,7 +84,7 @@ pub struct PlannerTimeouts {
     pub draining: Duration,
     /// A change of a pool waits this long for nodes whose agents are late or away.
     pub late: Duration,
-    /// The same if the change takes new flows from a failed backend, or if most others suspect these nodes.
+    /// Replaces `late` if the change moves new flows off a failed backend, or if a majority suspects the late nodes.
     pub late_at_failure: Duration,
     /// Time between two partial ends of a pool's migration, while some entries still have old flows.
     pub settling: Duration,
@@ -256,7 +256,7 @@ pub struct Planner {
     /// Since when a majority has found the other backends alive, by pool and name.
     alive_since: BTreeMap<(String, String), Time>,
     vote_cache: vote_cache::VoteCache,
-    /// Version of the configuration, and the backends from DNS, when removed backends were last forgotten.
+    /// The configuration version, managed objects and DNS results for which removed backends were last forgotten.
     cleaned_at: (ConfigVersion, ManagedObjects, ResolvedBackends),
     /// By pool and backend: the slow-start step, and since when.
     slow_start_since: BTreeMap<(String, String), backend_timers::StepTimer>,
@@ -390,12 +390,13 @@ impl Planner {
         let mut weights = weights.clone();
         weights.retain(|id, _| state.is_node(*id));
         let has_same_members = weights == input.state.vip_weights;
-        // This runs ten times a second, and there may be thousands of VIPs.
+
+        // Check first whether the plan is current: this runs ten times a second, and there may be thousands of VIPs.
+        let has_same_vips = initial.keys().eq(state.vips.keys());
+        let mut pinned_ranks = initial.iter().zip(state.vips.values()).filter(|((vip, _), _)| pinned.contains(*vip));
         let is_current = (has_same_members || initial.is_empty())
-            && initial.len() == input.state.vips.len()
-            && initial.iter().zip(&input.state.vips).all(|((vip, ranks), (known, planned))| {
-                vip == known && (!pinned.contains(vip) || ranks.iter().filter(|id| state.is_node(**id)).eq(planned))
-            });
+            && has_same_vips
+            && pinned_ranks.all(|((_, ranks), planned)| ranks.iter().filter(|id| state.is_node(**id)).eq(planned));
         if is_current {
             return None;
         }

@@ -12,10 +12,8 @@ impl Planner {
     pub(super) fn watch(&mut self, state: &ClusterState, now: Time) {
         for &id in state.members.keys() {
             let is_suspect = self.quorum_reports(state, id, now, |report| &report.suspects);
-            let is_suspect_to_anyone = state
-                .members
-                .keys()
-                .any(|&other| self.report(other, now).is_some_and(|one| one.suspects.contains(&id)));
+            let mut reports = state.members.keys().filter_map(|&other| self.report(other, now));
+            let is_suspect_to_anyone = reports.any(|report| report.suspects.contains(&id));
             track_since(&mut self.suspected_since, id, is_suspect, now);
             let is_healthy = !is_suspect_to_anyone && self.report(id, now).is_some();
             track_since(&mut self.healthy_since, id, is_healthy, now);
@@ -40,7 +38,7 @@ impl Planner {
             let report = self.report(id, now)?;
             let is_back = member.serving_state == ServingState::Down && has_lasted(&self.healthy_since, &id, back, now);
             // A node with a new incarnation has lost its maps, and must sync even if it was never marked down.
-            if report.incarnation > incarnation || is_back && report.incarnation == incarnation {
+            if report.incarnation > incarnation || (is_back && report.incarnation == incarnation) {
                 return Some(Command::NodeSyncing { id, incarnation: report.incarnation });
             }
             let is_ready = member.serving_state == ServingState::Syncing && report.incarnation == incarnation;

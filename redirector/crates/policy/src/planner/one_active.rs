@@ -1,11 +1,11 @@
-//! Plans the active backend of pools with `one_active`.
+//! Plans the failover in pools with `one_active`, where only one backend gets traffic, such as a database's primary.
 //!
 //! ```text
 //! serving A ─ A is down on most nodes, or drained ─► stopped ─ no node sends to A, B is healthy ─► serving B
 //! ```
 //!
-//! A switch takes two commits, so that no two nodes serve different backends at the same time. The pool of a group follows
-//! its lease instead.
+//! A switch takes two commits, so that no two nodes serve different backends at the same time. The pool of a standby
+//! group follows its [lease](crate::lease) instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

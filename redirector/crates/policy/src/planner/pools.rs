@@ -17,7 +17,7 @@ use redirector_types::time::Time;
 use super::{NodeReport, Planner};
 use crate::state::{ClusterState, Command, EntrySelection, EntrySet, MigrationPhase, MigrationStep, Pool, PoolStep};
 
-/// Most pools in one command. Each may have a bit for each entry of its table, and commands have a maximum size.
+/// Maximum pools per command. Each may have a bit for each entry of its table, and commands have a maximum size.
 const STEPS_AT_ONCE: usize = 512;
 
 impl Planner {
@@ -107,8 +107,7 @@ impl Planner {
     /// frequent changes postpone the switch without end.
     fn time_behind(&self, id: NodeId, pool: &str, now: Time) -> Duration {
         let Some(changes) = self.announced_at.get(pool) else { return Duration::ZERO };
-        // A node that has installed all changes is late only because it has stopped reporting. Use the last change
-        // then.
+        // A node that has installed all changes is late only because it has stopped reporting. Use the last change.
         let missed = changes.range(self.installed_by(id).next()..).next().or(changes.last_key_value());
         missed.map_or(Duration::ZERO, |(_, &at)| now - at)
     }
@@ -116,13 +115,15 @@ impl Planner {
     /// Returns whether new flows follow a change although some nodes have not installed it for `waited`.
     fn may_switch_without(&self, late: &[NodeId], pool: &Pool, waited: Duration) -> bool {
         let are_suspect = late.iter().all(|id| self.suspected_since.contains_key(id));
-        // There is no need to wait for a node without an agent: it switches to headless forwarding when a backend
-        // fails.
         let are_away = late.iter().all(|id| self.is_away(*id));
-        let timeout = match (are_suspect, pool.removes_failed_backend()) {
-            (_, true) if are_away => Duration::ZERO,
-            (true, _) | (_, true) => self.timeouts.late_at_failure,
-            (false, false) => self.timeouts.late,
+        let is_failover = pool.removes_failed_backend();
+        let timeout = if is_failover && are_away {
+            // A node without an agent switches to headless forwarding when a backend fails, so do not wait for it.
+            Duration::ZERO
+        } else if is_failover || are_suspect {
+            self.timeouts.late_at_failure
+        } else {
+            self.timeouts.late
         };
         pool.phase() == MigrationPhase::Announced && waited >= timeout
     }

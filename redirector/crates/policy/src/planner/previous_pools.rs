@@ -1,4 +1,5 @@
-//! Plans the pool overrides of services.
+//! Plans the [pool overrides](redirector_ebpf::tables::PoolOverride) of services. A service's *previous pool* is the
+//! pool that has its untracked flows.
 //!
 //! 1. A node reports an override. The leader commits it, so that all nodes track the service's flows.
 //! 2. When no node needs it any more, the previous pool becomes the configured pool.

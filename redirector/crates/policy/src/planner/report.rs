@@ -1,4 +1,4 @@
-//! What nodes report to the leader.
+//! The reports that all members send to the Raft leader. The [planner](super) bases its proposals on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub struct NodeReport {
     pub suspects: BTreeSet<NodeId>,
     /// The nodes whose data plane replies, but whose agent has been inactive for too long.
     pub unreachable_agents: BTreeSet<NodeId>,
-    /// Those of them that can return unknown flows by headless forwarding, and so may stay previous owners.
+    /// The `unreachable_agents` that can return unknown flows by headless forwarding, and so may stay previous owners.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub headless_capable: BTreeSet<NodeId>,
     /// The nodes whose heartbeats ask to move their slots away.
@@ -64,7 +64,7 @@ pub struct NodeReport {
     pub turn: Option<TurnReport>,
     /// The services with a pool override, and whether it could end each.
     pub overridden: BTreeMap<String, bool>,
-    /// Those of them that have lost a scheduler.
+    /// The `overridden` services that have lost a scheduler.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub formerly_scheduled: BTreeSet<String>,
 }
@@ -94,7 +94,7 @@ pub(super) struct Tally {
     pub(super) unhealthy: usize,
     pub(super) refusing: usize,
     pub(super) unreachable: usize,
-    /// Those of them that know its host to be alive.
+    /// The `unreachable` votes from nodes that know the backend's host to be alive.
     pub(super) filtered: usize,
     /// Votes against it that only repeat an earlier verdict, since the node's checks have no result yet.
     pub(super) unchecked: usize,

@@ -14,7 +14,7 @@ const ABSENCE: Duration = Duration::from_secs(3);
 /// How long the old agent may need to stop and to start again, besides the time limits of the new one.
 const RESTART_TIME: Duration = Duration::from_secs(60);
 
-/// A watched node gets this fraction of an average node's slots.
+/// A node in [`Step::Watching`] gets an average node's share of the slots, divided by this number.
 const WATCHED_DIVISOR: u32 = 8;
 
 /// What the leader knows about a turn.

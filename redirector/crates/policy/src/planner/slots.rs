@@ -14,7 +14,7 @@ use crate::slots;
 use crate::slots::{FULL_SHARE, Ranks};
 use crate::state::{ClusterState, Command, LogIndex, Slot};
 
-/// One command moves at most this fraction of all slots.
+/// One command moves at most the number of all slots divided by this.
 const MAX_FRACTION: usize = 16;
 
 /// A leader learns within this time that an agent has stopped, even if it had to be elected first.
@@ -56,13 +56,13 @@ impl Planner {
     /// Plans the next move of slots towards their target.
     pub(super) fn slots(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
         self.set_target(state, now);
-        let mut with_targets = state.slots.iter().zip(&self.target.ranks);
+        let with_targets = || state.slots.iter().zip(&self.target.ranks);
         // Compare with the target first: that is cheap, and nearly all slots are on target nearly always.
-        let first = with_targets.position(|(slot, target)| {
+        let first = with_targets().position(|(slot, target)| {
             slot.ranks != *target && self.next_ranks(state, slot, *target, now) != slot.ranks
         })?;
-        let batch =
-            state.slots.iter().zip(&self.target.ranks).skip(first).take(state.slots.len().div_ceil(MAX_FRACTION));
+
+        let batch = with_targets().skip(first).take(state.slots.len().div_ceil(MAX_FRACTION));
         let ranks: Vec<Ranks> = batch.map(|(slot, target)| self.next_ranks(state, slot, *target, now)).collect();
         for (slot, [owner, ..]) in state.slots[first..].iter().zip(&ranks) {
             assert!(slot.ranks[0] == NodeId::NONE || slot.ranks.contains(owner), "a new owner must have had replicas");
@@ -74,8 +74,7 @@ impl Planner {
     /// slots.
     pub(super) fn has_its_flows(&self, state: &ClusterState, id: NodeId, report: &NodeReport) -> bool {
         state.slots.iter().zip(&self.target.ranks).all(|(slot, target)| {
-            let is_ranked = slot.ranks.contains(&id);
-            (is_ranked || !target[..2].contains(&id)) && (!is_ranked || report.resynced >= slot.since)
+            if slot.ranks.contains(&id) { report.resynced >= slot.since } else { !target[..2].contains(&id) }
         })
     }
 
@@ -174,9 +173,8 @@ impl Planner {
         if target[0] == NodeId::NONE {
             return slot.ranks;
         }
-        if primary == NodeId::NONE
-            || target[..2].iter().all(|id| *id == NodeId::NONE || self.has_flows(state, slot, *id, now))
-        {
+        let is_ready = |id: &NodeId| *id == NodeId::NONE || self.has_flows(state, slot, *id, now);
+        if primary == NodeId::NONE || target[..2].iter().all(is_ready) {
             return target;
         }
 

@@ -1,4 +1,4 @@
-//! Remembers which votes on backends need no new count.
+//! Lets the leader skip recounting the nodes' votes on backend health while nothing has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

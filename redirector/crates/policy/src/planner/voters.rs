@@ -15,10 +15,10 @@ use super::PlannerInput;
 use crate::raft_status::{JoinCandidate, Peer};
 use crate::state::{Command, LogIndex};
 
-/// Most voters of a cluster, with its witnesses. Three of seven may fail at the same time.
+/// Maximum number of voters, including witnesses. Three of seven may fail at the same time.
 const MAX_VOTERS: usize = 7;
 
-/// Most witnesses among them.
+/// Maximum number of voting witnesses.
 const MAX_WITNESSES: usize = MAX_VOTERS / 2;
 
 /// A learner becomes a voter when it lacks at most this many log entries.
@@ -58,15 +58,14 @@ impl Voters {
         for peer in &status.peers {
             let Some(member) = input.state.members.get(&peer.id) else { continue };
             let Some(membership) = member.membership else { continue };
+            let matched = peer.matched.unwrap_or(LogIndex::NONE);
             members.push(RaftMember {
                 id: peer.id,
                 disk: membership.disk,
                 votes: membership.votes,
                 is_witness: member.is_witness(),
                 is_leader: status.leader == Some(peer.id),
-                has_caught_up: peer
-                    .matched
-                    .is_some_and(|matched| matched > LogIndex::NONE && matched.0 + MAX_LAG >= status.last.0),
+                has_caught_up: matched > LogIndex::NONE && matched.0 + MAX_LAG >= status.last.0,
                 health: self.health(peer, status.commit, now, timeout),
             });
         }

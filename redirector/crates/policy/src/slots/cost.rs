@@ -1,6 +1,7 @@
-//! The cost of a node for a slot. The nodes with the lowest costs own it.
+//! The score function of weighted rendezvous hashing. The nodes with the lowest costs for a slot own it.
 
 use redirector_types::node::NodeId;
+
 /// Returns the cost of a node for a key: an exponential variable with the weight as its rate. So a node is the cheapest
 /// with a probability proportional to its weight. The logarithm is `libm`'s, which gives the same result on every
 /// platform.

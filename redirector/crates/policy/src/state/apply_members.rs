@@ -46,7 +46,8 @@ pub(super) fn mark_syncing(
     }
     if state.present_nodes().all(|node| node == id) {
         // No other node is present, so there are no flows to wait for.
-        return member_mut(state, id).map(|member| member.serving_state = ServingState::Up);
+        member_mut(state, id)?.serving_state = ServingState::Up;
+        return Ok(());
     }
     member_mut(state, id)?.serving_state = ServingState::Syncing;
     slots::remove_node(state, id, index);
@@ -69,7 +70,8 @@ pub(super) fn drain(state: &mut ClusterState, id: NodeId) -> Result<(), CommandE
     if !state.members.iter().any(|(&other, member)| other != id && member.target_weight() > 0) {
         return Err(CommandError::LastOwner(id));
     }
-    member_mut(state, id).map(|member| member.draining = true)
+    member_mut(state, id)?.draining = true;
+    Ok(())
 }
 
 pub(super) fn undrain(state: &mut ClusterState, id: NodeId) -> Result<(), CommandError> {
@@ -84,7 +86,8 @@ pub(super) fn complete_drain(state: &mut ClusterState, index: LogIndex, id: Node
         return Err(CommandError::Stale(id));
     }
     slots::clear_previous_owners(state, |slot| slot.previous == id, index);
-    member_mut(state, id).map(|member| member.drained = true)
+    member_mut(state, id)?.drained = true;
+    Ok(())
 }
 
 pub(super) fn set_weights(state: &mut ClusterState, weights: &BTreeMap<NodeId, u32>) -> Result<(), CommandError> {
@@ -124,14 +127,16 @@ fn check_not_last_voter(state: &ClusterState, id: NodeId) -> Result<(), CommandE
 
 pub(super) fn promote(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
     let membership = member_mut(state, id)?.membership.as_mut().filter(|membership| membership.disk == disk);
-    membership.map(|membership| membership.votes = true).ok_or(CommandError::Stale(id))
+    membership.ok_or(CommandError::Stale(id))?.votes = true;
+    Ok(())
 }
 
 pub(super) fn demote(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {
     check_not_last_voter(state, id)?;
     let membership =
         member_mut(state, id)?.membership.as_mut().filter(|membership| membership.disk == disk && membership.votes);
-    membership.map(|membership| membership.votes = false).ok_or(CommandError::Stale(id))
+    membership.ok_or(CommandError::Stale(id))?.votes = false;
+    Ok(())
 }
 
 pub(super) fn remove_disk(state: &mut ClusterState, id: NodeId, disk: u128) -> Result<(), CommandError> {

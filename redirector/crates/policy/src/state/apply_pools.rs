@@ -1,4 +1,4 @@
-//! Applies the commands about pools: their backends, the states of these, and their migrations.
+//! Applies the Raft commands about pools to the committed state: their backends, backend health, and migrations.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +11,8 @@ use super::command::{ActiveStep, PreviousPoolUpdate};
 use super::pool::{MigrationStep, OneActive, Pool, PoolWeights};
 use super::{ClusterState, CommandError, FailedBackends, LogIndex, PreviousPool};
 
-/// Gives the pools the backends of a configuration, of managed objects, and from DNS. `answers` replace the last ones of
-/// their pools.
+/// Sets the backends of all pools from the configuration, the managed objects and DNS. `answers` are new DNS results by
+/// pool; the other pools keep their last ones.
 pub(super) fn set_backends(
     state: &mut ClusterState,
     index: LogIndex,
@@ -240,7 +240,7 @@ pub(super) fn reset_pools_with_new_mode(state: &mut ClusterState, index: LogInde
         state.slow_start.remove(&config.name);
         state.drains.remove(&config.name);
         state.pools_in_panic.remove(&config.name);
-        // A pool with one active backend has neither, and must not choose another primary.
+        // A pool with `one_active` has no migration or health state to drop, and must keep its active backend.
         if let Some(pool) = state.pools.get_mut(&config.name).filter(|pool| pool.one_active.is_none()) {
             let settled = Pool::settled(pool.configured.clone(), index);
             *pool = Arc::new(Pool { size: settled.size.max(pool.size), ..settled });

@@ -1,11 +1,12 @@
-//! What witnesses do for standby groups while two nodes cannot reach each other, and both still reach the witnesses.
+//! Tie-breaking by witnesses for [standby groups](crate::lease) in a partial partition: two nodes cannot reach each
+//! other, but both still reach the witnesses.
 //!
-//! Only the node that leads has a quorum then, so only it gets traffic. All groups must be active there:
+//! Only the Raft leader has a quorum then, so only it gets traffic. All groups must be active there:
 //!
 //! | leases | what happens | rules |
 //! |---|---|---|
 //! | only on the leader | nothing | |
-//! | only on the other node | a witness takes the lead, and passes it on | [`should_take_lead`], [`need_for_lead`] |
+//! | only on the other node | a witness gets elected, and hands over to it | [`should_take_lead`], [`need_for_lead`] |
 //! | on both | the other node's leases end, and the leader's instances take over | [`rival`], [`withholds_grants`] |
 //!
 //! [`should_take_lead`]: ClusterState::should_take_lead
@@ -46,8 +47,9 @@ impl ClusterState {
         needs.max().unwrap_or(NeedForLead::None)
     }
 
-    /// In a cluster of two nodes, returns the node other than `from` if witness `me` must not support `step` against
-    /// it.
+    /// Returns the *rival* of the instance on `from`: the other node of a two-node cluster, if that node holds a lease
+    /// and could take this group over. Witness `me` must then not support a `step` that claims the group or drops the
+    /// rival's copy.
     ///
     /// Leadership cannot move away from a node that holds a lease. So this group must move to that node instead, and
     /// its replica there must stay in sync.

@@ -1,4 +1,4 @@
-//! The last drill. Each one is committed before it begins, so two never begin at the same time.
+//! The record of the last failover drill. A drill is committed before it begins, so two never begin at the same time.
 
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The records of standby groups, and the pools that follow them. `crate::lease` has the rules.
+//! Updates the records of [standby groups](crate::lease), and points each group's pool at its active instance.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -68,10 +68,8 @@ impl ClusterState {
     fn group_record(&mut self, name: &str, node: NodeId) -> Result<&mut GroupRecord, CommandError> {
         let pool = self.group_config(name).ok_or_else(|| CommandError::NoGroup(name.to_owned()))?;
         let has_instance = self.instances(pool).any(|(id, _)| id == node);
-        self.groups
-            .get_mut(name)
-            .filter(|_| has_instance)
-            .ok_or_else(|| CommandError::NoInstance(name.to_owned(), node))
+        let record = self.groups.get_mut(name).filter(|_| has_instance);
+        record.ok_or_else(|| CommandError::NoInstance(name.to_owned(), node))
     }
 
     pub(super) fn change_group(
@@ -114,6 +112,8 @@ impl ClusterState {
             }
             self.groups.insert(config.name.clone(), record);
         }
+
+        // Keep the records of removed groups: only a record says which copies are in sync if its group is added again.
         for (name, record) in before.into_iter().filter(|(_, record)| !record.in_sync.is_empty()) {
             self.removed_groups.insert(name, GroupRecord { revision: index.0, is_serving: false, ..record });
         }

@@ -1,4 +1,4 @@
-//! The committed state, and how each command changes it.
+//! The state that Raft replicates, and how each committed command changes it.
 //!
 //! The state is a pure function of the log: the same commands at the same indexes give the same bytes on every node. So
 //! the proposer does everything that needs a clock, a parser or an algorithm that may change, and puts the result into
@@ -244,11 +244,8 @@ impl ClusterState {
 
     /// Returns the nodes that should own slots, with their relative shares.
     pub fn weights(&self) -> Vec<(NodeId, u32)> {
-        self.members
-            .iter()
-            .map(|(&id, member)| (id, member.target_weight()))
-            .filter(|&(_, weight)| weight > 0)
-            .collect()
+        let weights = self.members.iter().map(|(&id, member)| (id, member.target_weight()));
+        weights.filter(|&(_, weight)| weight > 0).collect()
     }
 
     /// Returns the name of a node or witness.
@@ -268,7 +265,7 @@ impl ClusterState {
         self.names.clone().into_iter().chain(configured).collect()
     }
 
-    /// Returns whether other nodes may forward packets to a node.
+    /// Returns whether a node is *present*: up or syncing, so that other nodes may forward packets to it.
     pub fn is_present(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(Member::is_present)
     }

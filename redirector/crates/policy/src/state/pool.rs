@@ -27,7 +27,7 @@ const STEPS_TO_FOLD: usize = 16;
 /// Steps of slow start. Each is a change of the pool that moves entries to the starting backend only.
 pub const SLOW_START_STEPS: u8 = WEIGHT_STEPS;
 
-/// Parts of a backend's drain time. A new leader counts at most one of them twice.
+/// The leader commits the progress of a drain timeout in this many parts. A change of leader repeats at most one.
 pub const DRAIN_PARTS: u8 = 16;
 
 /// Weights of a pool's backends. A Maglev table is computed from them.
@@ -46,8 +46,8 @@ pub struct Pool {
     /// Backends that are down on a majority of the nodes. They get no new flows, like draining ones, unless no other
     /// backend is left. Removed backends may be among them: then their old flows leave them.
     pub down: BTreeSet<String>,
-    /// Backends from which a majority of the nodes gets no response at all, also if panic mode uses them. A node that
-    /// cannot reach another backend has lost only its own path.
+    /// Backends from which a majority of the nodes gets no response at all, also if panic mode uses them. If a node
+    /// cannot reach a backend that is not listed here, only its own path has failed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unreachable: BTreeSet<String>,
     /// Added backends before their first good check. They get no flows either.
@@ -132,12 +132,8 @@ impl PoolWeights {
         managed: &ManagedObjects,
         resolved: &ResolvedBackends,
     ) -> BTreeMap<String, Self> {
-        objects
-            .pools()
-            .iter()
-            .chain(managed.pools())
-            .map(|pool| (pool.name.clone(), Self::of(pool, resolved)))
-            .collect()
+        let pools = objects.pools().iter().chain(managed.pools());
+        pools.map(|pool| (pool.name.clone(), Self::of(pool, resolved))).collect()
     }
 
     fn of(pool: &PoolConfig, resolved: &ResolvedBackends) -> Self {

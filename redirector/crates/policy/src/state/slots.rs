@@ -1,4 +1,4 @@
-//! Changes of slot ownership.
+//! The committed owners of each [slot](crate::slots), and the changes that commands make to them.
 
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use crate::slots::{Ranks, promote};
 pub struct Slot {
     /// Nodes by rank; [`NodeId::NONE`] means none.
     pub ranks: Ranks,
-    /// The primary before the last change, as long as it may know flows that the new one does not; [`NodeId::NONE`] means none.
+    /// The previous primary, while it may know flows that the new one does not. Otherwise [`NodeId::NONE`].
     pub previous: NodeId,
     /// Log index of the last change.
     pub since: LogIndex,

@@ -1,4 +1,4 @@
-//! A change of the configuration's text.
+//! A reversible diff of the configuration's TOML text. The Raft log and the history store it instead of the whole text.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! The state after an unsafe recovery, in which an operator removed lost nodes.
+//! Rewrites the committed state for `unsafe-recover`, by which an operator revives a cluster that has lost its quorum.
 
 use std::collections::BTreeSet;
 
@@ -19,14 +19,12 @@ impl ClusterState {
         if !self.history.is_unconfirmed() {
             let by = "unsafe-recover".to_owned();
             let origin = Origin { by, at_ms: self.history.present.at_ms, ..Origin::default() };
-            self.history.push(
-                self.config.version,
-                ContentChange::between(&self.config.content, &self.config.content),
-                origin,
-            );
+            let no_change = ContentChange::between(&self.config.content, &self.config.content);
+            self.history.push(self.config.version, no_change, origin);
         }
         self.config.version.0 += GAP;
         self.mark_sources_used(|_, _| true);
+
         // The lost nodes may have committed claims. So the fencing token jumps ahead, and the holder claims again.
         for record in self.groups.values_mut().chain(self.removed_groups.values_mut()) {
             record.unfenced.extend(record.holder.take().map(|holder| holder.node));
@@ -35,6 +33,7 @@ impl ClusterState {
             record.is_serving = false;
         }
         self.follow_groups(index);
+
         let memberships = self.members.values().filter_map(|member| member.membership);
         self.removed_disks.extend(memberships.map(|membership| membership.disk));
         for &id in lost.iter().filter(|id| **id != me) {

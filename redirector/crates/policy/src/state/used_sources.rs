@@ -23,7 +23,7 @@ impl ClusterState {
             && !self.used_sources.contains(&source)
     }
 
-    /// Adds the selected addresses of the present members to [`Self::used_sources`].
+    /// Adds the selected source addresses of the configured members to [`Self::used_sources`].
     pub fn mark_sources_used(&mut self, is_selected: impl Fn(NodeId, IpAddr) -> bool) {
         for MemberConfig { id, sources, .. } in self.config.content.objects.members() {
             self.used_sources.extend(sources.iter().filter(|source| is_selected(*id, **source)));

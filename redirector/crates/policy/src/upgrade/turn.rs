@@ -40,7 +40,7 @@ pub struct Checked {
     pub digest: Digest,
     /// The output of its check.
     pub build: Build,
-    /// How far test packets come with the old binary.
+    /// How far test packets get with the old binary: the baseline for the trial.
     pub reaches: Reaches,
 }
 
@@ -60,8 +60,8 @@ pub enum Verdict {
 /// How far this member is in a turn.
 #[derive(Clone, Debug, Default)]
 pub enum Attempt {
-    #[default]
     /// The new binary is not checked yet.
+    #[default]
     NotBegun,
     /// The agent runs the new binary already.
     Unchanged,

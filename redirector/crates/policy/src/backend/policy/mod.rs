@@ -1,5 +1,5 @@
-//! [`BackendPolicy`] computes what the maps must hold from the configuration, the committed state and the check
-//! results.
+//! [`BackendPolicy`] decides which backends get traffic, from the configuration, the committed state and the results of
+//! health checks. Its outputs are the [`Overlay`] for the maps, and this node's votes for the Raft leader.
 
 mod queries;
 
@@ -43,7 +43,7 @@ pub struct BackendPolicy {
     decision: Decision,
     reports: BackendReports,
     summary: Arc<BackendSummary>,
-    /// The backends behind NAT that are unreachable from this node, but not from the cluster, and when to hand over for each.
+    /// The backends behind NAT that only this node cannot reach, each with the deadline to hand over VIPs and slots.
     missed_behind_nat: BTreeMap<BackendId, Time>,
 }
 
@@ -158,8 +158,7 @@ impl BackendPolicy {
         let mut reports = BackendReports::new();
         for (&id, record) in &self.decision.records {
             let is_removed = record.admin == AdminState::Removed;
-            // In a new agent, `Unhealthy` is only a placeholder for paths that it has not checked yet. Do not report
-            // it.
+            // Do not report `Unhealthy` from a new agent: it is only a placeholder for paths that are not checked yet.
             let verdict = record.failure.map(|failure| failure.verdict);
             let verdict = verdict.filter(|verdict| !self.findings.is_starting || !verdict.does_server_respond());
             let report = BackendReport { result: self.vote(id, record), verdict, is_removed };
@@ -174,8 +173,7 @@ impl BackendPolicy {
     fn vote(&self, id: BackendId, record: &BackendRecord) -> CheckResult {
         let is_verified = self.findings.verified.contains(&id);
         match record.failure {
-            // A switch of the active backend ends all connections and is never undone, so wait for the operator's
-            // probe.
+            // A failover ends all connections and is never undone, so wait until the configured probe fails too.
             Some(_) if record.rotation != Rotation::Fenced && self.findings.tolerated.contains(&id) => {
                 CheckResult::Pending
             }

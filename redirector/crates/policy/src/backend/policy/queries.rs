@@ -16,12 +16,12 @@ use crate::backend::summary::BackendSummary;
 use crate::backend::trust::Trust;
 use crate::backend::verdict::BackendVerdict;
 
-/// Health score of a node that misses the replies of one backend. It is lower than that of any working node, and is
-/// divided by the number of missed backends.
+/// Health score of a node that has *missed* one backend behind NAT: it cannot reach the backend, but the cluster can.
+/// The score is lower than that of any working node, and is divided by the number of missed backends.
 const SCORE_WITH_ONE_MISSED: u8 = 50;
 
-/// The cluster confirms within this time that a backend which has refused its clients is dead. Closed UDP ports are checked
-/// only once a second, so the nodes notice that death further apart than others.
+/// Time for the cluster to confirm the death of a backend whose ports were closed before. It is longer than usual,
+/// because each node checks closed UDP ports only once a second.
 const CONFIRMATION_TIME_AFTER_REFUSAL: Duration = Duration::from_secs(2);
 
 impl BackendPolicy {
@@ -41,15 +41,16 @@ impl BackendPolicy {
         suspects.map(|(_, backend, failure)| (backend, failure))
     }
 
+    /// Returns the failed backends whose records match, in pools that may get new flows.
     fn failures_in_use(
         &self,
         matches: fn(&BackendRecord) -> bool,
     ) -> impl Iterator<Item = (BackendId, &BackendSpec, &Failure)> {
         self.findings.failures.iter().filter_map(move |(id, failure)| {
             let backend = self.catalog.backends.get(id)?;
-            // A rebooted peer does not check a pool that its last service has left. It would look healthier for that.
-            (matches(self.decision.records.get(id)?) && self.catalog.is_in_use(backend.pool?))
-                .then_some((*id, backend, failure))
+            let record = self.decision.records.get(id)?;
+            // Skip unused pools: a rebooted peer does not check them, and so would look healthier than this node.
+            (matches(record) && self.catalog.is_in_use(backend.pool?)).then_some((*id, backend, failure))
         })
     }
 
@@ -90,8 +91,8 @@ impl BackendPolicy {
         let missed = self.failures_in_use(|record| record.is_only_path_lost || record.phase() == BackendPhase::Suspect);
         let behind_nat = missed.filter(|(_, backend, _)| backend.location == Location::BehindNat);
         let unreachable = behind_nat.filter(|(_, _, failure)| failure.verdict.is_unreachable());
-        // The age of the failure does not count. When a dead backend returns, the nodes notice that one after the other, and
-        // the last one would hand over at once.
+        // Count from now, not from the failure. When a dead backend returns, the nodes notice that one by one, and the
+        // last node would otherwise hand over at once.
         let due = |id| match (self.missed_behind_nat.get(&id), before.get(&id)) {
             (Some(due), _) => *due,
             (None, Some(record)) if record.verdict().is_refusal() => now + CONFIRMATION_TIME_AFTER_REFUSAL,
@@ -126,13 +127,10 @@ impl BackendPolicy {
         let down: BTreeMap<&String, BackendRecord> = records.filter(|(_, record)| record.is_out_for_fault()).collect();
 
         let active = next.backends.iter().filter(|backend| backend.state == BackendState::Active);
-        let backends = active.map(|backend| Backend {
-            name: &backend.name,
-            weight: backend.weight,
-            verdict: down
-                .get(&backend.name)
-                .and_then(|record| record.failure)
-                .map_or(BackendVerdict::Up, |it| it.verdict),
+        let backends = active.map(|backend| {
+            let failure = down.get(&backend.name).and_then(|record| record.failure);
+            let verdict = failure.map_or(BackendVerdict::Up, |failure| failure.verdict);
+            Backend { name: &backend.name, weight: backend.weight, verdict }
         });
         evaluate(backends, next.health.panic_threshold).panic_share
     }

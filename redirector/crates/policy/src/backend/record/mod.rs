@@ -66,7 +66,7 @@ pub enum Closed {
     None,
     /// Some fail on it, while others work.
     Some,
-    /// All do, as after a failed passive check.
+    /// All services avoid it, as after a failed passive check.
     All,
 }
 
@@ -174,7 +174,7 @@ impl BackendRecord {
             (_, Some(action), _) => self.state_for(action),
             // TCP connections stay, and time out if it dies. Other flows would never notice that, so they move.
             (Rotation::Orphaned, ..) => BackendState::Orphaned,
-            // As in the next arm. But the flows that have left a refusing server must not return when its host dies.
+            // As in the next arm, but UDP flows that have left a refusing server must not return when its host dies.
             (.., PoolMode::Normal) if self.is_left_to_peers() && self.keeps_only_tcp => BackendState::Orphaned,
             // XDP reroutes its packets in this state, and a peer that reaches the server decides about their flows.
             _ if self.is_left_to_peers() => BackendState::Draining,
@@ -182,7 +182,7 @@ impl BackendRecord {
             (.., PoolMode::Rejecting) if self.admin.is_active() && when_down.keeps_connections() => {
                 BackendState::Closed
             }
-            // The same, but its connections must end too.
+            // Reject new flows, and end the open connections too, as `on_down` demands.
             (.., PoolMode::Rejecting) if self.admin.is_active() => BackendState::Fenced,
             _ if self.rotation == Rotation::Out || self.has_failed_with_its_pool() => when_down,
             // Panic mode keeps using a dead backend. But `on_down` applies briefly, or its connections would hang.
@@ -279,9 +279,9 @@ impl BackendRecord {
         matches!(self.rotation, Rotation::Leaving | Rotation::Out)
     }
 
-    /// Returns whether clients of new flows can get a response from it.
+    /// Returns whether the backend gets new flows, and can respond to them.
     pub(super) fn is_serving(&self) -> bool {
-        // A peer reaches a backend that only this node has lost. In panic mode, packets are not rerouted.
+        // If only this node has lost its path, packets are rerouted through a peer, except in panic mode.
         let is_reachable = self.failure.is_none() || self.pool_mode == PoolMode::Normal;
         is_reachable && self.packet_state() == BackendState::Active
     }
