@@ -37,9 +37,10 @@ impl Fence {
     /// Returns whether these nodes are fenced for a fencing token. Runs the hook repeatedly until they are.
     pub(crate) fn is_done(&mut self, token: Token, nodes: &[&str], now: Time) -> bool {
         self.reap(now);
-        let Some(script) = self.script.as_ref().filter(|_| !nodes.is_empty() && self.fenced_token != token) else {
+        let Some(script) = &self.script else { return true };
+        if nodes.is_empty() || self.fenced_token == token {
             return true;
-        };
+        }
         if self.running.is_none() && self.failure.as_ref().is_none_or(|(_, at)| now - *at >= RETRY_INTERVAL) {
             let mut shell = Command::new("sh");
             shell.args(["-c", script]).stdin(Stdio::null());
@@ -51,12 +52,11 @@ impl Fence {
         false
     }
 
-    /// Returns why the hook has just failed.
+    /// Returns the hook's last error, as long as the hook is being retried.
     pub(crate) fn failure(&self, now: Time) -> Option<&String> {
-        self.failure
-            .as_ref()
-            .filter(|(_, at)| self.running.is_some() || now - *at < 2 * RETRY_INTERVAL)
-            .map(|(why, _)| why)
+        let (why, failed_at) = self.failure.as_ref()?;
+        let is_retrying = self.running.is_some() || now - *failed_at < 2 * RETRY_INTERVAL;
+        is_retrying.then_some(why)
     }
 
     /// Collects the exit status of the hook, and kills a hook that has timed out.

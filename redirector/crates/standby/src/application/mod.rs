@@ -58,7 +58,7 @@ struct HostRunner {
 /// What only the application of a standby group has.
 struct GroupParts {
     events: Arc<Checkpoints>,
-    /// Exists from a hook `promote` until a hook `demote` has succeeded. The next supervisor finds it.
+    /// A file that exists from the start of `promote` until `demote` has succeeded. A restarted supervisor checks it.
     marker: PathBuf,
 }
 

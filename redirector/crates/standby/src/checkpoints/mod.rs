@@ -1,4 +1,6 @@
-//! Checkpoints: named sections of bytes in the supervisor's memory, and the watchers of their changes.
+//! Checkpoints: application state that the supervisor keeps in memory and replicates, as named values (*sections*).
+//!
+//! A synchronous commit waits for the standbys. A *timed* one returns at once, and is sent with the next batch.
 
 pub(crate) mod server;
 #[cfg(test)]
@@ -27,7 +29,7 @@ const OVERHEAD: usize = 64;
 /// Interval at which timed commits are sent to the standbys.
 pub(crate) const TIMED_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A watcher that has missed the changes of more sections gets all sections again.
+/// Most changed sections that are tracked for a watcher. Beyond that, the watcher gets a full snapshot.
 const UNSEEN_MAX: usize = 1 << 16;
 
 /// Why a request is refused.
@@ -197,7 +199,7 @@ impl Checkpoints {
         self.sections().into_iter().find(|(_, section)| !section.is_intact()).map(|(name, _)| name)
     }
 
-    /// Applies commits of the active instance.
+    /// On a standby: applies commits that the active instance has replicated.
     pub(crate) fn follow(&self, epoch: Epoch, changes: &Changes) -> io::Result<()> {
         self.follow_with(epoch, changes, |_| ())
     }

@@ -38,7 +38,7 @@ pub(super) fn unix_time(time: SystemTime) -> Timestamp {
     }
 }
 
-/// Returns the time for a change. All hosts store that of the active instance, so that their manifests are equal.
+/// Returns the mtime for a change. Standbys store this time too, not their own, so that the manifests stay equal.
 pub(super) fn now() -> Timestamp {
     unix_time(SystemTime::now())
 }
@@ -54,7 +54,7 @@ fn replicated(source: Arc<Source>, number: u64) -> Pending<()> {
 }
 
 impl Files {
-    /// Passes the result of a call to `reply`, and does not wait for it. Waiting calls would use up the threads of FUSE.
+    /// Calls `reply` once the operation completes, without blocking: blocked calls would exhaust the FUSE threads.
     pub(super) fn finish<T: 'static>(
         &self,
         call: io::Result<Pending<T>>,
@@ -148,7 +148,7 @@ impl Files {
         if is_for_writing && !may_cache {
             return Err(NoLease.into());
         }
-        // The kernel reads through a handle for writing to fill a page, and writes a mapped page through any handle.
+        // Open read-write: the kernel fills pages through write-only handles, and writes mapped pages through any.
         let path = state.path(number)?;
         let file = match state.store.open(&path, if may_cache { OFlags::RDWR } else { OFlags::RDONLY }) {
             // An immutable plain file can still be read.

@@ -57,7 +57,7 @@ impl Inode {
             crtime: mtime,
             kind: FileType::from_std(metadata.file_type()).unwrap_or(FileType::RegularFile),
             perm: (metadata.mode() & 0o7777) as u16,
-            // A backup may have linked the plain file.
+            // Hide hard links that a backup has made to the backing file.
             nlink: if metadata.is_dir() { metadata.nlink() as u32 } else { metadata.nlink().min(1) as u32 },
             uid: metadata.uid(),
             gid: metadata.gid(),
@@ -121,11 +121,11 @@ impl Directory {
         mode: Option<u32>,
         owner: Owner,
     ) -> io::Result<Inode> {
-        let above = self.files.inode(parent.0)?.metadata;
-        let setgid = above.mode() & Mode::SGID.bits();
+        let directory = self.files.inode(parent.0)?.metadata;
+        let setgid = directory.mode() & Mode::SGID.bits();
         let mode = mode.map(|mode| mode & 0o7777 | if kind == EntryKind::Directory { setgid } else { 0 });
         let user = Some(owner.uid);
-        let group = Some(if setgid == 0 { owner.gid } else { above.gid() });
+        let group = Some(if setgid == 0 { owner.gid } else { directory.gid() });
         self.files.create((parent.0, name.to_owned()), kind, Attributes { mode, user, group, ..Attributes::default() })
     }
 
@@ -228,7 +228,7 @@ impl Filesystem for Directory {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        // The kernel has checked that the new name is free.
+        // Only `RENAME_NOREPLACE` is supported, and the kernel has already checked it.
         if !flags.difference(RenameFlags::RENAME_NOREPLACE).is_empty() {
             return reply.error(Errno::EINVAL);
         }
@@ -354,12 +354,12 @@ impl Filesystem for Directory {
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         match self.files.space() {
-            Ok(it) => {
-                let [block, name, fragment] = [it.f_bsize, it.f_namemax, it.f_frsize].map(|size| size as u32);
-                let room = Room::of(&it);
-                let inodes = room.inodes.min(it.f_ffree);
-                let available = room.bytes / it.f_frsize.max(1);
-                reply.statfs(it.f_blocks, it.f_bfree, available, it.f_files, inodes, block, name, fragment);
+            Ok(fs) => {
+                let [block, name, fragment] = [fs.f_bsize, fs.f_namemax, fs.f_frsize].map(|size| size as u32);
+                let room = Room::of(&fs);
+                let inodes = room.inodes.min(fs.f_ffree);
+                let available = room.bytes / fs.f_frsize.max(1);
+                reply.statfs(fs.f_blocks, fs.f_bfree, available, fs.f_files, inodes, block, name, fragment);
             }
             Err(error) => reply.error(error.into()),
         }

@@ -1,4 +1,4 @@
-//! Background work on every host: it makes old writes durable, and looks for damage before the application meets it.
+//! Background work on the replicated directory: a periodic sync, a scan for lost files, and a scrub for bad blocks.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
@@ -118,7 +118,7 @@ impl Maintenance {
     }
 }
 
-/// Returns the first block with data, at or after a place.
+/// Returns the first file and block with data, at or after the given ones.
 fn next_data(files: &Files, (from, block): (PathBuf, u64)) -> Option<(PathBuf, u64)> {
     files.lock().store.manifest().starting_at(&from).find_map(|(path, item)| {
         let block = item.checksums().next_block(if *path == from { block } else { 0 })?;

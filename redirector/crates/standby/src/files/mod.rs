@@ -1,4 +1,4 @@
-//! The replicated directory.
+//! The replicated directory: a FUSE mount whose changes go to the local disk and to the standbys.
 //!
 //! ```text
 //! application ─► fuse ─► calls ─► store here ─► stream ═══► store of each standby
@@ -71,9 +71,9 @@ pub(crate) struct Files {
 
 struct State {
     store: Store,
-    /// The epoch to which the other fields belong.
+    /// The [`Epoch`] for which the fields below are valid. A change of role invalidates inode numbers and handles.
     epoch: Epoch,
-    /// Whether the store has the generation of this epoch's source.
+    /// Whether the store has recorded this epoch's generation, which is the fencing token of the lease.
     has_begun: bool,
     /// The position of the last completed sync, and how many changes the store had when it began.
     last_sync: Option<(Position, u64)>,

@@ -1,4 +1,4 @@
-//! Lets a call wait for the repair of a bad block, so that the application does not see it.
+//! Retries a file operation that hits a bad block until another host has repaired it, so the application gets no `EIO`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,10 @@
-//! Makes the files of a standby equal, while the application goes on writing. Only manifests are compared.
+//! Resyncs a standby's files while the application keeps writing. Only manifests (entries and checksums) are compared.
 //!
 //! 1. The standby sends a summary, and gets the entries in which it differs. From then on, every change of the
 //!    application applies there too.
 //! 2. It responds with its checksums of the files whose content differs.
-//! 3. It gets each block whose checksum differs by then. A block that is equal by then has the same content there, since
-//!    the same writes have led to it.
+//! 3. It gets each block whose current checksum differs from the reported one. A block with an equal checksum needs no
+//!    copy, even if it was written since step 1: the standby has applied the same writes.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -37,9 +37,10 @@ impl Files {
         self.needs_scan.store(true, Relaxed);
         let (mut state, _) = self.lock_active()?;
         let listing = state.store.listing(summary);
-        let entries = listing.entries.iter().map(|listed| &listed.entry);
-        let listed =
-            entries.map(|it| (state.inodes.number_of(it.path.as_ref()), it.attributes.size.unwrap_or(0))).collect();
+        let mut listed = Listed::new();
+        for entry in listing.entries.iter().map(|listed| &listed.entry) {
+            listed.push((state.inodes.number_of(entry.path.as_ref()), entry.attributes.size.unwrap_or(0)));
+        }
         let (link, queue) = open()?;
         link.send(&Operation::Listing(listing))?;
         Ok((link, queue, listed))

@@ -1,6 +1,7 @@
 //! `fsync`, as a group commit: one thread syncs all files that wait, and then stores one position for them.
 //!
-//! The position is stored only after the data, so a copy at a position has every `fsync` up to it.
+//! A [`Position`] counts a copy's syncs, and shows which copy is the newest after a crash. It is stored only after the
+//! data, so a copy at a position has every `fsync` up to it.
 
 use std::io;
 use std::sync::Weak;

@@ -1,4 +1,4 @@
-//! A standby's end of a connection.
+//! A standby's end of the replication stream: it receives the active instance's changes, applies and acknowledges them.
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
@@ -49,7 +49,7 @@ pub(crate) async fn follow(replica: Arc<Replica>, upstream: Upstream, epoch: Epo
         if started.elapsed() > 5 * BACKOFF_MAX {
             backoff = BACKOFF_MIN;
         }
-        // The first attempts may come before the holder has its lease.
+        // Report local errors at once, and others only if they persist: the holder may not have its lease yet.
         if backoff == BACKOFF_MAX || error.raw_os_error().is_some() || error.kind() == ErrorKind::StorageFull {
             let problem = format!("cannot replicate from {} at {}: {error}", name(upstream.node), upstream.address);
             *replica.problem.lock() = Some(problem);
@@ -131,7 +131,7 @@ async fn reply(
                 Frame::encode(&Reply::Differences(differences)).write(last, stream).await?;
             }
         }
-        // Each connection begins with a resync.
+        // Failing forces a reconnect, and each connection begins with a resync.
         if synced_at.is_some_and(|at| needs_resync(replica, at)) {
             return Err(io::Error::other("files are damaged or skipped"));
         }

@@ -5,7 +5,7 @@
 //! active ─ sections, listing, blocks that differ, and live changes ─► standby ─ acknowledgements ─► active
 //! ```
 //!
-//! Each connection begins with a comparison of the manifests. So no log of missed changes is needed, and no case is rare.
+//! Each connection begins with a resync. So it needs no log of missed changes, and no rarely used recovery path.
 //! A [`repair`] has a connection of its own, between any two hosts.
 
 pub(crate) mod follow;

@@ -1,4 +1,4 @@
-//! Both ends of a connection over which a host fetches what it has lost.
+//! Client and server of the repair protocol, by which a host fetches lost files and bad blocks from the other hosts.
 //!
 //! It needs no lease. So copies that are too damaged for a promotion can still repair each other.
 

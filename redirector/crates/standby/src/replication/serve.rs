@@ -1,4 +1,4 @@
-//! Accepts connections, and is the active instance's end of those from standbys.
+//! The replication server: it accepts other hosts, resyncs each standby, and then streams changes to it.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -169,10 +169,11 @@ async fn read_replies(
         let timed_out = |_| io::Error::other(format!("it has sent nothing for {idle_timeout:?}"));
         let (sequence, frame) = timeout(idle_timeout, Frame::read(stream)).await.map_err(timed_out)??;
         match frame.decode()? {
-            Reply::Acknowledge { is_eligible } if link.acknowledge(sequence, is_eligible)? => {
-                replica.wake_supervisor.notify_one()
+            Reply::Acknowledge { is_eligible } => {
+                if link.acknowledge(sequence, is_eligible)? {
+                    replica.wake_supervisor.notify_one();
+                }
             }
-            Reply::Acknowledge { .. } => {}
             Reply::Differences(files) => differences.try_send(files).map_err(io::Error::other)?,
         }
     }

@@ -1,4 +1,4 @@
-//! Which standbys the holder waits for. Without I/O: the simulation runs the same code.
+//! Tracks whose acknowledgements the lease holder needs for a change. It does no I/O, so the simulation uses it too.
 
 use std::collections::BTreeMap;
 

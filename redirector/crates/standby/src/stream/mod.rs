@@ -24,7 +24,7 @@ struct WriterState {
     source: Option<Arc<Source>>,
 }
 
-/// Counts the changes of the [`Writer`]. Work of an earlier epoch must change nothing.
+/// Incremented whenever the [`Writer`] is replaced. It fences work that began under an earlier role of this host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Epoch(u64);
 

@@ -146,7 +146,7 @@ impl Source {
         self.wait(|state| state.links.values().all(|link| link.pending_bytes < BACKLOG_MAX)).await
     }
 
-    /// Ends a node's link, and waits until its copy may be synced again.
+    /// Closes a node's link, and waits until the cluster has marked its copy as stale. Only then may it be resynced.
     pub(crate) async fn release(&self, node: NodeId) -> Result<(), NoLease> {
         self.close(node, |_| true);
         self.wait(|state| !state.acks.awaits(node)).await
@@ -231,7 +231,8 @@ impl Link {
         self.source.close(self.node, |link| link.id == self.id);
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut LinkState, &mut u64, &mut Acks) -> T) -> io::Result<T> {
+    /// Calls `work` under the lock, with this link's state, the last sequence number and the acknowledgements.
+    fn with_state<T>(&self, work: impl FnOnce(&mut LinkState, &mut u64, &mut Acks) -> T) -> io::Result<T> {
         let State { links, last, acks, .. } = &mut *self.source.state.lock();
         let link = links.get_mut(&self.node).filter(|link| link.id == self.id);
         link.map(|link| work(link, last, acks)).ok_or_else(|| io::Error::other("the connection has ended"))
@@ -240,7 +241,7 @@ impl Link {
     /// Queues a change for this standby only, and returns its number.
     pub(crate) fn send(&self, operation: &Operation) -> io::Result<u64> {
         let frame = Arc::new(Frame::encode(operation));
-        self.with(|link, last, _| {
+        self.with_state(|link, last, _| {
             *last += 1;
             link.push(*last, &frame, Time::now());
             *last
@@ -262,20 +263,20 @@ impl Link {
     /// Ends the resync: writers wait for this standby from now on. It is in sync once all earlier changes are on its
     /// disk.
     pub(crate) fn complete(&self) -> io::Result<()> {
-        self.with(|link, _, acks| acks.add(self.node, link.acknowledged))?;
+        self.with_state(|link, _, acks| acks.add(self.node, link.acknowledged))?;
         let sequence = self.send(&Operation::SyncAll)?;
-        self.with(|link, _, _| link.complete_at = Some(sequence))
+        self.with_state(|link, _, _| link.complete_at = Some(sequence))
     }
 
     pub(crate) fn update_progress(&self, update: impl FnOnce(&mut Progress)) -> io::Result<()> {
-        self.with(|link, _, _| update(&mut link.progress))
+        self.with_state(|link, _, _| update(&mut link.progress))
     }
 
     /// Handles an acknowledgement. Returns whether the standby is newly in sync, or its eligibility has changed. Fails
     /// if the standby has stalled.
     pub(crate) fn acknowledge(&self, sequence: u64, is_eligible: bool) -> io::Result<bool> {
         let now = Time::now();
-        let (has_changed, is_stalled) = self.with(|link, _, acks| {
+        let (has_changed, is_stalled) = self.with_state(|link, _, acks| {
             let is_complete = link.complete_at.is_some_and(|at| link.acknowledged < at && at <= sequence);
             while let Some(change) = link.pending.pop_front_if(|change| change.sequence <= sequence) {
                 link.pending_bytes -= change.bytes;

@@ -94,6 +94,8 @@ impl HostResources {
         let writer = Arc::<Writer>::default();
         let mounted = settings.directory.as_ref().map(|path| mount(settings, path, &writer, &data)).transpose()?;
         let (files, mount) = mounted.unzip();
+
+        // The lowest bit keeps a random id from being `CopyId::NONE`.
         let copy = if *has_checkpoints || files.is_some() { CopyId(random()? | 1) } else { CopyId::NONE };
         let checkpoints = Arc::new(Checkpoints::new(*has_checkpoints, writer.clone()));
         let listener =
@@ -104,6 +106,7 @@ impl HostResources {
             data.spawn(send_timed(checkpoints.clone()));
             data.spawn(scrub(checkpoints.clone(), damage.clone()));
         }
+
         let is_eligible = AtomicBool::new(false);
         let problem = Mutex::default();
         let wake_supervisor = Notify::new();
@@ -114,7 +117,8 @@ impl HostResources {
 
     /// Fails if the application would write to the bare mount point.
     pub(super) fn check_mount(&self) -> Result<(), Error> {
-        self.mount.as_ref().and_then(Mount::lost).map_or(Ok(()), |path| Err(Error::Unmounted(path.to_owned())))
+        let Some(path) = self.mount.as_ref().and_then(Mount::lost) else { return Ok(()) };
+        Err(Error::Unmounted(path.to_owned()))
     }
 
     /// Returns a warning if something was written to the mount point while it was not mounted.

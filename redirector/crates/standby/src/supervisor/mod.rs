@@ -134,7 +134,7 @@ impl Supervisor {
         let now = Time::now();
         self.instance.handle_response(voter, response, now);
         let Some(view) = self.instance.view().filter(|view| view.hosts.contains_key(me)) else {
-            // The first voter that responds may lack the last change.
+            // Fail only after the grace period: the first voter that responds may not know a newly added group or host.
             return match self.instance.view() {
                 _ if self.is_known || now - self.started_at < START_GRACE => Ok(()),
                 Some(_) => Err(Error::NotInGroup(group.clone())),
@@ -270,9 +270,10 @@ impl Supervisor {
         if self.application.state().may_act() {
             pause = pause.min(self.instance.deadlines().kill - now);
         }
-        if self.is_ending || !matches!(activity, Activity::Idle | Activity::Serving) || matches!(duty, Duty::Leave(_)) {
-            pause = pause
-                .min(((now - self.application.state().changed_at()) / 50).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
+        let is_changing = !matches!(activity, Activity::Idle | Activity::Serving) || matches!(duty, Duty::Leave(_));
+        if self.is_ending || is_changing {
+            let elapsed = now - self.application.state().changed_at();
+            pause = pause.min((elapsed / 50).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
         }
         pause
     }
@@ -280,7 +281,7 @@ impl Supervisor {
     /// Returns whether a supervisor that must end has stopped its application and released the lease.
     fn has_ended(&mut self, now: Time) -> bool {
         if self.is_ending && self.application.state().activity() == Activity::Stuck {
-            // There will be no release. Without a fence, only a supervisor that stays prevents split brain.
+            // The lease is never released now. Without a fence hook, only a running supervisor prevents split brain.
             let local = self.local_state(now);
             return self.instance.duty() == Duty::StandBy && !self.instance.blocks_promotions(&local);
         }

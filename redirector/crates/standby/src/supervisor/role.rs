@@ -72,8 +72,8 @@ impl ReplicationRole {
     fn follow(&mut self, host: &HostResources, upstream: Option<Upstream>) {
         // A new connection replaces all sections. Reconnect only once, or each step would abort the repair.
         let is_damaged = host.damage.lock().is_some();
-        let must_repair = is_damaged && !std::mem::replace(&mut self.is_repairing, true);
-        self.is_repairing &= is_damaged;
+        let must_repair = is_damaged && !self.is_repairing;
+        self.is_repairing = is_damaged;
         if self.source.is_none() && self.following.as_ref().map(|(known, _)| *known) == upstream && !must_repair {
             return;
         }

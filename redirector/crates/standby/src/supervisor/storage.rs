@@ -1,6 +1,6 @@
 //! The storage directory, which only the supervisor's user may enter.
 //!
-//! The mount ignores setuid bits, but the plain files keep them. And a user who can open `lock` can hold it.
+//! It must be private: the files behind the mount keep their setuid bits, and any user who can open `lock` can hold it.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -42,7 +42,7 @@ fn make_private(storage: &Path) -> Result<(), Error> {
     if metadata.mode() & 0o077 == 0 {
         return Ok(());
     }
-    // Closing a directory such as /var/lib would break the host.
+    // Making a shared directory such as /var/lib private would break the host.
     if !is_only_storage(storage).map_err(Error::file(storage))? {
         return Err(Error::SharedStorage(storage.to_owned()));
     }
@@ -53,7 +53,8 @@ fn make_private(storage: &Path) -> Result<(), Error> {
 fn is_only_storage(directory: &Path) -> io::Result<bool> {
     let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
     let has = |name: &str| names.iter().any(|it| it == name);
-    Ok(has("lock") && has("files") || names.iter().all(|it| it == "files" || it == "lock" || it == "lost+found"))
+    let was_storage = has("lock") && has("files");
+    Ok(was_storage || names.iter().all(|name| name == "files" || name == "lock" || name == "lost+found"))
 }
 
 /// Gives a new directory of plain files the mode and the owner of the mount point, which the mount will hide. With a

@@ -1,4 +1,4 @@
-//! The checksums of one file's blocks. Holes cost nothing, so the work follows the data and not the size.
+//! Per-block checksums of one file. Holes take no memory or time, so a large sparse file is cheap.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -15,7 +15,7 @@ use super::plain;
 /// Bytes under one checksum. A smaller write must read its block, and each block costs 8 bytes of memory.
 pub(crate) const BLOCK: u64 = 16 << 10;
 
-/// Bytes that the journal marks at once before they change, as in DRBD's activity log.
+/// Granularity at which the journal marks data as dirty before a write, as in DRBD's activity log.
 pub(crate) const EXTENT: u64 = 4 << 20;
 
 const BLOCKS_PER_EXTENT: u64 = EXTENT / BLOCK;

@@ -22,7 +22,7 @@ pub(crate) struct CheckedRead {
 }
 
 impl CheckedRead {
-    /// Returns the bytes, or the blocks that do not match. They may also have been written since this was prepared.
+    /// Returns the bytes, or the numbers of the blocks that fail their checksums, perhaps due to a concurrent write.
     pub(crate) fn run(&self) -> Result<Vec<u8>, Vec<u64>> {
         let blocks = units(&self.bytes, BLOCK);
         let start = blocks.start * BLOCK;
@@ -87,14 +87,16 @@ impl Store {
         if i64::try_from(end).is_err() {
             return Err(Errno::FBIG.into());
         }
-        // An application that has filled its file in advance relies on being able to overwrite it.
-        if end > size || file.metadata()?.blocks() * 512 < size {
+        // Only writes that may allocate need free space: overwriting a preallocated file must work on a full disk.
+        let may_allocate = end > size || file.metadata()?.blocks() * 512 < size;
+        if may_allocate {
             self.room()?.check(data.len() as u64, 0)?;
         }
-        // A new checksum over a bad block would hide the damage for good.
+        // Verify partly overwritten blocks first: a new checksum over a bad block would hide the damage for good.
         for edge in [offset, end] {
             let block = edge / BLOCK * BLOCK..size.min((edge / BLOCK + 1) * BLOCK);
-            if edge % BLOCK != 0 && !block.is_empty() && (block.start < offset || end < block.end) {
+            let keeps_old_bytes = !block.is_empty() && (block.start < offset || end < block.end);
+            if edge % BLOCK != 0 && keeps_old_bytes {
                 self.read(path, block.start, BLOCK)?;
             }
         }
@@ -106,7 +108,7 @@ impl Store {
             .and_then(|()| plain::set_modified(&file, Some(modified)))
             .inspect_err(|_| self.report_partial_change(path))?;
 
-        // The disk writes a long file while the rest arrives, instead of at the `fsync`.
+        // Start writeback of each extent that an append completes, so that the final `fsync` has less to do.
         if end > size && end / EXTENT > offset / EXTENT {
             release_cache(&file, &(offset / EXTENT * EXTENT..end / EXTENT * EXTENT));
         }

@@ -1,7 +1,7 @@
-//! Plain files that differ from the manifest: how they are found, or accepted as they are.
+//! Tracks damage: differences between the files on the disk (*plain files*) and the manifest of what they should be.
 //!
-//! A bad block costs only itself: its readers get `EIO` until a [repair](super::repair). All other damage keeps the copy
-//! from being promoted.
+//! A bad block affects only its readers, which get `EIO` until a [repair](super::repair). All other damage keeps the
+//! copy from being promoted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -93,11 +93,11 @@ impl Damage {
     }
 
     /// Forgets some blocks of a file. Returns whether any was bad.
-    pub(super) fn clear_blocks(&mut self, path: &Path, new: Range<u64>) -> bool {
+    pub(super) fn clear_blocks(&mut self, path: &Path, range: Range<u64>) -> bool {
         let Some(Fault::Restoring(blocks) | Fault::BadBlocks(blocks)) = self.entries.get_mut(path) else {
             return false;
         };
-        let cleared = blocks.extract_if(new, |_| true).count();
+        let cleared = blocks.extract_if(range, |_| true).count();
         if blocks.is_empty() {
             self.entries.remove(path);
         }
@@ -171,7 +171,7 @@ impl Store {
         self.damage.entries.iter().find_map(|(path, fault)| Some((path.clone(), *fault.blocks()?.first()?)))
     }
 
-    /// Takes the checksum of a block that the active instance cannot read, so that the block is bad here too.
+    /// On a standby: adopts the checksum of a block that the active instance cannot read, so the block is bad here too.
     pub(super) fn invalidate(&mut self, path: &Path, block: u64, checksum: u64) -> io::Result<()> {
         let item = self.manifest.get(path)?;
         if block < item.size().div_ceil(BLOCK) && item.checksums.get(block) != checksum {

@@ -1,7 +1,7 @@
-//! The history and the manifest on disk, as a log of promises.
+//! The on-disk log of a copy's replication history and of its *promises*, from which the manifest is rebuilt.
 //!
 //! A promise says that an entry is on the disk, with these checksums. It is made after a sync, and withdrawn before the
-//! entry changes. So after a power cut a broken promise is damage, and anything else is a write that was under way.
+//! entry changes. So after a power cut, a promised entry that differs is damaged. Any other is an interrupted write.
 //!
 //! The file has a line that names its format, [frames](journal_frames) with records as `postcard`, and then zeros.
 
@@ -83,7 +83,7 @@ impl Journal {
             let frame = payload.and_then(|payload| postcard::from_bytes(payload).ok());
             records.extend(frame.unwrap_or_else(|| vec![Record::Lost]));
         }
-        // With new zeros after it, a frame that was cut short would look like a torn one.
+        // Rewrite the file if its last frame is truncated: with more zeros, that would pass for a harmless torn write.
         if payloads.last() == Some(&None) {
             return Self::create(path, records);
         }
@@ -112,7 +112,7 @@ impl Journal {
     pub(super) fn append(&mut self, records: &[Record]) -> io::Result<Arc<File>> {
         let frame = encode(records)?;
         let end = self.end + frame.len() as u64;
-        // On a full disk, the spare room is used up until there is space again.
+        // If the disk is too full to grow the file, use up the preallocated zeros. Fail only when those run out.
         if self.capacity < end + PREALLOCATED_BYTES
             && let Err(error) = self.grow(end + 2 * PREALLOCATED_BYTES)
             && self.capacity < end + SECTOR as u64
@@ -159,7 +159,7 @@ impl Journal {
         let capacity = end + 2 * PREALLOCATED_BYTES;
         bytes.resize(capacity as usize, 0);
 
-        // The new file is open before it gets its name, so no failure leaves the caller with the old one.
+        // Open the new file before the rename. If a later open failed, the caller would append to the replaced file.
         fs::create_dir_all(path.with_file_name(""))?;
         let next = path.with_extension("next");
         let file = File::create(&next)?;

@@ -1,4 +1,4 @@
-//! The frames of the [journal](super::journal), and how a torn one is told from a damaged one.
+//! The framing of the [journal](super::journal). It distinguishes a write torn by a power cut from corruption.
 //!
 //! ```text
 //! 0xff | length (4 bytes, little-endian) | its CRC-32C (4) | CRC-32C of the payload (4) | payload | 0xff
@@ -42,6 +42,8 @@ pub(super) fn decode(bytes: &[u8], mut at: usize) -> Frames<'_> {
             at += HEADER_BYTES + payload.len() + 1;
             continue;
         }
+
+        // This frame is invalid. It is torn only if it has an unwritten sector, and few valid frames follow it.
         let mut later = (at..bytes.len()).filter(|start| payload(&bytes[*start..]).is_some());
         let next = later.next();
         let frame_end = at + length(&bytes[at..]).map_or(HEADER_BYTES, |length| HEADER_BYTES + length + 1);
@@ -71,11 +73,13 @@ fn payload(bytes: &[u8]) -> Option<&[u8]> {
 
 /// Returns whether a sector between two offsets was not written. One flipped bit in its zeros does not count.
 fn is_unwritten(bytes: &[u8], start: usize, end: usize) -> bool {
-    end <= bytes.len()
-        && (start / SECTOR..end.div_ceil(SECTOR)).any(|sector| {
-            let part = &bytes[start.max(sector * SECTOR)..bytes.len().min((sector + 1) * SECTOR)];
-            part.iter().map(|byte| byte.count_ones()).sum::<u32>() <= 1
-        })
+    if end > bytes.len() {
+        return false;
+    }
+    (start / SECTOR..end.div_ceil(SECTOR)).any(|sector| {
+        let part = &bytes[start.max(sector * SECTOR)..bytes.len().min((sector + 1) * SECTOR)];
+        part.iter().map(|byte| byte.count_ones()).sum::<u32>() <= 1
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Builds the manifest from the journal and the plain files. Only data without a promise is read.
+//! Builds the manifest at startup, from the [journal](super::journal) and the files on the disk. Only data whose
+//! checksums the journal does not record (*promise*) is read.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -62,12 +63,12 @@ impl Store {
         store.damage.is_in_journal = is_damaged;
         for entry in store.find_entries(Path::new("")) {
             let path = PathBuf::from(&entry.path);
-            let is_kept = |it: &Promise| it.kind == entry.kind && it.size <= entry.attributes.size.unwrap_or(0);
-            match promises.get(&path).map(is_kept) {
-                Some(false) => {}
-                Some(true) | None => store.add_found(entry, promises.remove(&path)),
+            let size = entry.attributes.size.unwrap_or(0);
+            if promises.get(&path).is_none_or(|promise| promise.kind == entry.kind && promise.size <= size) {
+                store.add_found(entry, promises.remove(&path));
             }
         }
+        // The remaining promises are broken: their entries are missing, too short, or of another kind.
         for (path, promise) in promises {
             let attributes = Attributes { size: Some(promise.size), ..Attributes::default() };
             store.manifest.insert(path.clone(), promised_item(promise, attributes));
@@ -113,7 +114,7 @@ impl Store {
             item.changed_at = now;
         }
         if !item.is_settled() && item.kind == EntryKind::File {
-            // A crash between the creation of a file and its mark leaves an empty file.
+            // An empty file counts as the group's: a crash may have come before its ownership xattr was set.
             let is_own = item.promised.is_some() || item.size() == 0 || self.plain.is_own(&path).unwrap_or(false);
             self.unverified.found.insert(path.clone(), if is_own { Author::Group } else { Author::OtherProgram });
         }

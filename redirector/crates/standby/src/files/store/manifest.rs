@@ -1,4 +1,5 @@
-//! What the directory must contain, in memory. The plain files are checked against it, and never the reverse.
+//! The manifest: the in-memory index of all entries of the replicated directory, with attributes and checksums. It is
+//! authoritative: the files on the disk are checked against it. For *promise*, see the [journal](super::journal).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +85,7 @@ impl Item {
         self.kind == EntryKind::File && self.promised == Some(self.size()) && self.edited_at.is_none()
     }
 
-    /// Returns whether it was lost before the start. Its attributes and its dirty extents are unknown then.
+    /// Returns whether the entry was already lost at startup. Its attributes and its dirty extents are unknown then.
     pub(super) fn is_only_in_journal(&self) -> bool {
         self.attributes.user.is_none()
     }
@@ -116,7 +117,7 @@ fn hash(prefix: &[u8], value: &impl Serialize) -> u64 {
 #[derive(Default)]
 pub(crate) struct Manifest {
     items: BTreeMap<PathBuf, Item>,
-    /// The entries that may not be settled.
+    /// The entries that the journal may not fully promise yet: see [`Item::is_settled`].
     pub(super) unsettled: BTreeSet<PathBuf>,
     /// Logical clock, advanced by each change.
     pub(super) clock: u64,
@@ -186,7 +187,7 @@ impl Manifest {
         self.items.iter_mut().map(|(path, item)| (path, item.digest(path), &*item))
     }
 
-    /// Returns whether it has no more than a new file system has.
+    /// Returns whether it contains only the root, and perhaps `lost+found`.
     pub(super) fn is_empty(&self) -> bool {
         self.items.keys().skip(1).all(|path| path == Path::new("lost+found"))
     }

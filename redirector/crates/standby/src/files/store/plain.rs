@@ -1,4 +1,4 @@
-//! The plain files below the replicated directory.
+//! Access to the *plain files*: the ordinary files on the local disk that back the FUSE mount.
 //!
 //! No path leaves the directory or follows a symbolic link, whatever a peer sends.
 
@@ -118,7 +118,7 @@ impl Plain {
         Ok(found)
     }
 
-    /// Returns the id of its mount. No rename leads from one mount to another.
+    /// Returns the id of its mount. A rename cannot cross mounts.
     pub(super) fn mount_id(&self) -> io::Result<u64> {
         Ok(at::statx(&self.root, "", AtFlags::EMPTY_PATH, at::StatxFlags::MNT_ID)?.stx_mnt_id)
     }
@@ -217,8 +217,8 @@ impl Plain {
         Ok(())
     }
 
-    /// Returns an entry and everything below it. Files with the same inode get their own, since a write to one would
-    /// damage the others. Links from outside, such as those of a backup, stay.
+    /// Lists an entry and everything below it. Hard links within the tree are replaced by copies, since a write through
+    /// one name would damage the others. Links from outside, such as those of a backup, stay.
     pub(super) fn list(&self, top: &Path) -> Found {
         let mut found = Found::default();
         let mut inodes = HashSet::new();

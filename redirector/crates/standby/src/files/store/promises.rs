@@ -1,4 +1,5 @@
-//! Makes promises after a sync, and withdraws them before a change. See [`journal`](super::journal).
+//! Syncs files, and keeps their *promises* true: the [journal](super::journal) records that say which data is durable,
+//! with which checksums. A promise is made after a sync, and withdrawn before the data changes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -60,7 +61,7 @@ impl Flush {
 
     /// Returns the dirty extents of an item that may be promised afterwards.
     fn cleaned_extents(&self, item: &Item) -> Vec<u64> {
-        // An extent that was overwritten will likely be overwritten again, and each withdrawal costs a sync.
+        // `fsync` promises only appended extents. Overwrites tend to repeat, and each withdrawal costs a sync.
         let first = match self.scope {
             Scope::Files(_) => item.promised.unwrap_or(0).div_ceil(EXTENT),
             Scope::FileSystem(_) => 0,
@@ -82,6 +83,7 @@ impl Store {
             }
             *paths.entry(path).or_insert(true) &= target.is_data_only;
             covers.extend(self.synced_children(path)?);
+            // A new name is durable only after a sync of its directory, which may be new too.
             loop {
                 let item = self.manifest.get(path)?;
                 covers.insert(path.to_owned(), item.size());
@@ -137,20 +139,14 @@ impl Store {
             }
             let clean = flush.cleaned_extents(item);
             if item.promised != Some(size) || !clean.is_empty() {
-                records.push(record(path, item, size, &clean));
+                records.push(next_promise(path, item, size, &clean));
             }
             let edited_at = item.edited_at.filter(|at| *at > flush.began_at || !flush.has_attributes_of(path));
             promised.push((path, size, clean, edited_at));
         }
 
         // The role of this host may have changed during the flush.
-        let is_next =
-            |next: &Position| self.history.position.is_some_and(|it| it.token == next.token && it.is_behind(*next));
-        let history = position.filter(is_next).map(|position| {
-            let mut history = self.history.clone();
-            history.position = Some(position);
-            history
-        });
+        let history = position.and_then(|position| self.history_advanced_to(position));
         records.extend(history.clone().map(Record::History));
         let journal = self.journal()?.append(&records)?;
 
@@ -169,6 +165,14 @@ impl Store {
             self.publish();
         }
         Ok(journal)
+    }
+
+    /// Returns the history with a new position. `None` unless that is a later one of the current generation.
+    fn history_advanced_to(&self, next: Position) -> Option<History> {
+        let current = self.history.position?;
+        let mut history = self.history.clone();
+        history.position = Some(next);
+        (current.token == next.token && current.is_behind(next)).then_some(history)
     }
 
     /// Syncs and promises everything.
@@ -282,14 +286,11 @@ impl Store {
 }
 
 /// Returns the record that promises a size, and all extents that are not dirty or are in `clean`.
-fn record(path: &Path, item: &Item, size: u64, clean: &[u64]) -> Record {
+fn next_promise(path: &Path, item: &Item, size: u64, clean: &[u64]) -> Record {
     let Some(promised) = item.promised else { return first_promise(path, item, size, clean) };
     let is_changed = |extent: &u64| extent * EXTENT >= promised || clean.binary_search(extent).is_ok();
-    Record::Amend {
-        path: path.into(),
-        size,
-        extents: dirty_extents(item, clean).filter(|it| is_changed(&it.0)).collect(),
-    }
+    let extents = dirty_extents(item, clean).filter(|(extent, _)| is_changed(extent)).collect();
+    Record::Amend { path: path.into(), size, extents }
 }
 
 pub(super) fn first_promise(path: &Path, item: &Item, size: u64, clean: &[u64]) -> Record {

@@ -1,6 +1,6 @@
 //! Repairs lost entries and bad blocks from another copy, whatever the roles of the two hosts are.
 //!
-//! The damaged copy's manifest says what is right. So the other copy may be stale, or damaged elsewhere.
+//! Each part is verified against the damaged copy's own manifest. So the other copy may be stale, or damaged elsewhere.
 //!
 //! A *promise* is a record in the [journal](super::journal) that an entry is on the disk, with certain checksums.
 
@@ -98,7 +98,7 @@ impl Store {
             (RepairResponse::Block(data), Some((block, _)), Some(Fault::Restoring(bad) | Fault::BadBlocks(bad)))
                 if bad.contains(&block) =>
             {
-                // If this disk refuses the block, the host that has it should serve.
+                // If the write fails, prevent this copy's promotion: the host with the good block should serve.
                 self.restore_block(path, block, &data).inspect_err(|_| self.damage.mark_unusable(path.to_owned()))
             }
             _ => return,

@@ -1,4 +1,5 @@
-//! Both sides of the comparison of two manifests, and how a standby adopts the result.
+//! The store's part of a [resync](crate::files::resync): comparing two manifests, and adopting the result on a standby.
+//! Entries are hashed by path into *buckets*. Only the entries of buckets whose digests differ are exchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -106,7 +107,7 @@ impl Store {
         let is_obstructed = !self.damage.is_empty()
             && self.plain.list(Path::new("")).unusable.iter().any(|(_, error)| !is_missing(error))
             && self.can_move_aside()?;
-        let sets_copy_aside = |plan: &ResyncPlan| is_obstructed || may_be_better && !plan.replaced().is_empty();
+        let sets_copy_aside = |plan: &ResyncPlan| is_obstructed || (may_be_better && !plan.replaced().is_empty());
         if sets_copy_aside(&plan) {
             let sizes: Vec<u64> = self.manifest.starting_at(Path::new("")).map(|(_, item)| item.data_bytes()).collect();
             let bytes = if self.can_move_aside()? { plan.final_bytes } else { sizes.iter().sum() };
@@ -120,7 +121,7 @@ impl Store {
             self.damage.is_being_repaired |= !self.damage.is_empty();
             self.accept_damage()?;
         }
-        // With this history, an interrupted resync has nothing more to set aside.
+        // Once the new history is stored, a resync that is interrupted and repeated sets nothing aside a second time.
         history.is_inconsistent = true;
         let plan = self.plan(listing);
         if !sets_copy_aside(&plan) {
@@ -139,13 +140,14 @@ impl Store {
 
     /// Returns whether a resync may replace the last intact version of a file that is damaged on the active instance.
     fn may_have_last_good_version(&self, listing: &Listing, plan: &ResyncPlan) -> bool {
-        let mut damaged = listing.damaged.iter().map(PathBuf::from).filter(|path| !self.damage.has(path));
-        // A file that is unknown here may be an obsolete one under a new name.
-        !self.history.is_inconsistent
-            && damaged.any(|path| {
-                plan.outdated.binary_search(&path).is_ok()
-                    || self.manifest.get(&path).is_err() && !plan.obsolete.is_empty()
-            })
+        if self.history.is_inconsistent {
+            return false;
+        }
+        listing.damaged.iter().map(PathBuf::from).filter(|path| !self.damage.has(path)).any(|path| {
+            // A file that is unknown here may be an obsolete one under a new name.
+            let may_be_renamed = self.manifest.get(&path).is_err() && !plan.obsolete.is_empty();
+            plan.outdated.binary_search(&path).is_ok() || may_be_renamed
+        })
     }
 
     /// Removes the entries that cannot be updated in place.
@@ -235,7 +237,7 @@ impl Store {
     fn adopt_entry(&mut self, entry: &Entry, data_bytes: u64) -> io::Result<()> {
         let path = Path::new(&entry.path);
         let present = self.manifest.get(path).ok();
-        // A file that cannot fit would fill the disk, and so stop all others.
+        // Reject a file that cannot fit: it would fill the disk, and stop the replication of all other files.
         let needed = data_bytes.saturating_sub(present.map_or(0, |item| item.data_bytes()));
         if (1..needed).contains(&self.room()?.bytes) {
             return Err(io::Error::new(ErrorKind::FileTooLarge, "it is larger than the free space"));

@@ -1,5 +1,5 @@
-//! How much of a file system the directory may use. The agent's data may be on the same disk, and without room for that,
-//! no change can be committed and no standby can be promoted.
+//! Keeps a reserve of free space on the disk of the replicated directory. The agent's data may be on the same disk, and
+//! if that is full, no change can be committed and no standby can be promoted.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Keeps what a resync replaces, if that may be the better version.
+//! Saves files that a resync would replace, if they may be the better version, to `set-aside` or `last-crash`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -90,7 +90,9 @@ impl Store {
         let old = std::mem::replace(&mut self.plain, empty);
 
         let mut items = self.manifest.remove(root).into_iter();
-        items.next().into_iter().for_each(|(path, item)| self.manifest.insert(path, item));
+        if let Some((root_path, root_item)) = items.next() {
+            self.manifest.insert(root_path, root_item);
+        }
         self.damage.remove(root);
         self.plain.set(root, &old.entry(root)?.attributes)?;
         rustix::fs::syncfs(self.plain.root())?;

@@ -1,4 +1,4 @@
-//! Files that the journal did not fully promise when they were loaded.
+//! Files whose content could not be verified at startup, since the [journal](super::journal) lacked their checksums.
 //!
 //! Most are writes that a crash has interrupted, and a resync may replace them. Two cases look the same, but may leave
 //! the only good version on a standby.
@@ -21,7 +21,7 @@ use crate::stream::operation::{Recovered, RecoveredFiles};
 pub(super) struct Unverified {
     /// These files get no promise until the copy is promoted or compared, so another restart finds them again.
     pub(super) found: BTreeMap<PathBuf, Author>,
-    /// The files that this copy was promoted with, until it is a standby again.
+    /// The files that were unverified when this copy was promoted. They are remembered until it is a standby again.
     pub(super) recovered: RecoveredFiles,
 }
 
