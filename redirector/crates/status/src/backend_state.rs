@@ -3,7 +3,7 @@
 use redirector_ebpf::tables::BackendState;
 use redirector_policy::backend::record::BackendPhase;
 
-/// Returns the state as far as the maps have it. They know nothing of slow start, panic mode or the end of a drain,
+/// Returns the state from the BPF maps alone. They know nothing of slow start, panic mode or the end of a drain,
 /// and cannot tell a backend that is not ready from one that is down.
 pub fn in_maps(state: BackendState, has_usable_path: bool) -> BackendPhase {
     use BackendState::*;

@@ -1,6 +1,7 @@
-//! The recent rates of a node. Counters of several nodes cannot be added up, since nodes come and go.
+//! A node's packet and connection rates of the last five minutes. Nodes exchange rates instead of counters, since a sum
+//! of counters would jump whenever a node comes or goes.
 //!
-//! A node that dies takes its samples with it. So its peers keep copies, which come with their regular requests.
+//! A node that dies loses its samples. So its peers keep copies, which they get by polling it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -118,7 +119,7 @@ impl PeerRates {
     }
 }
 
-/// Returns a counter's rate, rounded to a tenth. A counter starts again when its id gets a new object.
+/// Returns a counter's rate, rounded to a tenth. It is 0 if the counter was reset, as when its id is reused.
 pub fn per_second(count: u64, before: u64, span: Duration) -> f32 {
     (count.saturating_sub(before) as f32 * 10.0 / span.as_secs_f32()).round() / 10.0
 }

@@ -1,4 +1,4 @@
-//! What a node reports for the view `status`.
+//! What each node reports when an operator runs `status`. The [diagnosis](crate::diagnosis) merges these snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,14 +15,14 @@ use crate::problem::ClusterProblem;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSnapshot {
-    /// The problems that it can name alone.
+    /// The problems that it can diagnose without its peers.
     pub problems: Vec<ClusterProblem>,
     /// The peers that it does not hear, or cannot talk to. What the others see decides which node is at fault.
     pub peers: Vec<PeerFault>,
     /// The nodes that have given their traffic up because of their links, and itself if its link loses frames.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub faulty_links: BTreeSet<String>,
-    /// What its `link-faulty` amounts to if all nodes have it.
+    /// The problem to report instead of its `link-faulty`, if all nodes have the same fault.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shared_fault: Option<ClusterProblem>,
     /// Whether it gets the packets of clients, although its upstreams have stopped answering pings.

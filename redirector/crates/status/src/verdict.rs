@@ -71,7 +71,7 @@ impl Verdict {
         if let Some(router) = problems.iter().find(|problem| problem.kind == ProblemKind::RouterUnreachable) {
             return (ClusterHealth::Down, format!("down: no node reaches {}", router.subject));
         }
-        // Effects come last, and clients know the service better than its group. A certain outage hides a possible one.
+        // Name the last outage: effects sort last, and mean most to clients. A certain outage hides a possible one.
         let outages = problems.iter().filter(|problem| problem.kind.impact() == Impact::Outage);
         if let Some(last) = outages.clone().max_by_key(|problem| !problem.fails_open) {
             let mut same = outages.filter(|problem| problem.kind == last.kind && problem.fails_open == last.fails_open);

@@ -1,4 +1,4 @@
-//! Joins what the nodes say about backends and services.
+//! Merges the problems that the nodes report about backends and services, and finds those that no node sees alone.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ pub(super) fn outvote_outages(snapshots: &mut Snapshots, is_witness: impl Fn(&st
     for problem in problems.filter(|problem| problem.kind == ProblemKind::ServiceDown) {
         by_service.entry(problem.subject.clone()).or_default().push(problem);
     }
-    // A node may have cut its list short, and an omitted service would count as healthy there.
+    // A node may have truncated its list, and an omitted service would count as healthy there.
     if by_service.len() >= PROBLEMS_PER_KIND {
         return;
     }

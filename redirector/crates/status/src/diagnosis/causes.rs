@@ -1,4 +1,4 @@
-//! One fault is one problem. This leaves out each problem that another one explains.
+//! Reduces the problems to their root causes, so that one fault is reported once. [`explains`] has the rules.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! What is wrong with standby groups.
+//! The problems of standby groups: applications with one active instance, which holds a lease, and standby instances.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

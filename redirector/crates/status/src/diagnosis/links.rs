@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::Snapshots;
 use crate::problem::{ClusterProblem, ProblemKind};
 
-/// Replaces the nodes' problems with their links by one, if all of them have the same. No link of a node is the cause then.
+/// If all nodes report the same link fault, replaces their reports by one problem: the cause is then in the network.
 pub(super) fn join_shared_fault(
     snapshots: &mut Snapshots,
     is_witness: impl Fn(&str) -> bool,
@@ -16,7 +16,7 @@ pub(super) fn join_shared_fault(
     if !of_nodes.iter().all(|snapshot| snapshot.shared_fault.as_ref().is_some_and(|own| own.kind == shared.kind)) {
         return None;
     }
-    // Peers that do not respond say nothing, and a lossy link of this node is the likely cause of that.
+    // If no peer has responded, nothing shows that the fault is shared. This node's own link is the likely cause.
     if let [only] = of_nodes[..]
         && (shared.kind == ProblemKind::NetworkFaulty || !only.faulty_links.is_empty())
     {
@@ -52,7 +52,7 @@ pub(super) fn blame_faulty_links(
         effects.clear();
     }
 
-    // The node's own words have precedence, but its response may be lost.
+    // A fallback for when the node's snapshot is lost. Its own description of the fault has precedence.
     let cause = "its heartbeats say that its link is faulty: other nodes have its traffic";
     let problem = |node: &String| ClusterProblem::on_node(ProblemKind::LinkFaulty, node, cause, "redirector status");
     effects.extend(faulty.iter().map(problem));

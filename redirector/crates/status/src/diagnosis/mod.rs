@@ -44,7 +44,7 @@ pub fn diagnose(mut survey: Survey<'_>) -> Diagnosis {
     if let Some(removal) = own.problems.iter().find(|problem| problem.kind == ProblemKind::NodeRemoved) {
         return Diagnosis { problems: vec![removal.clone()], is_removed: true, ..Diagnosis::default() };
     }
-    let (mut snapshots, mut unanswered) = sort_responses(std::mem::take(&mut survey.peers));
+    let (mut snapshots, mut unanswered) = split_responses(std::mem::take(&mut survey.peers));
     snapshots.insert(survey.me.clone(), own);
 
     let holders = survey.holders(&snapshots);
@@ -55,7 +55,7 @@ pub fn diagnose(mut survey: Survey<'_>) -> Diagnosis {
 
     let mut effects = unheld_vips(&survey.vips, &holders);
     effects.extend(groups.iter().filter_map(|group| groups::problem(group, &snapshots)));
-    // A node that does not respond may be the gateway.
+    // This needs all snapshots: a node that does not respond may be the gateway that sees the replies.
     if unanswered.is_empty() {
         effects.extend(backends::bypassing_backends(&survey.backends, &snapshots));
     }
@@ -70,7 +70,7 @@ pub fn diagnose(mut survey: Survey<'_>) -> Diagnosis {
 }
 
 /// Returns the snapshots of the peers that have responded, and a problem for each other one.
-fn sort_responses(responses: BTreeMap<String, Result<NodeSnapshot, String>>) -> (Snapshots, Vec<ClusterProblem>) {
+fn split_responses(responses: BTreeMap<String, Result<NodeSnapshot, String>>) -> (Snapshots, Vec<ClusterProblem>) {
     let mut snapshots = Snapshots::new();
     let mut unanswered = Vec::new();
     for (name, response) in responses {
@@ -130,7 +130,7 @@ fn join(
     problems
 }
 
-/// Returns whether the fault that keeps a node from responding has a name already. It may be one of the asking node.
+/// Returns whether another problem already explains why a node does not respond. It may be a fault of the asking node.
 fn is_missing_response_explained(node: &str, between_nodes: &[ClusterProblem], snapshots: &Snapshots) -> bool {
     let is_named = between_nodes.iter().any(|problem| problem.subject.split(" or ").any(|name| name == node));
     let mut faults = snapshots.values().flat_map(|snapshot| &snapshot.peers).filter(|peer| peer.name == node);

@@ -25,7 +25,7 @@ pub(super) fn problems(snapshots: &Snapshots) -> Vec<ClusterProblem> {
     let mut problems = Vec::new();
     for (kind, mut pairs) in by_kind {
         while let Some(subject) = most_blamed(kind, &pairs) {
-            let has_subject = |(node, peer): &Pair<'_>| peer.name == subject || is_mutual(kind) && *node == subject;
+            let has_subject = |(node, peer): &Pair<'_>| peer.name == subject || (is_mutual(kind) && *node == subject);
             let (its, others) = pairs.into_iter().partition(has_subject);
             pairs = others;
             problems.push(describe(kind, subject, &its));
@@ -36,9 +36,9 @@ pub(super) fn problems(snapshots: &Snapshots) -> Vec<ClusterProblem> {
 
 /// Returns what is wrong between a node and a peer: with their heartbeats, and with their connection.
 fn kinds(node: &NodeSnapshot, peer: &PeerFault, snapshots: &Snapshots) -> impl Iterator<Item = ProblemKind> {
-    let is_running = runs(peer, snapshots);
-    // XDP does not count wrong heartbeats by sender. They come from a peer that runs but times out, if there is one.
-    let has_other_suspect = node.peers.iter().any(|other| other.heard == Heard::Nothing && runs(other, snapshots));
+    let is_running = responds(peer, snapshots);
+    // XDP counts heartbeats with a wrong key, but not by sender. Blame a peer that runs but times out, if there is one.
+    let has_other_suspect = node.peers.iter().any(|other| other.heard == Heard::Nothing && responds(other, snapshots));
     let of_heartbeats = match peer.heard {
         Heard::Nothing if node.has_wrong_heartbeats && (is_running || !has_other_suspect) => {
             Some(ProblemKind::KeyMismatch)
@@ -58,14 +58,14 @@ fn kinds(node: &NodeSnapshot, peer: &PeerFault, snapshots: &Snapshots) -> impl I
         }
         // The connection has just timed out, and the next attempt has no result yet.
         None if peer.heard == Heard::Agent => Some(ProblemKind::AgentPortBlocked),
-        // The node with that certificate says so itself, and so does a node that is refused.
+        // A node reports its own expired certificate itself, and also that its connections are rejected.
         Some(DialFailure::NoResponse | DialFailure::OwnExpired | DialFailure::Other) | None => None,
     };
     of_heartbeats.into_iter().chain(of_connection)
 }
 
 /// Returns whether a peer's agent has responded, if only by rejecting a connection.
-fn runs(peer: &PeerFault, snapshots: &Snapshots) -> bool {
+fn responds(peer: &PeerFault, snapshots: &Snapshots) -> bool {
     snapshots.contains_key(&peer.name) || peer.dial_failure.is_some_and(|failure| failure != DialFailure::NoResponse)
 }
 
@@ -81,7 +81,7 @@ fn is_mutual(kind: ProblemKind) -> bool {
     matches!(kind, KeyMismatch | CaMismatch | AgentPortBlocked | HeartbeatsLost)
 }
 
-/// Returns the node that is part of the most pairs. Among equals, that is one that is reported as the peer.
+/// Returns the node that is part of the most pairs. On a tie, it is the node that others report most often.
 fn most_blamed<'a>(kind: ProblemKind, pairs: &[Pair<'a>]) -> Option<&'a str> {
     let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for (node, peer) in pairs {
@@ -95,7 +95,7 @@ fn most_blamed<'a>(kind: ProblemKind, pairs: &[Pair<'a>]) -> Option<&'a str> {
     counts.into_iter().max_by_key(|(_, count)| *count).map(|(name, _)| name)
 }
 
-/// Describes the pairs of one node.
+/// Returns one problem for all faulty pairs that are blamed on `subject`.
 fn describe(kind: ProblemKind, subject: &str, pairs: &[Pair<'_>]) -> ClusterProblem {
     let ends = pairs.iter().flat_map(|(node, peer)| [*node, peer.name.as_str()]);
     let others: Vec<&str> = ends.filter(|name| *name != subject).collect::<BTreeSet<_>>().into_iter().collect();
@@ -120,7 +120,7 @@ fn describe(kind: ProblemKind, subject: &str, pairs: &[Pair<'_>]) -> ClusterProb
     ClusterProblem { seen_by: seen_by.into_iter().collect(), ..problem }
 }
 
-/// Words a fault between a node and `others`. `port` is that of the agents.
+/// Describes a fault between a node and `others`, and suggests a command. `port` is the agents' UDP port.
 fn cause_and_command(kind: ProblemKind, others: &str, port: u16) -> (String, &'static str) {
     match kind {
         ProblemKind::KeyMismatch => (

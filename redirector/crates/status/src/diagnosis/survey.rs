@@ -37,7 +37,7 @@ pub struct SurveyedNode {
     pub address: Option<IpAddr>,
     /// The state that `get nodes` shows.
     pub state: NodeState,
-    /// Whether packets use it.
+    /// Whether its alive bit is set, so that packets are forwarded to it.
     pub is_alive: bool,
     /// Whether it only votes.
     pub is_witness: bool,
@@ -89,11 +89,11 @@ impl Survey<'_> {
         let mut holders = HashMap::new();
         // A node without its agent cannot respond, but XDP goes on answering for the VIPs that the plan gives it.
         for vip in &self.vips {
-            let mut silent = vip.planned_holders.iter().filter(|name| !snapshots.contains_key(*name));
-            let mut assumed = silent.clone().find(|name| self.is_alive(name));
+            let mut unanswered = vip.planned_holders.iter().filter(|name| !snapshots.contains_key(*name));
+            let mut assumed = unanswered.clone().find(|name| self.is_alive(name));
             // A firewall may drop a node's heartbeats, and let its ARP and ND pass.
             if snapshots.values().any(|snapshot| snapshot.held_by_peers.contains(&vip.address)) {
-                assumed = assumed.or(silent.next());
+                assumed = assumed.or(unanswered.next());
             }
             holders.extend(assumed.map(|name| (vip.address, name.clone())));
         }

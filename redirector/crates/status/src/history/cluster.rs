@@ -1,4 +1,4 @@
-//! The histories of all nodes, on this node's wall clock.
+//! The fault histories of all nodes. Their clocks differ, so each time is *placed*: converted to this node's clock.
 
 use std::ops::Range;
 
@@ -27,8 +27,8 @@ pub struct PlacedHistory {
 }
 
 impl PlacedHistory {
-    /// Returns a moment of that node by this node's wall clock. Within the node's present boot, only its monotonic clock
-    /// counts. For an earlier one, its wall clock must have been as wrong as it is now.
+    /// Converts a moment of that node to this node's wall clock. Within that node's current boot, its monotonic clock
+    /// is used. For an earlier boot, its wall clock is assumed to have had the same offset as now.
     pub fn place(&self, moment: Moment) -> u64 {
         (self.here_ms + moment.corrected(self.there).at_ms).saturating_sub(self.there.at_ms)
     }

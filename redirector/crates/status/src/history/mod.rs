@@ -1,4 +1,4 @@
-//! The past: what each node records, and the incidents and the availability that follow from all records.
+//! Fault history. Each node records events and outages; together these give [`incidents`] and [`availability`].
 
 pub mod availability;
 mod cluster;

@@ -1,4 +1,4 @@
-//! When this node observed the services, and when they were down. Without I/O and clocks.
+//! A node's record for availability reports: the *spans* in which its agent ran, and the service outages that it saw.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ const NAMES_MAX: usize = 100_000;
 /// Services whose outages start within the same step of this length share a record, in ms. A large site has thousands.
 const TOGETHER_MS: u64 = 100;
 
-/// Longest pause of the agent that outages reach across, in ms. A busy host stalls for seconds. In a longer pause, a
+/// Longest agent pause across which an outage continues, in ms. A busy host stalls for seconds. In a longer pause, a
 /// service may have returned and failed again.
 const STALL_MAX_MS: u64 = 10_000;
 
@@ -91,13 +91,13 @@ pub enum OutageCause {
 }
 
 impl OutageLog {
-    /// Starts a span. Outages of the last one end with that.
+    /// Starts a span, and ends the outages that are still open.
     pub fn begin_span(&mut self, now: Moment) {
         self.end_span();
         self.spans.push(ObservedSpan { start: now, length_ms: 0 });
     }
 
-    /// Starts a span after a pause of the agent. Outages reach across a short pause. After a long one, those of the
+    /// Starts a span after a pause of the agent. Outages continue across a short pause. After a long one, those of the
     /// services that are still `down` start again.
     pub fn resume(&mut self, down: impl IntoIterator<Item = (String, u64)>, now: Moment) {
         if !self.spans.last().is_some_and(|span| span.ends_shortly_before(now)) {
@@ -170,8 +170,8 @@ impl OutageLog {
         self.outages.extend(ended);
     }
 
-    /// Prepares the outage log for the disk. After a reboot only the wall clock places a record, so it follows that
-    /// clock now.
+    /// Prepares the log for saving, and prunes old records. All times are corrected to the current wall clock, since
+    /// uptimes mean nothing after a reboot.
     pub fn tidy(&mut self, now: Moment) {
         let spans = self.spans.iter_mut().map(|span| &mut span.start);
         let outages = self.outages.iter_mut().map(|outage| &mut outage.start);
@@ -180,7 +180,8 @@ impl OutageLog {
             *moment = moment.corrected(now);
         }
         self.off_times.drain(..self.off_times.len().saturating_sub(RECORDS_MAX));
-        // Observed time measures the age, so that a wrong wall clock deletes nothing.
+
+        // The age of a span is the observed time since then, so that a wrong wall clock deletes nothing.
         let mut observed_ms = 0;
         let is_recent = |span: &&ObservedSpan| {
             observed_ms += span.length_ms;
@@ -188,6 +189,7 @@ impl OutageLog {
         };
         let kept = self.spans.iter().rev().take(RECORDS_MAX).take_while(is_recent).count();
         self.spans.drain(..self.spans.len() - kept);
+
         let mut names: usize = self.outages.iter().map(|outage| outage.services.len()).sum();
         while (self.outages.len() > RECORDS_MAX || names > NAMES_MAX)
             && let Some(oldest) = self.outages.iter().position(|outage| !outage.is_open)

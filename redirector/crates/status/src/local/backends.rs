@@ -1,4 +1,5 @@
-//! Problems of backends. It tells apart the mistakes that all end in "no answer", and those that no check fails for.
+//! The backend problems that one node reports. It distinguishes setup mistakes that all look like a timeout, such as a
+//! missing VIP or a wrong address, and finds those that fail no health check.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -64,8 +65,8 @@ impl NodeFacts<'_> {
     pub(super) fn backend_problems(&self, paths: &PathFacts<'_>) -> Vec<ClusterProblem> {
         let mut problems = self.path_problems(paths);
         problems.extend(self.busy_backends());
-        problems
-            .extend(self.node.links().hosts_without_large_frames().filter_map(|host| self.large_frame_problem(host)));
+        let with_mtu_faults = self.node.links().hosts_without_large_frames();
+        problems.extend(with_mtu_faults.filter_map(|host| self.large_frame_problem(host)));
         problems.extend(paths.failing_connections.iter().filter_map(|failing| self.connection_problem(failing)));
         problems
     }
@@ -154,10 +155,11 @@ impl NodeFacts<'_> {
     fn is_caused_by_link(&self, fault: &FaultyPath) -> bool {
         let backends = self.node.backends();
         let was_isolated = backends.policy.isolated_at().is_some_and(|at| self.now - at < HOLD_DOWN_MAX);
-        backends.checks.behind_faulty_links.contains(&BackendId(fault.backend)) || fault.is_recovering && was_isolated
+        backends.checks.behind_faulty_links.contains(&BackendId(fault.backend)) || (fault.is_recovering && was_isolated)
     }
 
-    /// A replica fails the probe that asks for the primary, or the reverse. One that fails only some services is faulty.
+    /// Returns whether a backend fails its probe only because of its role, as a replica does in a pool for the primary.
+    /// A standby that fails only some of its services is faulty.
     fn has_other_role(&self, id: BackendId, name: &str) -> bool {
         let backends = self.node.backends();
         backends.policy.summary().is_standby(name) && !backends.checks.closed.contains_key(&id)
@@ -242,7 +244,7 @@ impl PathFault<'_> {
         Some(self.problem(ProblemKind::BackendDown, cause, format!("redirector get backends {} -o wide", self.name)))
     }
 
-    /// Names a claim of a VIP, if clients or routers ask for that VIP on the path's segment.
+    /// Reports a backend that answers ARP or ND for a VIP, if clients or routers resolve that VIP on its segment.
     fn claim(&self, advertised: &Advertised<'_>) -> Option<ClusterProblem> {
         let interface = self.interface;
         let is_asked_for = |vip: &&IpAddr| {
@@ -274,12 +276,12 @@ impl PathFault<'_> {
         let interface = self.interface;
         let next_hop = self.next_hop;
         let unreachable_vip = self.fault.unreachable_vip;
-        let paths = format!("redirector get backends {} -o wide", self.name);
+        let show_paths = format!("redirector get backends {} -o wide", self.name);
         Some(match (&self.fault.failure, unreachable_vip) {
             (None, None) => return None,
             (Some(failure), _) if self.fault.is_replaced => {
                 let cause = format!("its path by {interface} to {next_hop} is out, and another one serves: {failure}");
-                self.problem(ProblemKind::PathDown, cause, paths)
+                self.problem(ProblemKind::PathDown, cause, show_paths)
             }
             (Some(_), _) if self.is_behind_router(unreachable_vip.is_some()) => self.behind_router(),
             (_, Some(vip)) => self.lacks_vip(vip),
@@ -296,9 +298,9 @@ impl PathFault<'_> {
             {
                 let cause =
                     format!("{failure}; if its host is up, a firewall or a route blocks the source address {source}");
-                self.problem(ProblemKind::BackendDown, cause, paths)
+                self.problem(ProblemKind::BackendDown, cause, show_paths)
             }
-            (Some(failure), None) => self.problem(ProblemKind::BackendDown, failure.clone(), paths),
+            (Some(failure), None) => self.problem(ProblemKind::BackendDown, failure.clone(), show_paths),
         })
     }
 
@@ -306,11 +308,11 @@ impl PathFault<'_> {
     /// has no router as its next hop, or the router gets packets to the VIP without a tunnel.
     fn is_behind_router(&self, next_hop_answers: bool) -> bool {
         let PathConfig { remote, vlan, .. } = self.path;
-        let is_foreign = *vlan == 0 && !self.subnets.iter().any(|(_, subnet)| subnet.contains(*remote));
+        let is_off_link = *vlan == 0 && !self.subnets.iter().any(|(_, subnet)| subnet.contains(*remote));
         if self.next_hop == *remote {
-            is_foreign && !self.is_resolved
+            is_off_link && !self.is_resolved
         } else {
-            is_foreign && self.mode == Mode::L2 && next_hop_answers
+            is_off_link && self.mode == Mode::L2 && next_hop_answers
         }
     }
 

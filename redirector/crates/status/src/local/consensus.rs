@@ -23,7 +23,7 @@ impl NodeFacts<'_> {
             let next = "systemctl stop redirector; redirector unload";
             return vec![self.own_problem(ProblemKind::NodeRemoved, cause, next)];
         }
-        // A node with a quorum knows all members, so the host that dials it is at fault.
+        // A node with a quorum knows all members, so an unlisted host that connects to it is the one at fault.
         let non_members = if status.quorum { mem::take(&mut status.unlisted) } else { Vec::new() };
         if let Some(cause) = status.exclusions().into_iter().next() {
             return vec![self.own_problem(ProblemKind::NotAMember, cause, "redirector get nodes")];
@@ -51,7 +51,7 @@ impl NodeFacts<'_> {
             problems.push(if self.node.controller().faulty_peers().is_empty() {
                 self.own_problem(ProblemKind::NoQuorum, cause, "redirector get nodes")
             } else {
-                // This node is not at fault.
+                // A peer has a faulty link, so this node is not at fault.
                 of_cluster(ProblemKind::NoQuorum, cause.to_owned(), "redirector get nodes")
             });
         } else {

@@ -1,4 +1,4 @@
-//! A node that is unhealthy or overloaded.
+//! The problems that a node reports when its health score is low, its replication lags, or it sheds load.
 
 use redirector_node::shedding::metric::Severity;
 use redirector_policy::slots::FULL_SHARE;

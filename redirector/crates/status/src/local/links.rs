@@ -1,4 +1,4 @@
-//! Links that lose frames, or do not lead to the clients or the backends.
+//! The problems that a node reports about its own links: no carrier, lost frames, or unreachable routers and backends.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -82,7 +82,7 @@ impl NodeFacts<'_> {
             (Some(HostFault::Subnet(vip)), _) => {
                 (format!("it has lost its address in the subnet of {vip}"), "ip address")
             }
-            // Without a handover, `host-policy` or `interface-down` says all.
+            // Unless the node has handed over, the problem `host-policy` or `interface-down` already covers this.
             _ if pings.reading().reach == Reach::NoCarrier && !is_out => return None,
             (Some(HostFault::Forwarding), _) => ("IP forwarding is off".to_owned(), "redirector doctor"),
             _ if pings.reading().reach == Reach::NoCarrier => {
@@ -93,7 +93,9 @@ impl NodeFacts<'_> {
                 if address.is_ipv4() { "ip route" } else { "ip -6 route" },
             ),
             // No peer gets replies either, or this node would have handed over.
-            (None, Some(finding)) if !is_out && pings.may_filter_pings(finding.address, self.now) => return None,
+            (None, Some(finding)) if !is_out && pings.may_filter_pings(finding.address, self.now) => {
+                return None;
+            }
             (None, Some(finding)) => return Some((finding.cause.clone(), ping_command(&finding))),
             _ if self.loses_frames() => ("its link has begun to lose frames".to_owned(), "ip -s link"),
             _ if !is_out => return None,

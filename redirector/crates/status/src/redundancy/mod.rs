@@ -140,7 +140,7 @@ fn reported_threats(facts: &ClusterFacts<'_>, node: NodeId, report: &MemberRepor
 }
 
 fn heartbeat_threats(facts: &ClusterFacts<'_>, heartbeats: &HeartbeatFacts) -> Vec<Threat> {
-    // The committed state follows some seconds later.
+    // Report a suspect peer at once: the committed state lists it as down only some seconds later.
     let unreachable = heartbeats.unreachable.iter().filter(|node| facts.state_of(**node) == Some(MemberState::Up));
     let mut threats: Vec<Threat> = unreachable.copied().map(Threat::Unreachable).collect();
 

@@ -1,5 +1,5 @@
-//! Finds single points of failure. It asks the rules that would act: [`first_alive`] for slots, and [`should_hold`] for
-//! VIPs.
+//! Finds single points of failure by simulating the loss of each node with the real failover rules: [`first_alive`] for
+//! slots, and [`should_hold`] for VIPs.
 
 use std::collections::BTreeMap;
 

@@ -21,7 +21,7 @@ use crate::history::{ClusterHistory, OffTime, OutageCause, PlacedHistory, Record
 
 const DAY_MS: u64 = 86_400_000;
 
-/// A period gets a percentage once one of this many parts of it is observed: a month of a year, two hours of a day.
+/// A period gets a percentage only once a twelfth of it is observed: a month of a year, two hours of a day.
 const PARTS_OF_A_PERIOD: u64 = 12;
 
 /// How far the times of an outage and of its incident may differ, in ms.
@@ -91,16 +91,18 @@ pub fn count(
     }
     let records: Vec<NodeRecords<'_>> = history.nodes.iter().map(NodeRecords::of).collect();
     let all_off = all_nodes_off(history);
-    let services = names.into_iter().map(|name| {
+    let [_, _, (_, whole_year)] = &periods;
+
+    let mut services = Vec::new();
+    for name in names {
         let (up, down) = up_and_down(name, &records, &all_off, history.now_ms);
-        let year = &periods[2].1;
-        let times = down.ranges().filter(|time| time.start < year.end && time.end > year.start);
+        let times = down.ranges().filter(|time| time.start < whole_year.end && time.end > whole_year.start);
         let outages: Vec<Outage> = times.map(|time| outage(name, time, &records, &all_off, incidents)).collect();
         let [day, month, year] =
             periods.clone().map(|period| sum_up(period, [&up, &down], &outages, history.now_ms, target_percent));
-        ServiceAvailability { name: name.clone(), day, month, year, outages }
-    });
-    Ok(Availability { target_percent, services: services.collect(), unanswered: history.unanswered.clone() })
+        services.push(ServiceAvailability { name: name.clone(), day, month, year, outages });
+    }
+    Ok(Availability { target_percent, services, unanswered: history.unanswered.clone() })
 }
 
 /// Returns the times in which no node had a data plane. A node whose records are missing may have served.
@@ -141,7 +143,7 @@ fn up_and_down(service: &str, records: &[NodeRecords<'_>], all_off: &Intervals, 
         let without_backend: Intervals = node.down_times(service, OutageCause::NoBackend, now_ms).collect();
         served.extend(own.without(&without_backend).ranges());
         observed.extend(all_off.within(known.clone()));
-        // An outage reaches across a stall of the agent.
+        // An outage continues across a stall of the agent, so it counts as observed too.
         observed.extend(own.ranges().chain(without_backend.within(known)));
         without_holder.extend(node.down_times(service, OutageCause::NoHolder, now_ms));
     }
@@ -188,7 +190,8 @@ fn outage(
     let noticed_at_ms = of_cause.map(|(other, outage)| other.start + outage.detect_ms).min().unwrap_or(time.start);
     // The latest incident that fits the outage's cause, time and service.
     let incident = incidents.iter().rfind(|incident| {
-        matches!(incident.kind, FaultKind::Node | FaultKind::Vip) == (cause == OutageCause::NoHolder)
+        let is_holder_fault = matches!(incident.kind, FaultKind::Node | FaultKind::Vip);
+        is_holder_fault == (cause == OutageCause::NoHolder)
             && incident.started_at_ms <= noticed_at_ms + SLACK_MS
             && incident.ended_at_ms.is_none_or(|end| time.start <= end + SLACK_MS)
             && incident.services.iter().any(|touched| touched == service)

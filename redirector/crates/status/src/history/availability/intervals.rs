@@ -1,4 +1,4 @@
-//! Sets of time.
+//! Sets of time ranges, with the union, intersection and difference that counting downtime needs.
 
 use std::ops::Range;
 

@@ -1,7 +1,8 @@
-//! Decides which events belong to the same fault.
+//! Correlates the events of all nodes into faults, each of which becomes an incident. A *subject* is a node, backend,
+//! service or VIP that has failed.
 //!
-//! Nodes come first: a node that is isolated also finds its peers, its backends and the quorum gone. That is all part
-//! of its own fault.
+//! Node faults are grouped first: an isolated node also reports its peers, its backends and the quorum as lost, and all
+//! that belongs to its own fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +12,7 @@ use super::seen::{Seen, Transition};
 /// Faults that are noticed within this time have the same cause, in ms. Nodes also report one change within it.
 pub(super) const TOGETHER_MS: u64 = 2000;
 
-/// Longest time by which a stall may delay the first suspicion, in ms. An older last contact joins no events to a
-/// fault.
+/// Longest time by which a stall may delay the first suspicion, in ms. A fault reaches back no further than this.
 const STALL_MAX_MS: u64 = 10_000;
 
 /// How long after a node's return the cluster may still recover from its fault, in ms.
@@ -137,7 +137,7 @@ impl<'a> Fault<'a> {
         self.failed().try_fold(0, |last, (_, subject)| Some(subject.back_at_ms?.max(last)))
     }
 
-    /// Ends the fault with its last event, if the events of its end are lost.
+    /// Ends the subjects that no longer fail at the fault's last event, in case the events of their return are lost.
     pub(super) fn end_unless(&mut self, still_fails: impl Fn(FaultKind, &str) -> bool) {
         let last = self.events.last().map(|seen| seen.at_ms);
         for (_, subject) in self.subjects.iter_mut().filter(|((kind, name), _)| !still_fails(*kind, name)) {
@@ -155,7 +155,7 @@ impl<'a> Fault<'a> {
             && self.ended_at_ms().is_none_or(|end| at_ms <= end + aftermath_ms)
     }
 
-    /// Returns whether a transition of something else is an effect of this fault of a node.
+    /// Returns whether this node fault explains a transition of a backend, service, VIP or the quorum.
     fn explains(&self, seen: &Seen<'_>) -> bool {
         match seen.kind {
             Transition::Redundant => self.noticed_at_ms <= seen.at_ms && self.covers(seen.at_ms, REDUNDANT_WITHIN_MS),
@@ -175,11 +175,10 @@ impl<'a> Fault<'a> {
         if self.drill.is_some_and(|drill| drill.node == seen.node) && self.ended_at_ms().is_none() {
             return true;
         }
-        let is_recent = |back_at_ms: u64| is_commit(seen) && seen.at_ms <= back_at_ms + TOGETHER_MS;
-        let is_known = |key| self.subjects.get(key).is_some_and(|subject| subject.back_at_ms.is_none_or(is_recent));
-        if failed.iter().any(is_known)
-            && (self.kind() != FaultKind::Node || self.names().any(|name| failed[0].1 == name))
-        {
+        let is_late_commit = |back_at_ms: u64| is_commit(seen) && seen.at_ms <= back_at_ms + TOGETHER_MS;
+        let is_open = |key| self.subjects.get(key).is_some_and(|subject| subject.back_at_ms.is_none_or(is_late_commit));
+        let is_repeated = failed.iter().any(is_open);
+        if is_repeated && (self.kind() != FaultKind::Node || self.names().any(|name| failed[0].1 == name)) {
             return true;
         }
         let is_effect =
@@ -201,12 +200,13 @@ pub(super) fn find<'a>(events: &'a [Seen<'a>]) -> Vec<Fault<'a>> {
     let mut of_quorum = Vec::new();
     for seen in events.iter().filter(|seen| fault_kind(seen) != Some(FaultKind::Node)) {
         let is_back = subjects(seen).is_some_and(|(_, is_back)| is_back);
-        // A return before the fault ends an earlier one.
+        // A return from before a fault was noticed belongs to an earlier fault.
         let fault = faults
             .iter_mut()
             .rev()
             .filter(|fault| !is_back || fault.noticed_at_ms <= seen.at_ms)
             .find(|fault| fault.explains(seen));
+        // A return is also grouped separately, since it may end a fault that no node fault explains.
         let is_separate = fault.is_none() || is_back;
         if let Some(fault) = fault {
             fault.events.push(seen);

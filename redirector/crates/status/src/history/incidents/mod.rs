@@ -108,7 +108,7 @@ pub fn find(history: &ClusterHistory) -> Vec<Incident> {
         for event in &node.history.events {
             match Seen::of(event, node) {
                 Some(seen) => events.push(seen),
-                // These are effects of a fault, and explain none.
+                // These are only effects of faults, so they are no useful context.
                 None if matches!(event.kind, EventKind::Takeover | EventKind::Backend | EventKind::Service) => {}
                 None => others.push(ContextEvent { at_ms: node.place(event.at), node: &node.history.node, event }),
             }

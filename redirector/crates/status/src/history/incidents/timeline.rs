@@ -1,4 +1,5 @@
-//! Turns the events of a fault into an incident.
+//! Turns the events of a fault into an incident: its timeline, its time to detect and its time to recover. Reports from
+//! a failed node itself are *inside*; times are measured by the *outside* reports of the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ const NAMES_MAX: usize = 3;
 /// A change that several nodes have reported.
 struct Step<'a> {
     kind: Transition,
-    /// Whether the nodes that report it are those that have failed. Their view explains the fault, but is no stage of it.
+    /// Whether the failed nodes themselves report it. Such a step is shown for context, without a stage.
     is_inside: bool,
     first_at_ms: u64,
     last_at_ms: u64,
@@ -104,21 +105,21 @@ fn start(events: &[&Seen<'_>]) -> (u64, Option<u64>, Option<TimelineEntry>) {
 
 /// Returns when traffic was served again.
 fn recovered_at_ms(fault: &Fault<'_>, steps: &[Step<'_>]) -> Option<u64> {
-    let of = |kind| steps.iter().filter(move |step| step.kind == kind && !step.is_inside);
-    let back = of(Transition::ServiceBack).next_back().map(|step| step.first_at_ms);
-    if let Some(down) = of(Transition::ServiceDown).next_back() {
+    let steps_of = |kind| steps.iter().filter(move |step| step.kind == kind && !step.is_inside);
+    let back = steps_of(Transition::ServiceBack).next_back().map(|step| step.first_at_ms);
+    if let Some(down) = steps_of(Transition::ServiceDown).next_back() {
         return back.filter(|back| *back >= down.first_at_ms).or(fault.ended_at_ms());
     }
     let switched = match fault.kind() {
         FaultKind::Node => {
-            let slots = of(Transition::NodeSuspected).chain(of(Transition::NodeDown)).next()?;
+            let slots = steps_of(Transition::NodeSuspected).chain(steps_of(Transition::NodeDown)).next()?;
             // A later takeover is the return of the VIP, or has another cause.
-            let until = of(Transition::NodeBack).next().map_or(u64::MAX, |back| back.first_at_ms);
-            let vips = of(Transition::VipAcquired).next().filter(|vips| vips.first_at_ms < until);
+            let until = steps_of(Transition::NodeBack).next().map_or(u64::MAX, |back| back.first_at_ms);
+            let vips = steps_of(Transition::VipAcquired).next().filter(|vips| vips.first_at_ms < until);
             Some(slots.last_at_ms.max(vips.map_or(0, |vips| vips.last_at_ms)))
         }
-        FaultKind::Backend => of(Transition::BackendDown).next().map(|step| step.last_at_ms),
-        FaultKind::Vip => of(Transition::VipUnreachable).next().map(|step| step.last_at_ms),
+        FaultKind::Backend => steps_of(Transition::BackendDown).next().map(|step| step.last_at_ms),
+        FaultKind::Vip => steps_of(Transition::VipUnreachable).next().map(|step| step.last_at_ms),
         FaultKind::Service | FaultKind::Quorum => None,
     };
     switched.or(fault.ended_at_ms())
@@ -135,7 +136,7 @@ fn steps<'a>(events: &[&'a Seen<'a>], is_inside: impl Fn(&Seen<'a>) -> bool) -> 
         let at_ms = if kind == Transition::NodeSuspected { seen.last_seen_ms } else { seen.at_ms };
         let known = steps.iter().rposition(|step| is_same(step) && at_ms <= step.first_at_ms + TOGETHER_MS);
         let index = known.unwrap_or_else(|| {
-            let (nodes, subjects) = Default::default();
+            let (nodes, subjects) = (Vec::new(), BTreeSet::new());
             steps.push(Step { kind, is_inside, first_at_ms: seen.at_ms, last_at_ms: seen.at_ms, nodes, subjects });
             steps.len() - 1
         });
