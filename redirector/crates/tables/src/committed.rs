@@ -1,5 +1,8 @@
-//! The tables that change with committed cluster state: slots and Maglev entries. The same code updates the kernel's
-//! maps and tables in memory.
+//! Writes the tables that follow the committed cluster state: slots and Maglev entries. The same code updates the
+//! kernel's maps and tables in memory.
+//!
+//! After a Maglev entry changes its backend, unknown UDP flows count as *old flows* until a deadline, and go to the
+//! previous backend. Each pool has one deadline. An entry that changed earlier has a *head start*, which shortens it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -145,8 +148,8 @@ pub fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result
     tables.set_maglev_entries(&changes)
 }
 
-/// Returns how long unknown UDP flows count as old ones after a change. A node that boots or joins finds migrations that may
-/// be hours old, and would send new flows to a removed backend. It gets the old flows from its peers.
+/// Returns how long unknown UDP flows count as old flows after a change. Zero on a syncing node, which gets the old
+/// flows from its peers: its migrations may be hours old, so it would send new flows to a removed backend.
 fn old_flow_time(desired: &DesiredTables, pool: &DesiredPool) -> Duration {
     if desired.is_syncing { Duration::ZERO } else { pool.rules.udp_settle }
 }
@@ -175,7 +178,8 @@ fn committed_entries(
     let mut entries = entries.to_vec();
     let size = entries.len();
     for (index, entry) in entries.iter_mut().enumerate() {
-        // With a new deadline, a backend that was drained or removed earlier would get new UDP flows again.
+        // An entry that was migrating already keeps its own deadline. Otherwise a backend that was drained or removed
+        // earlier would get new UDP flows again.
         if let Some(old) = present.get(index * present.len() / size)
             && old.previous_backend() != old.backend()
             && old.previous_backend() == entry.previous_backend()
@@ -201,7 +205,7 @@ fn configured_entries(
     Ok((entries != present).then(|| replacement(id, &pool, entries, 0)))
 }
 
-/// Returns the change that puts Maglev entries into the pool's spare table.
+/// Returns the change that puts Maglev entries into the unused one of the pool's two tables, and switches to it.
 fn replacement(id: u16, pool: &Pool, entries: Vec<MaglevEntry>, migrating_until: u64) -> MaglevChange {
     let even = id * 2;
     let table = if pool.maglev_entries != 0 && pool.table == even { even + 1 } else { even };

@@ -1,4 +1,4 @@
-//! Flows as they are read from the flow tables, and their numbers.
+//! Flows as the agent reads them from the flow tables, with counts and table occupancy.
 
 use std::net::SocketAddr;
 
@@ -34,7 +34,7 @@ impl Flow {
         SocketAddr::new(ip(&self.record.tuple.dst, self.v6), u16::from_be(self.record.tuple.dport))
     }
 
-    /// Returns the address and port that its backend sees in place of the client's, if it has a binding.
+    /// Returns the address and port that its backend sees in place of the client's, if it uses source NAT.
     pub fn translated_source(&self, sources: &SnatSources) -> Option<SocketAddr> {
         let binding = self.record.binding;
         Some(SocketAddr::new(ip(sources.address_of(binding, self.v6)?, self.v6), binding.port()))
@@ -50,7 +50,7 @@ impl Flow {
         self.place.0 * WAYS as u32 + self.place.1 as u32
     }
 
-    /// Returns its binding, with all that is known about the end of its connection.
+    /// Returns its source NAT binding, with all that is known about the end of its connection.
     pub fn binding(&self) -> Binding {
         self.record.binding.as_of(self.entry)
     }

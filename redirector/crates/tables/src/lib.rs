@@ -1,4 +1,4 @@
-//! What the maps shall hold, and the traits through which rules read and write them. Nothing here makes a system call.
+//! The desired content of the BPF maps, and the traits that read and write them. Nothing here makes a system call.
 //!
 //! | module | has |
 //! |---|---|

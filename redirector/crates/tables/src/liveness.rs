@@ -1,4 +1,7 @@
-//! Access to the state of peer monitoring.
+//! Access to the maps of peer failure detection, which the agent shares with XDP and the kernel timer.
+//!
+//! The agent marks a peer alive by writing a new *alive epoch*. The timer suspects the peer by storing that epoch in
+//! the peer's *suspect latch*, so the peer stays suspect until the agent writes another epoch.
 
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::tables::NodeSet;
@@ -73,9 +76,8 @@ pub trait LivenessTables {
             let current = self.find_tracked_peer(node);
             let Some(index) = current.map(|(index, _)| index).or_else(free) else { continue };
             let alive_epoch = current.map_or(0, |(_, tracked_peer)| tracked_peer.alive_epoch);
-            self.tracked_peer(index)
-                .word
-                .store(TrackedPeer { node: node.0, ports: interfaces, preferred_interface, alive_epoch }.word());
+            let peer = TrackedPeer { node: node.0, ports: interfaces, preferred_interface, alive_epoch };
+            self.tracked_peer(index).word.store(peer.word());
         }
         (0..NODES).rev().find(|index| self.tracked_peer(*index).word.load() != 0).map_or(0, |index| index as u32 + 1)
     }

@@ -1,4 +1,4 @@
-//! Access to the maps of path monitoring.
+//! Access to the maps that monitor paths to backends. Alive epochs and latches work as [for peers](crate::liveness).
 
 use redirector_ebpf::path_liveness;
 use redirector_ebpf::tables::FlowSample;

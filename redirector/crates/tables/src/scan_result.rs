@@ -1,4 +1,4 @@
-//! The result of a scan of the flow tables.
+//! The result of the agent's scan of the flow tables, which expires flows and shows how far drains and migrations are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub struct ScanResult {
     pub drains: DrainScan,
     /// The connections with source NAT that the scan has ended.
     pub resets: Vec<Reset>,
-    /// Idle connections whose clients get a tickle, to find out whether they still exist.
+    /// Idle connections whose clients get a *tickle*: a TCP segment whose response shows whether they still exist.
     pub idle: Vec<Flow>,
     /// Connections with source NAT whose backend may have given up on the client. Both ends get a tickle.
     pub unanswered: Vec<Flow>,

@@ -42,9 +42,8 @@ impl DesiredTables {
             let is_tcp = configured.get(name).is_some_and(|service| service.protocol == Protocol::Tcp);
             let is_stateful = configured.get(name).is_some_and(|service| service.stateful);
             let is_scheduled = self.scheduled.contains(&id.0);
-            catalog
-                .services
-                .insert(id, ServiceSpec { name: name.to_owned(), pool, canary, is_tcp, is_stateful, is_scheduled });
+            let spec = ServiceSpec { name: name.to_owned(), pool, canary, is_tcp, is_stateful, is_scheduled };
+            catalog.services.insert(id, spec);
         }
 
         for (id, name) in self.registry.of(name_kind::BACKEND) {

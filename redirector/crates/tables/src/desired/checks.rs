@@ -1,11 +1,11 @@
-//! What to check on each path. It follows from the same configuration as the tables.
+//! The targets of the health checks on each path to a backend: L4 checks of its services' ports, and configured probes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use redirector_config::{L4CheckTiming, ProbeConfig};
 use redirector_ebpf::tables::Path;
 
-/// The port of the discard service. At a port where nobody listens, a host resets the connection.
+/// The discard port, for checks that need any response. A host that does not listen there still responds with a RST.
 pub const DISCARD: u16 = 9;
 
 /// TTL of checks and probes to a VIP. It reaches a container on the backend, but does not last for the way back to a
@@ -90,7 +90,7 @@ pub struct Target {
     pub mac: [u8; 6],
     /// The user as which a command runs.
     pub check_user: String,
-    /// The way to the VIPs, if the probe goes there and not to `address`.
+    /// The path to the VIPs, if the probe goes there and not to `address`.
     pub vips: Option<VipPath>,
     /// Whether the probe may ask for a role, so that the target must not be used without a result.
     pub may_select_role: bool,

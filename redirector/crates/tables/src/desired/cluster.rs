@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use redirector_config::{Config, DenyAction, FlowTimeoutsConfig, Forward, MemberLinkConfig};
+use redirector_config::{Config, DenyAction, FlowTimeoutsConfig, Forward, MemberConfig, MemberLinkConfig};
 use redirector_ebpf::abi::FORWARD_PORT;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::path::kind as path_kind;
@@ -50,60 +50,56 @@ impl DesiredTables {
     }
 
     pub(super) fn add_members(&mut self, config: &Config, links: &Links) -> Result<(), CompileError> {
-        let mut weights = vec![(config.node.id, 1)];
         self.alive.set(config.node.id.0, true);
-        if !config.members.is_empty() {
-            weights = config.members.iter().map(|member| (member.id, member.weight)).collect();
-        }
         for member in &config.members {
             if member.id == config.node.id {
                 match member.address {
                     IpAddr::V4(_) => self.node.hop4 = address(member.address),
                     IpAddr::V6(_) => self.node.hop6 = address(member.address),
                 }
-                continue;
-            }
-            self.alive.set(member.id.0, true);
-            let own = config.members.iter().find(|own| own.id == config.node.id);
-            let peer = matches!(member.forward, Forward::L2).then_some(member.id);
-            let name = in_vlan(links, &member.interface, member.vlan);
-            let plain = self.member_hop(name, member.vlan, member.next_hop, peer)?;
-            let local = match own {
-                Some(own) if own.address.is_ipv4() == member.address.is_ipv4() => own.address,
-                _ => source(links, name, member.address)?,
-            };
-            let path = Path {
-                kind: if peer.is_some() { path_kind::L2 } else { path_kind::HOP },
-                outer_v6: u8::from(member.address.is_ipv6()),
-                remote_port: FORWARD_PORT.to_be(),
-                local: address(local),
-                remote: address(member.address),
-                ..plain
-            };
-            self.peers.insert(member.id, path);
-            self.peer_paths.insert((member.id, path.interface), path);
-            self.links.insert((member.id, path.interface), path);
-            for link_config in &member.links {
-                let is_marked = peer.is_some() && link_config.next_hop == link_config.address;
-                let link = self.member_link(link_config, links, peer.filter(|_| is_marked))?;
-                if self.links.insert((member.id, link.interface), link).is_some() {
-                    return Err(CompileError::SharedNic {
-                        node: member.name.clone(),
-                        interface: link_config.interface.to_string(),
-                    });
-                }
-                // Routed packets go to the node's one address, whichever interface they use.
-                let kind = if is_marked { path_kind::L2 } else { path_kind::HOP };
-                let routed = Path { kind, outer_v6: path.outer_v6, local: path.local, remote: path.remote, ..link };
-                self.peer_paths.insert((member.id, link.interface), Path { remote_port: path.remote_port, ..routed });
+            } else {
+                self.add_peer(config, member, links)?;
             }
         }
-        weights.sort_unstable();
-        let ranks = slots::target(&weights, config.cluster.slots as usize);
-        self.slots = ranks
-            .into_iter()
-            .map(|ranks| Slot { ranks: ranks.map(|id| id.0), version: 1, ..Slot::default() })
-            .collect();
+        self.slots = configured_slots(config);
+        Ok(())
+    }
+
+    /// Adds the paths to another node, for forwarded packets and for heartbeats.
+    fn add_peer(&mut self, config: &Config, member: &MemberConfig, links: &Links) -> Result<(), CompileError> {
+        self.alive.set(member.id.0, true);
+        let own = config.members.iter().find(|own| own.id == config.node.id);
+        let l2_peer = matches!(member.forward, Forward::L2).then_some(member.id);
+        let name = in_vlan(links, &member.interface, member.vlan);
+        let plain = self.member_hop(name, member.vlan, member.next_hop, l2_peer)?;
+        let local = match own {
+            Some(own) if own.address.is_ipv4() == member.address.is_ipv4() => own.address,
+            _ => source(links, name, member.address)?,
+        };
+        let path = Path {
+            kind: if l2_peer.is_some() { path_kind::L2 } else { path_kind::HOP },
+            outer_v6: u8::from(member.address.is_ipv6()),
+            remote_port: FORWARD_PORT.to_be(),
+            local: address(local),
+            remote: address(member.address),
+            ..plain
+        };
+        self.peers.insert(member.id, path);
+        self.peer_paths.insert((member.id, path.interface), path);
+        self.links.insert((member.id, path.interface), path);
+
+        for link_config in &member.links {
+            let is_l2 = l2_peer.is_some() && link_config.next_hop == link_config.address;
+            let link = self.member_link(link_config, links, l2_peer.filter(|_| is_l2))?;
+            if self.links.insert((member.id, link.interface), link).is_some() {
+                let interface = link_config.interface.to_string();
+                return Err(CompileError::SharedNic { node: member.name.clone(), interface });
+            }
+            // Routed packets go to the node's one address, whichever interface they use.
+            let kind = if is_l2 { path_kind::L2 } else { path_kind::HOP };
+            let routed = Path { kind, outer_v6: path.outer_v6, local: path.local, remote: path.remote, ..link };
+            self.peer_paths.insert((member.id, link.interface), Path { remote_port: path.remote_port, ..routed });
+        }
         Ok(())
     }
 
@@ -140,6 +136,17 @@ impl DesiredTables {
             ..plain
         })
     }
+}
+
+/// Returns the slot table that follows from the configuration alone. Without members, this node owns all slots.
+fn configured_slots(config: &Config) -> Vec<Slot> {
+    let mut weights: Vec<(NodeId, u32)> = config.members.iter().map(|member| (member.id, member.weight)).collect();
+    if weights.is_empty() {
+        weights.push((config.node.id, 1));
+    }
+    weights.sort_unstable();
+    let ranks = slots::target(&weights, config.cluster.slots as usize);
+    ranks.into_iter().map(|ranks| Slot { ranks: ranks.map(|id| id.0), version: 1, ..Slot::default() }).collect()
 }
 
 /// Returns the idle timeouts in seconds, indexed by flow state.

@@ -1,8 +1,8 @@
 //! The host filter: rules of nftables for the VIPs that this node's kernel accepts.
 //!
-//! The kernel takes such packets from every interface, and from frames that XDP does not balance: broadcasts, those
-//! with many VLAN tags, and those that claim to come from another node. So it applies `clients` and `default_action`
-//! itself, where all these ways meet. It also keeps the cluster's own ports from responding at VIPs.
+//! Packets to these VIPs can bypass XDP's balancing: on other interfaces, as broadcasts, with many VLAN tags, or by
+//! claiming to come from another node. So nftables enforces `clients` and `default_action` again, for all of them. The
+//! filter also keeps the cluster's own ports from responding at VIPs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -58,7 +58,7 @@ impl Chain {
         self.rules.push(Rule { family: self.family, matches, action });
     }
 
-    /// Accepts those of some packets that also fulfil further conditions.
+    /// Adds a rule that accepts the `packets` that also match `conditions`.
     fn accept(&mut self, packets: &[Match], conditions: &[Match]) {
         self.add([packets, conditions].concat(), Action::Accept);
     }
@@ -137,8 +137,8 @@ impl Inputs<'_> {
         })
     }
 
-    /// Drops IPv4 packets that claim to come from this host, except for its L4 checks and local clients. The kernel would
-    /// drop them all, but these need `accept_local`.
+    /// Drops IPv4 packets that claim to come from this host, except for its L4 checks and local clients. These need
+    /// the sysctl `accept_local`, which turns off the kernel's own protection.
     fn spoofing_rules(&self, vips: &[&VipConfig]) -> Vec<Rule> {
         let mut checks = Chain { family: Family::V4, rules: Vec::new() };
         for flags in [TCP_SYN, TCP_RST] {
@@ -175,11 +175,12 @@ impl Inputs<'_> {
             // The packet is on its way to XDP. If it is for this host, it passes these rules again.
             chain.add(vec![Match::Mark(fwmark::FROM_CONTAINER)], Action::Accept);
         }
-        for (own, _) in self.desired.vips.iter().filter(|(own, vip)| vip.id == 0 && Family::of(own.address()) == family)
-        {
+        // An entry with id 0 is no VIP, but an address of this host that a VIP's prefix covers.
+        let own_addresses = self.desired.vips.iter().filter(|(_, vip)| vip.id == 0).map(|(own, _)| own);
+        for own in own_addresses.filter(|own| Family::of(own.address()) == family) {
             chain.add(vec![Match::Destination(pairs([*own]))], Action::Accept);
         }
-        // They have no ports. Without their first fragment, the kernel discards them.
+        // Later fragments have no ports to match. The kernel discards them if their first fragment is dropped.
         chain.add(vec![Match::LaterFragment], Action::Accept);
 
         for port in cluster_ports(self.config) {

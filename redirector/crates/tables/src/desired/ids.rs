@@ -85,7 +85,7 @@ impl Registry {
         names != self.ids.get(&kind).map_or(0, HashMap::len)
     }
 
-    /// Selects the ids of paths that backends use, where a name has several.
+    /// Makes each path name that has several ids resolve to the id that its backend uses.
     pub fn prefer_used_paths(&mut self) {
         for (id, backend) in self.backends.clone().iter() {
             let Some(name) = self.name(kind::BACKEND, u32::from(*id)).map(str::to_owned) else { continue };
@@ -95,7 +95,7 @@ impl Registry {
         }
     }
 
-    /// Selects the current id of a name that has several.
+    /// Makes a name resolve to this id.
     fn prefer(&mut self, kind: u32, name: &str, id: u32) {
         if self.id(kind, name) != Some(id) {
             Arc::make_mut(&mut self.ids).entry(kind).or_default().insert(name.to_owned(), id);

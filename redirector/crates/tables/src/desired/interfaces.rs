@@ -81,7 +81,7 @@ impl DesiredTables {
             self.add_interface(name, link)?;
             self.host_interfaces.insert(name.to_owned(), link.clone());
         }
-        // It is none of the `host_interfaces`: no path, check or announcement may use it.
+        // The veth for local clients stays out of `host_interfaces`: no path, check or announcement may use it.
         if config.node.local_clients
             && let Some(link) = links.get(XDP_END)
         {

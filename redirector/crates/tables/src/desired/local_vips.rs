@@ -6,7 +6,7 @@ use redirector_config::{Advertise, Config, DefaultAction, Mode, Prefix, ProbeKin
 
 use super::CompileError;
 
-/// Returns the balanced VIPs whose other ports belong to their holder's own stack.
+/// Returns the ARP-announced VIPs whose ports without a service are passed to the kernel of the VIP holder.
 pub fn passed_to_holder(config: &Config) -> BTreeSet<Prefix> {
     let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
     let mut passed: BTreeSet<Prefix> =

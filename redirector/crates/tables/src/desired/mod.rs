@@ -125,7 +125,7 @@ pub struct DesiredPool {
     pub rules: PoolRules,
 }
 
-/// The desired pools, by id. Tables for the same pools share them.
+/// The desired pools, by id. Successive [`DesiredTables`] share the `Arc` while no pool changes.
 pub type DesiredPools = Arc<BTreeMap<u16, DesiredPool>>;
 
 /// The desired content of the maps.
@@ -140,13 +140,13 @@ pub struct DesiredTables {
     pub routes: routes::Routes,
     pub interfaces: Vec<XdpInterface>,
     pub vlans: HashMap<SegmentId, XdpInterface>,
-    /// With an entry of its own, with id 0, for each address of this host that a VIP covers.
+    /// The VIPs. Each address of this host that a VIP's prefix covers has an entry too, with id 0.
     pub vips: BTreeMap<Prefix, Vip>,
     /// The VIPs that the kernel accepts for the ports without a service.
     pub passed_vips: BTreeSet<Prefix>,
     /// The VIPs of a controller. Backends on nodes translate them, as kube-proxy does.
     pub managed_vips: BTreeSet<Prefix>,
-    /// Whether their packets go to the kernel, as on a host without a data plane.
+    /// Whether the packets of `managed_vips` go to the kernel, as on a host without a data plane.
     pub passes_managed_vips: bool,
     /// The backup of each pool that has one, by id.
     pub backups: BTreeMap<u16, u16>,
@@ -159,7 +159,7 @@ pub struct DesiredTables {
     pub services: HashMap<ServiceKey, Service>,
     /// Services on port ranges, by key and prefix length. The port is the last 16 of the key's 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,
-    /// By prefix length, and the list's number with the address. The value is 1 for IPv6.
+    /// Prefix lists, such as a service's `clients`, by prefix length, list and address. The value is 1 for IPv6.
     pub clients: HashMap<(u32, [u32; 5]), u8>,
     /// The rules for the VIPs that the kernel accepts.
     pub host_filter: Arc<HostFilter>,
@@ -174,9 +174,9 @@ pub struct DesiredTables {
     /// The inputs from which the pools were computed, so that the next change can skip unchanged pools.
     pub pool_inputs: PoolInputs,
     pub backends: Arc<BTreeMap<u16, Backend>>,
-    /// The services, pools and backends, as the rules need them.
+    /// The services, pools and backends, as the backend policy needs them.
     pub catalog: Arc<Catalog>,
-    /// What the rules have decided. [`Self::set_overlay`] also applies it to the services.
+    /// What the backend policy has decided. [`Self::set_overlay`] also applies it to the services.
     pub overlay: Overlay,
     pub paths: Arc<BTreeMap<u16, Path>>,
     /// Health checks of the paths.
@@ -217,7 +217,7 @@ pub fn compile(
     compile_after(config, key, links, &DesiredTables { registry, ..DesiredTables::default() })
 }
 
-/// As [`compile`], for a configuration that replaces the one of `before`. Takes over the entries of pools that stay the same.
+/// As [`compile`], for a configuration that replaces the one of `before`. Reuses the entries of unchanged pools.
 ///
 /// # Errors
 /// Fails in the same cases as [`compile`].
@@ -276,7 +276,7 @@ impl DesiredTables {
     pub fn effective_backend(&self, id: u16) -> Option<Backend> {
         let backend = self.backends.get(&id).or_else(|| self.registry.backends.get(&id))?;
         let state = self.overlay.states.get(&BackendId(id)).map_or(backend.state, |state| *state as u32);
-        // Another backend cannot continue a connection with source NAT. It is reset, so that the old one learns of its end.
+        // A connection with source NAT cannot be rehashed. Reset it instead, so that its backend learns of the end.
         let is_snat = || self.registry.paths.get(&backend.paths[0]).is_some_and(|path| path.kind == path::kind::SNAT);
         let is_lost = state == BackendState::Rehashed as u32 && is_snat();
         let state = if is_lost { BackendState::Unreachable as u32 } else { state };
@@ -321,7 +321,7 @@ impl DesiredTables {
         kinds.into_iter().flat_map(ids).filter(|key| !used.contains(key)).collect()
     }
 
-    /// Removes these names from the registry, after the maps were written.
+    /// Removes the [old names](Self::old_names) from the registry, after the maps were written.
     pub fn forget_old_names(&mut self) {
         for key in self.old_names() {
             self.registry.release(key.kind, key.id);

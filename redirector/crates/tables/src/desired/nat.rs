@@ -1,4 +1,5 @@
-//! Desired sources for the replies of backends in mode `nat`.
+//! The reverse translation of mode `nat`: maps a backend's address and port to the VIP and port that its replies get
+//! as their *source*.
 
 use std::collections::HashMap;
 
@@ -31,10 +32,8 @@ impl DesiredTables {
                             v6: backend.address.is_ipv6().into(),
                         };
                         let vip = address(service.vip.address());
-                        self.nat_sources.insert(
-                            key,
-                            NatSource { vip, port: port.to_be(), backend: id, service: service_id, pad: 0 },
-                        );
+                        let source = NatSource { vip, port: port.to_be(), backend: id, service: service_id, pad: 0 };
+                        self.nat_sources.insert(key, source);
                     }
                 }
             }

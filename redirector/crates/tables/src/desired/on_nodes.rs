@@ -1,4 +1,7 @@
-//! Backends that run on nodes.
+//! Paths and VIP settings for backends that run on the load balancer's own nodes.
+//!
+//! A frame for a backend on a peer carries a [mark](redirector_ebpf::pipeline::mark), so that the peer's XDP program
+//! does not balance it again. *Managed* VIPs belong to a controller, such as the one for Kubernetes.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -17,7 +20,7 @@ use super::{CompileError, DesiredTables, paths_size};
 /// Returns whether a backend's path ends at the node to which the path `to_peer` leads.
 pub(super) fn ends_at(path: &Path, to_peer: &Path) -> bool {
     // Across routers, a peer shares its next hop with other hosts.
-    let may_end_on_node = path.kind == kind::NODE || path.kind == kind::SNAT && to_peer.kind != kind::HOP;
+    let may_end_on_node = path.kind == kind::NODE || (path.kind == kind::SNAT && to_peer.kind != kind::HOP);
     may_end_on_node && path.neighbour == to_peer.neighbour
 }
 
@@ -100,7 +103,7 @@ impl DesiredTables {
         Ok(Some((Path { kind: kind::LOCAL, interface, ..Path::default() }, name)))
     }
 
-    /// Marks the VIPs that a backend on this node may serve. It may be removed, or in a service's earlier pool.
+    /// Sets `is_local` on the VIPs that a backend on this node may serve, even a removed one or one in a previous pool.
     /// Returns the names of these services.
     pub(super) fn mark_local_vips<'a>(&mut self, config: &'a Config, before: &Self) -> HashSet<&'a str> {
         let mut services = HashSet::new();

@@ -34,7 +34,7 @@ impl PoolChecks {
     }
 }
 
-/// Returns what to check of these services.
+/// Returns one L4 check for each port or port range of these services, with the service's id.
 pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry) -> Vec<(u16, CheckedService)> {
     let mut checked = Vec::new();
     for service in services {
@@ -53,7 +53,7 @@ pub(super) fn checked_services(services: &[&ServiceConfig], registry: &Registry)
     checked
 }
 
-/// Returns a service as the end of a path gets its packets.
+/// Returns a service with the address and port that the backend sees, after any NAT on the path.
 fn as_translated(service: &CheckedService, path: &Path) -> CheckedService {
     if !path.is_translated() {
         return *service;
@@ -102,7 +102,7 @@ impl DesiredTables {
         };
         let snat_source =
             config.own_source(far_end(path_entry, next_hop)).filter(|_| path_entry.kind == path_kind::SNAT);
-        // The responses of a backend on this node reach XDP without a holder too.
+        // Prefer the SNAT address if responses to it need no VIP holder: it is routed, or the backend is on this node.
         let routed_source = snat_source.filter(|source| interface == XDP_END || self.pool_inputs.is_routed(*source));
         let with_source = |(id, service): &(u16, CheckedService)| {
             let service = &as_translated(service, path_entry);

@@ -29,7 +29,7 @@ use crate::address::address;
 /// All flows that are not idle show up within this time after a change.
 const SETTLE_TIME: Duration = Duration::from_secs(60);
 
-/// Rejects a probe that runs a command which only another node allows.
+/// Rejects a probe that runs a command which is not in this node's `check_commands`.
 fn check_command(config: &Config, pool: &PoolConfig) -> Result<(), CompileError> {
     for probe in pool.probes() {
         if let ProbeKind::Command { command } = &probe.request
@@ -122,7 +122,7 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
     }
 }
 
-/// Sets an entry of a table that others may share. Copies the table only if the entry changes.
+/// Sets an entry of a copy-on-write table. A shared table is copied only if the entry changes.
 fn put<V: Clone + PartialEq>(table: &mut Arc<BTreeMap<u16, V>>, id: u16, entry: V) {
     if table.get(&id) != Some(&entry) {
         Arc::make_mut(table).insert(id, entry);
@@ -293,7 +293,7 @@ impl DesiredTables {
         Ok(paths)
     }
 
-    /// Removes the entries that were taken over, and that the configuration does not have any more. `computed` are the
+    /// Removes the reused backends and paths that the configuration does not have any more. `computed` are the
     /// backends of the pools that have changed.
     fn remove_old_entries(&mut self, config: &Config, computed: &HashMap<u16, HashSet<u16>>) {
         let configured: usize = config.pools.iter().map(|pool| pool.backends.len()).sum();
@@ -333,9 +333,8 @@ impl DesiredTables {
             for path in backend.paths.into_iter().filter(|path| *path != 0) {
                 let Some(entry) = self.registry.paths.get(&path) else { continue };
                 let Some((next_hop, interface)) = self.registry.next_hop(entry.neighbour) else { continue };
-                if self.interface(interface).is_ok_and(|(number, _)| number == entry.interface)
-                    || interface == XDP_END && config.node.local_clients
-                {
+                let is_attached = self.interface(interface).is_ok_and(|(number, _)| number == entry.interface);
+                if is_attached || (interface == XDP_END && config.node.local_clients) {
                     let last_probe = self.watched.get(&path).and_then(|checks| checks.probe.as_ref());
                     let probe = last_probe.map(|target| &target.probe).or(input.config.probe.as_ref());
                     checks.insert(path, self.path_checks(config, input, probe, entry, (interface, next_hop), links));
@@ -358,19 +357,16 @@ impl DesiredTables {
         let kind = match pool.mode {
             Mode::L2 => return Ok(Path { kind: path_kind::L2, ..plain }),
             Mode::Nat | Mode::Snat => {
-                let remote = address(path.remote);
+                let kind = if pool.mode == Mode::Nat { path_kind::NAT } else { path_kind::SNAT };
                 let outer_v6 = path.remote.is_ipv6().into();
-                return Ok(Path {
-                    kind: if pool.mode == Mode::Nat { path_kind::NAT } else { path_kind::SNAT },
-                    remote,
-                    outer_v6,
-                    remote_port: port.unwrap_or(0).to_be(),
-                    ..plain
-                });
+                let remote_port = port.unwrap_or(0).to_be();
+                return Ok(Path { kind, remote: address(path.remote), outer_v6, remote_port, ..plain });
             }
             Mode::Ipip => path_kind::IPIP,
             Mode::Gue => path_kind::GUE,
         };
+
+        // If `source` is a prefix, up to 16 host bits of the tunnel's source address vary by flow.
         let v6 = path.remote.is_ipv6();
         let (local, bits) = match path.source {
             Some(prefix) => {

@@ -1,4 +1,4 @@
-//! Where the probes of a pool go.
+//! Chooses the destination of a pool's health probes: each backend's own address, or the VIPs through its path.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -124,15 +124,14 @@ impl DesiredTables {
             probe.request = ProbeKind::Icmp;
         }
         let is_neighbour = address == next_hop && !path_entry.is_tunnel();
+        let lacks_vlan_interface = path_entry.vlan != 0 && links.get(interface).is_none_or(|link| link.vlan.is_none());
         Some(Target {
             checks_host: pool.health.l4_check.is_none() && probe.request.is_tcp() && is_neighbour && vips.is_none(),
             probe,
             address,
             next_hop,
             interface: interface.to_owned(),
-            follows_routes: is_local
-                || interface == XDP_END
-                || path_entry.vlan != 0 && links.get(interface).is_none_or(|link| link.vlan.is_none()),
+            follows_routes: is_local || interface == XDP_END || lacks_vlan_interface,
             local_source,
             mac: links.get(interface).map_or([0; 6], |link| link.mac),
             check_user: config.node.check_user.clone(),

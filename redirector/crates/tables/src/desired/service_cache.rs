@@ -1,4 +1,5 @@
-//! Computes the service cache, where packets look up their service first, and the VIP filter.
+//! Computes the fast path's [service cache](redirector_ebpf::tables::service_cache), and the *VIP filter*: a bitmap of
+//! the hashes of VIPs and NAT backends. Port ranges are cached in aligned *blocks* of [`BLOCK_PORTS`] ports.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -77,7 +78,7 @@ impl DesiredTables {
 
         let mut runs = self.runs();
         runs.retain(|run| !cache.add_range(run));
-        // A block may have more ranges than its set has room for. Their ports take what room is left.
+        // The remaining runs did not fit into their sets. Cache their ports one by one, as far as there is room.
         let ports = runs.iter().flat_map(|run| (u16::from_be(run.key.port)..=run.last).map(move |port| (run, port)));
         for (run, port) in ports.take(SETS) {
             cache.add_port(&ServiceKey { port: port.to_be(), ..run.key }, run.service);

@@ -122,14 +122,12 @@ impl DesiredTables {
                 continue;
             }
             let id = self.registry.assign(name_kind::SERVICE, &service.name, config.map_sizes.services)? as u16;
-            // The connections of a backend can be reset while they are idle only if they are known.
-            let needs_resets = self
-                .pools
-                .get(&(pool as u16))
-                .is_some_and(|pool| pool.rules.has_one_active || pool.rules.on_down == DownAction::Reset);
+            // Idle connections can be reset only if they are tracked, so such a pool makes its TCP services stateful.
+            let rules = self.pools.get(&(pool as u16)).map(|pool| pool.rules);
+            let needs_resets = rules.is_some_and(|rules| rules.has_one_active || rules.on_down == DownAction::Reset);
             let is_scheduled = scheduled.contains(&service.name);
             self.scheduled.extend(is_scheduled.then_some(id));
-            let is_stateful = service.stateful || is_scheduled || needs_resets && service.protocol == Protocol::Tcp;
+            let is_stateful = service.stateful || is_scheduled || (needs_resets && service.protocol == Protocol::Tcp);
             let snat_options = if with_snat.contains(&service.name) { snat_options(service) } else { 0 };
             let has_bindings = snat_pools.contains(&service.pool) && service.scheduler != Scheduler::PerDatagram;
             let snat = if has_bindings { tracking::SNAT } else { 0 };
@@ -195,6 +193,7 @@ impl DesiredTables {
         };
     }
 
+    /// Adds prefixes to a numbered list. The number is the first 32 bits of the key, so it adds to the prefix length.
     pub(super) fn list_clients(&mut self, list: u32, clients: &[Prefix]) {
         self.clients.extend(clients.iter().map(|prefix| {
             let [a, b, c, d] = address(prefix.address()).words;

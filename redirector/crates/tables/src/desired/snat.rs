@@ -11,7 +11,7 @@ use redirector_ebpf::tables::snat::PortShare;
 use super::DesiredTables;
 use crate::address::{address, ip};
 
-/// Returns the source addresses that need no holder, so that checks from them need no fallback.
+/// Returns the SNAT source addresses that are routed to the nodes. Responses to them do not depend on a VIP holder.
 pub(super) fn routed_sources(config: &Config) -> Vec<IpAddr> {
     let routed = config.vips.iter().filter(|vip| !vip.has_holder() && config.member_with_source(vip.address).is_some());
     routed.map(|vip| vip.address.address()).collect()
@@ -24,7 +24,7 @@ impl DesiredTables {
         for member in &config.members {
             for &source in &member.sources {
                 self.node.snat_sources.add(member.id.0, address(source), source.is_ipv6());
-                // An address that this host has got since then stays with its kernel.
+                // Id 0 means that the address is also one of this host's own. Its packets must still reach the kernel.
                 if let Some(vip) = self.vips.get_mut(&source.into()).filter(|vip| vip.id != 0) {
                     vip.unmatched = unmatched::SNAT;
                 }

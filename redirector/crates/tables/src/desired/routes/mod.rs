@@ -138,8 +138,8 @@ impl<'a> HostNetwork<'a> {
                     match self.complete_path(pool, path, routes, || entry_in(registry, pool, backend, rank), registry) {
                         Ok(None) => {}
                         Ok(Some(complete)) => {
-                            Arc::make_mut(&mut config.to_mut().pools[pool_index]).backends[index].paths[rank] =
-                                complete;
+                            let own_pool = Arc::make_mut(&mut config.to_mut().pools[pool_index]);
+                            own_pool.backends[index].paths[rank] = complete;
                         }
                         Err(reason) => {
                             let pool = pool.name.clone();
@@ -246,14 +246,12 @@ impl<'a> HostNetwork<'a> {
         let is_tunnel = [path_kind::IPIP, path_kind::GUE].contains(&entry.kind);
         let source = is_tunnel.then(|| ip(&entry.local, entry.outer_v6 != 0));
         let vlan = self.interface(interface)?.vlan.unwrap_or(0);
-        (is_same && (entry.vlan == 0 || entry.vlan == vlan)).then_some(Route {
-            interface: self.configured(interface)?,
-            next_hop,
-            source,
-        })
+        let is_same_vlan = entry.vlan == 0 || entry.vlan == vlan;
+        let interface = self.configured(interface)?;
+        (is_same && is_same_vlan).then_some(Route { interface, next_hop, source })
     }
 
-    /// Returns whether a route gives a path only what it has without one. Most pools are then not copied.
+    /// Returns whether a route only repeats the path's defaults. Such a path is kept, so most pools need no copy.
     fn is_default(&self, path: &PathConfig, route: &Route<'_>) -> bool {
         route.interface == path.interface_on(self.config) && route.next_hop == path.next_hop() && route.source.is_none()
     }
@@ -300,7 +298,7 @@ fn has_address(interface: &Interface, address: IpAddr) -> bool {
     interface.addresses.iter().any(|(own, _)| *own == address)
 }
 
-/// Returns whether this host's subnets and routes can tell anything about a path. Every segment has the link-local subnet.
+/// Returns whether this host's subnets and routes apply to a path. A link-local next hop could be on any interface.
 fn follows_host(path: &PathConfig) -> bool {
     path.vlan == 0 && (path.next_hop.is_none() || path.interface.is_none()) && !is_link_local(path.next_hop())
 }

@@ -1,5 +1,5 @@
-//! Keeps the source addresses of this host's packets. Backends accept tunnels only from the sources that they know, and
-//! the kernel lists a new IPv6 address first.
+//! Keeps this host's source addresses stable when an interface gets a new address. The kernel lists a new IPv6 address
+//! first, but backends accept tunnels only from the sources that they know.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,6 +39,7 @@ pub fn order_addresses(interfaces: &mut [Interface], config: &Config, before: &D
     };
     for interface in interfaces.iter_mut().filter(|interface| is_used(&interface.name)) {
         let known = before.host_interfaces.get(&interface.name).map_or(&[][..], |known| &known.addresses);
+        // Put the oldest address first. The kernel lists IPv6 addresses in the reverse order.
         interface.addresses.sort_by_key(|(address, _)| address.is_ipv6());
         let first_v6 = interface.addresses.partition_point(|(address, _)| address.is_ipv4());
         interface.addresses[first_v6..].reverse();
