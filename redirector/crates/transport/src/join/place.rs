@@ -1,8 +1,7 @@
-//! Decides which member a host becomes.
+//! Maps a joining host to a member of the configuration: an existing one, or a new one.
 //!
-//! The address identifies the host. So a join that is repeated or was interrupted gets the same member, and so does a host
-//! whose `[[member]]` the operator has written before. A host with a new address is the member with its name, if
-//! the node that admits it allows that.
+//! The address identifies the host. So a retried join gets the same member, and so does a host whose `[[member]]` the
+//! operator wrote in advance. A known name at a new address moves that member, if the admitting node allows it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -76,19 +75,8 @@ pub fn find(
         let has_moved = config.id_of(&name) == Some(id);
         return Err(if has_moved { PlaceError::Moved { name, address } } else { PlaceError::FormerMember });
     }
-    let Some(id) = listed else {
-        let name = request.name.clone();
-        if let Some((id, old)) = config.voters().find(|(id, _)| config.name_of(*id) == Some(&name)) {
-            if id == config.node.id || role_of(config, id) != request.role {
-                return Err(PlaceError::NameTaken { name, address: old });
-            }
-            check_same_sources(config, id, request)?;
-            return Ok(Place { id, edit: Some(relocation(config, id, &name, address)), name });
-        }
-        let is_taken = |id| in_use.contains(&id) || config.name_of(id).is_some();
-        let id = NodeId::free_for(&name, is_taken).ok_or(PlaceError::NoId)?;
-        return Ok(Place { id, name, edit: Some(addition(config, id, address, request)?) });
-    };
+    let Some(id) = listed else { return find_by_name(config, in_use, address, request) };
+
     let name = config.name_of(id).unwrap_or(&request.name).to_owned();
     let role = role_of(config, id);
     if id == config.node.id {
@@ -99,6 +87,26 @@ pub fn find(
     }
     check_same_sources(config, id, request)?;
     Ok(Place { id, name, edit: None })
+}
+
+/// Returns the place of a host at an unlisted address: the member with its name, or else a new member.
+fn find_by_name(
+    config: &Config,
+    in_use: &BTreeSet<NodeId>,
+    address: IpAddr,
+    request: &JoinRequest,
+) -> Result<Place, PlaceError> {
+    let name = request.name.clone();
+    if let Some((id, old)) = config.voters().find(|(id, _)| config.name_of(*id) == Some(&name)) {
+        if id == config.node.id || role_of(config, id) != request.role {
+            return Err(PlaceError::NameTaken { name, address: old });
+        }
+        check_same_sources(config, id, request)?;
+        return Ok(Place { id, edit: Some(relocation(config, id, &name, address)), name });
+    }
+    let is_taken = |id| in_use.contains(&id) || config.name_of(id).is_some();
+    let id = NodeId::free_for(&name, is_taken).ok_or(PlaceError::NoId)?;
+    Ok(Place { id, name, edit: Some(addition(config, id, address, request)?) })
 }
 
 /// Rejects another source address for a listed member, since open connections use the present one.
@@ -128,7 +136,7 @@ fn relocation(config: &Config, id: NodeId, name: &str, address: IpAddr) -> Objec
 
 /// Returns the name that the host's interface has in the shared tables, if that is another one.
 pub fn alias(config: &Config, request: &JoinRequest) -> Option<String> {
-    // With a tag, a member names the interface below the one that has its address.
+    // A member with a VLAN names the parent interface, and not the one that has its address.
     let own = config.members.iter().find(|member| member.id == config.node.id && member.vlan == 0)?;
     let interface = config.interfaces.iter().find(|interface| interface.name == own.interface.as_str())?;
     (interface.shared_name() != request.interface).then(|| interface.shared_name().to_owned())

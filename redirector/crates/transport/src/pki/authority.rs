@@ -1,4 +1,4 @@
-//! Signs certificates for keys that stay on their hosts.
+//! The cluster's CA. It signs certificate signing requests, so that a member's private key never leaves its host.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -125,7 +125,7 @@ pub fn requested_key(request: &str) -> Result<KeyHash, Error> {
     Ok(hash_of(&CertificateSigningRequestParams::from_pem(request)?.public_key))
 }
 
-/// Returns whether less than half of `lifetime` is left of a validity. A certificate that a fast clock has made is due too.
+/// Returns whether less than half of `lifetime` remains, or the certificate is not valid yet (issued by a fast clock).
 pub fn is_renewal_due((from, until): (SystemTime, SystemTime), lifetime: Duration) -> bool {
     let now = SystemTime::now();
     now < from || now + lifetime / 2 > until

@@ -1,4 +1,4 @@
-//! The private keys of a node's CAs, while one replaces another.
+//! The files of the CA's private key during a CA rotation.
 //!
 //! ```text
 //! ca.key.new ─► ca.key ─► ca.key.old

@@ -1,10 +1,10 @@
-//! The private key that replaces a member's own.
+//! Rotation of a member's private key.
 //!
 //! ```text
 //! create node.key.new ─► write its certificate ─► move it to node.key
 //! ```
 //!
-//! A crash may leave the certificate beside the old key. So whoever reads an identity tries the next key too.
+//! A crash may leave the new certificate beside the old key. So loading an identity tries the next key too.
 
 use std::fs;
 use std::path::{Path, PathBuf};

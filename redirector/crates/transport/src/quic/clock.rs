@@ -49,6 +49,7 @@ fn certificate_time(steady: SystemTime, wall: SystemTime, (from, until): Validit
     let is_valid = |time| from <= time && time <= until;
     match (is_valid(steady), is_valid(wall)) {
         (false, true) => wall,
+        // Certificates are backdated by `CLOCK_SKEW_MAX`, so this is the time of issue.
         (false, false) if steady < from => from + CLOCK_SKEW_MAX,
         _ => steady,
     }

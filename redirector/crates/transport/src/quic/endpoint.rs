@@ -70,9 +70,8 @@ impl Drop for ShutdownGuard {
     }
 }
 
-/// Starts listening, and dials all members. The transport has a thread of its own: the leader loses its followers if no
-/// message arrives for half a second, whatever the agent does. The socket is opened in the calling thread, and thus in its
-/// network namespace. With port 0, the kernel chooses a port.
+/// Starts listening, and dials all members. It has its own thread, so that a busy agent cannot delay Raft heartbeats.
+/// The socket is opened in the calling thread's network namespace. With port 0, the kernel chooses a port.
 ///
 /// # Errors
 /// The identity is for another node or TLS rejects it, the port cannot be bound, or the thread cannot be started.

@@ -39,7 +39,7 @@ impl AcceptedKeys {
         self.version.store(version.0, Relaxed);
     }
 
-    /// Closes the connection of a peer that is not a member. The version shows the peer which of the two is outdated.
+    /// Closes a non-member's connection. The configuration version in the reason shows the peer which side is stale.
     pub(super) fn refuse(&self, connection: &Connection, why: &str) {
         let reason = format!("{why}{AS_OF_VERSION}{}", self.version.load(Relaxed));
         connection.close(code::NOT_A_MEMBER, reason.as_bytes());
@@ -49,7 +49,10 @@ impl AcceptedKeys {
     pub(super) fn version_of_refusal(&self, connection: &Connection) -> Option<ConfigVersion> {
         let ConnectionError::ApplicationClosed(close) = connection.close_reason()? else { return None };
         // A host with a revoked key must not make this node give up its VIPs.
-        identify(connection).ok().filter(|(name, key)| self.keys.borrow().accepts(name.node, *key))?;
+        let (name, key) = identify(connection).ok()?;
+        if !self.keys.borrow().accepts(name.node, key) {
+            return None;
+        }
         let (_, version) = str::from_utf8(&close.reason).ok()?.rsplit_once(AS_OF_VERSION)?;
         version.parse().ok().map(ConfigVersion)
     }

@@ -99,18 +99,18 @@ impl Peer {
         self.current.borrow().is_some()
     }
 
-    /// Returns whether the peer is connected from the address that the configuration gives it. Then another host that
-    /// connects with its certificate is not the peer.
+    /// Returns whether the peer is connected from its configured address. If so, another host that connects with its
+    /// certificate is an impostor.
     pub(super) fn is_at_its_address(&self) -> bool {
         self.connection().is_some_and(|connection| self.is_from_its_address(&connection))
     }
 
-    /// Returns whether a connection comes from that address.
+    /// Returns whether a connection comes from the peer's configured address.
     pub(super) fn is_from_its_address(&self, connection: &Connection) -> bool {
         connection.remote_address().ip().to_canonical() == self.address().ip()
     }
 
-    /// Returns a receiver that reports changes of that connection.
+    /// Returns a receiver that reports changes of the connection used for sending.
     pub(super) fn watch(&self) -> watch::Receiver<Option<Connection>> {
         self.current.subscribe()
     }

@@ -7,7 +7,7 @@ use super::{Channel, code};
 
 /// Memory reserved for a payload before its data arrives. So a peer cannot occupy memory by only announcing a long
 /// payload.
-const FIRST_BYTES: usize = 64 << 10;
+const PREALLOCATED_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) enum FrameReadError {
@@ -85,7 +85,7 @@ pub(super) async fn read_frame(
     if !kinds.contains(&header.kind) || channel.is_some_and(|channel| channel != header.channel) {
         return Err(FrameError::Misplaced.into());
     }
-    let mut payload = Vec::with_capacity(header.length.min(FIRST_BYTES));
+    let mut payload = Vec::with_capacity(header.length.min(PREALLOCATED_BYTES_MAX));
     while payload.len() < header.length {
         match stream.read_chunk(header.length - payload.len(), true).await? {
             Some(chunk) => payload.extend_from_slice(&chunk.bytes),
