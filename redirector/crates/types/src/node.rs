@@ -1,4 +1,4 @@
-//! Ids of the cluster's nodes, and their names for log lines and messages. Code that writes one knows only the id.
+//! Node ids, and a process-wide table of node names, so that code that has only an id can log the name.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,8 +26,8 @@ impl NodeId {
         (1..=last).map(Self)
     }
 
-    /// Returns the id of a member that the cluster has given no other one. Hosts and certificates need it before they
-    /// can ask a cluster, so it depends on the name alone, and this function must never change.
+    /// Returns the default id for a name. Hosts and certificates need it before they can ask a cluster, so it depends
+    /// on the name alone, and this function must never change.
     ///
     /// The digits are added to a hash of the rest. So `lb1` to `lb254` all get different ids, and `n7` gets 7.
     pub fn of_name(name: &str) -> Self {

@@ -1,4 +1,4 @@
-//! The marks by which routing rules tell packets apart on a node that balances its own clients.
+//! The `fwmark` values for policy routing on a node that also balances the connections of its local clients.
 //!
 //! They have none of the bits that kube-proxy, Calico, Cilium and Tailscale use by default.
 

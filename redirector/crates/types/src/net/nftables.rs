@@ -1,4 +1,4 @@
-//! Rules of nftables.
+//! The subset of nftables rules that the agent installs, as plain data. `redirector_base::netlink` encodes them.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
