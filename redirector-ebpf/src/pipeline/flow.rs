@@ -237,7 +237,8 @@ pub fn reopen<T: Tables>(
 }
 
 /// Gives a reopened flow the current version of its slot, if this node serves it. With the version of the port's
-/// previous connection, the new connection could lose a conflict against an old replica.
+/// previous connection, the new connection could lose a conflict against an old replica. If the flow has got another
+/// backend, its age starts again too.
 #[inline(always)]
 pub fn renew_record<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
     if !context.has_new_entry || !context.has_flow_entry || Destination::from_word(context.destination).is_node() {
