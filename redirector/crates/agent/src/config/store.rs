@@ -144,7 +144,7 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
         );
         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
     }
-    match decode(data, &bytes) {
+    match decode(data, &bytes)? {
         Some(record) => Ok(Some(record)),
         None => {
             let aside = path.with_extension("damaged");
@@ -166,7 +166,7 @@ pub fn peek(data: &Path) -> io::Result<SavedConfig> {
     let path = path(data);
     let mut bytes = fs::read(&path)?;
     loop {
-        if let Some(record) = decode(data, &bytes) {
+        if let Some(record) = decode(data, &bytes)? {
             return Ok(record);
         }
         // The agent may have just replaced the record and deleted the old content: retry if the record has changed.
@@ -178,12 +178,23 @@ pub fn peek(data: &Path) -> io::Result<SavedConfig> {
     }
 }
 
-/// Decodes a record, and reads its content. `None` if one of them is damaged.
-fn decode(data: &Path, bytes: &[u8]) -> Option<SavedConfig> {
-    let Stored { format, checksum: expected, content: key, record } = serde_json::from_slice(bytes).ok()?;
-    let is_valid = format == FORMAT && checksum(key, &record).ok()? == expected;
-    let content = codec::open(codec::Kind::Content, key, &fs::read(content_path(data, key)).ok()?).ok()?;
-    is_valid.then_some(SavedConfig { content, ..record })
+/// Decodes a record, and reads its content. `None` if one of them is damaged or missing.
+///
+/// # Errors
+/// The content cannot be read. It may be intact, so it must not be moved aside.
+fn decode(data: &Path, bytes: &[u8]) -> io::Result<Option<SavedConfig>> {
+    let Ok(Stored { format, checksum: expected, content: key, record }) = serde_json::from_slice(bytes) else {
+        return Ok(None);
+    };
+    if format != FORMAT || checksum(key, &record).ok() != Some(expected) {
+        return Ok(None);
+    }
+    let sealed = match fs::read(content_path(data, key)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result?,
+    };
+    let content = codec::open(codec::Kind::Content, key, &sealed).ok();
+    Ok(content.map(|content| SavedConfig { content, ..record }))
 }
 
 /// Writes the saved configuration atomically.
@@ -297,6 +308,19 @@ mod tests {
         let expected = format!("is of format {}", FORMAT + 1);
         assert!(rejected.to_string().contains(&expected) && rejected.to_string().contains("upgrade"), "{rejected}");
         assert_eq!(fs::read_to_string(path(data)).unwrap(), newer);
+    }
+
+    #[test]
+    fn unreadable_content_is_an_error_and_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write(data, &record()).unwrap();
+        let content = content_path(data, content_key(&record()));
+        fs::remove_file(&content).unwrap();
+        // Even root cannot read a directory as a file.
+        fs::create_dir(&content).unwrap();
+        assert!(read(data, &EventLog::none()).is_err());
+        assert!(path(data).exists());
     }
 
     #[test]
