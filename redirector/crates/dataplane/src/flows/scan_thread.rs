@@ -125,12 +125,14 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
             continue;
         };
 
-        let task = match last_task.replace(task.clone()) {
-            Some(previous) => task.following(&previous),
-            None => task,
+        let with_changes = match &last_task {
+            Some(previous) => task.clone().following(previous),
+            None => task.clone(),
         };
-        match scan(task, maps, &mut inquiries, shared) {
+        match scan(with_changes, maps, &mut inquiries, shared) {
             Ok(result) => {
+                // Only now, so that the retry of a failed scan still finds the same changes.
+                last_task = Some(task);
                 if let Some(result) = &result {
                     last.set(Scanned { maps: maps.clone(), flows: Arc::new(result.kept.clone()) });
                 }
