@@ -24,7 +24,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use kube::Client;
 use tokio::time::sleep;
 
@@ -35,7 +35,7 @@ pub(crate) use self::report::release_addresses;
 use self::survey::{Edits, Survey};
 pub(crate) use self::watch::Watch;
 use self::watch::Watches;
-use crate::agent::{Agent, Change, Committed};
+use crate::agent::{Agent, Change, Committed, Decision};
 use crate::api::FailureLog;
 use crate::lease::{Election, Role};
 use crate::settings::SettingsWatch;
@@ -244,7 +244,11 @@ pub(crate) async fn delete_bundles(sockets: &Path) -> Result<()> {
             return Ok(());
         }
         let deletions: Vec<Change> = bundles.into_keys().map(|bundle| Change { bundle, text: None }).collect();
-        result = agent.change(revision, &deletions).await.map(drop);
+        result = match agent.change(revision, &deletions).await {
+            Ok(Decision::Accepted) => Ok(()),
+            Ok(Decision::Refused(reason)) => Err(anyhow!("the agent refuses to delete the Services: {reason}")),
+            Err(error) => Err(error),
+        };
         sleep(PAUSE).await;
     }
     result
