@@ -128,7 +128,7 @@ impl Screen {
         if verdict.state == ClusterHealth::Well {
             return format!("{text}{extras}\n{}\n", self.paint(GOOD, &verdict.headline));
         }
-        let room = SCREEN_LINES - text.lines().count();
+        let room = SCREEN_LINES.saturating_sub(text.lines().count());
         let all_problems: String = problems.chunks(1).map(|one| self.block(one)).collect();
         // Problems need the screen more than canaries and the last drill do.
         text + &match all_problems.lines().count() {
