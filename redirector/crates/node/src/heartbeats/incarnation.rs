@@ -28,7 +28,10 @@ impl IncarnationHistory {
     /// Adds the next incarnation. Its number is `clock_s`, the seconds since 1970, or more if the clock was set back.
     pub fn advance(&mut self, clock_s: u32) -> Incarnation {
         let [last, .., successor, same_range] = self.0;
-        let number = PortRange::next_incarnation(last, clock_s);
+        // The disk may have been lost, so the first number must also exceed those that were rounded up to their boot range.
+        // With an equal number, peers would drop this host's heartbeats as replays.
+        let number =
+            if last == 0 { clock_s.saturating_add(BOOT_RANGES) } else { PortRange::next_incarnation(last, clock_s) };
         self.0.rotate_right(1);
         self.0[0] = number;
 
@@ -59,6 +62,15 @@ impl FromStr for IncarnationHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn number_grows_although_the_disk_was_lost_a_second_later() {
+        for (clock_s, history) in (1000..1008).flat_map(|clock_s| [(clock_s, ""), (clock_s, "501")]) {
+            let before = history.parse::<IncarnationHistory>().unwrap().advance(clock_s);
+            let after = IncarnationHistory::default().advance(clock_s + 1);
+            assert!(after.number > before.number, "at {clock_s}, after `{history}`");
+        }
+    }
 
     #[test]
     fn boot_range_has_rested_since_the_start_after_its_last_use() {
