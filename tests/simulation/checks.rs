@@ -391,13 +391,14 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
-            // A handshake that was split between nodes leaves unassured entries on both. Such a flow needs no copy if
-            // the peer's hash finds the same backend.
+            // A handshake that was split between nodes leaves unassured entries on both, and full buckets keep their
+            // entries for the flows that need one. Such a flow needs no copy if the peer's hash finds the same backend.
+            let buckets = || theirs.tables.memory.flows.buckets(&hash, &flow.record.tuple, flow.v6);
+            let has_no_room = || buckets().as_flattened().iter().all(Option::is_some);
             let by_hash = || hash_fallback::backend_by_hash(&theirs.tables.memory, || Some(flow.record), flow.v6);
-            let needs_no_copy =
-                !flow.entry.is_assured() && own.is_some() && by_hash().and_then(|id| theirs.backend(id)) == own;
+            let works_by_hash = || own.is_some() && by_hash().and_then(|id| theirs.backend(id)) == own;
             (copied.is_none()
-                && !needs_no_copy
+                && !((!flow.entry.is_assured() || has_no_room()) && works_by_hash())
                 && (self.checks.guaranteed_clients.contains(&flow.source())
                     || live && self.checks.open_clients.contains(&flow.source())))
             .then(|| {
