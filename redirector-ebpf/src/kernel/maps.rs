@@ -3,7 +3,7 @@
 use aya_ebpf::Global;
 use aya_ebpf::bindings::{bpf_fib_lookup, bpf_timer};
 use aya_ebpf::btf_maps::{
-    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
+    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
 };
 use aya_ebpf::macros::btf_map;
 use redirector_ebpf::abi::{
@@ -32,9 +32,9 @@ use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet, VIP_FILTER_W
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, PortShare, SAVED_SYNS, SavedSyn};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    Backend, ClosedService, FlowRecord4, FlowRecord6, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
-    Path, Pool, PoolOverride, RATE_LIMITS as RATE_LIMIT_COUNT, Route, RouteRanges, SegmentId, Service, ServiceKey,
-    Slot, Traffic, Vip, XdpInterface,
+    Backend, ClosedService, FlowRecord4, FlowRecord6, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey,
+    NextHopUse, NodeSet, Path, Pool, PoolOverride, RATE_LIMITS as RATE_LIMIT_COUNT, Route, RouteRanges, SegmentId,
+    Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -160,9 +160,9 @@ pub(crate) static ROUTE_RANGES: Array<RouteRanges, 2> = Array::new();
 #[btf_map]
 pub(crate) static ROUTE_CACHE: PerCpuArray<CachedRoute, { 1 << ROUTE_CACHE_BITS }> = PerCpuArray::new();
 
-/// When a translated reply last went to a next hop, in monotonic nanoseconds, by `next_hop_cell`. Written by XDP.
+/// The next hops to which translated replies went last. Written by XDP.
 #[btf_map]
-pub(crate) static NEXT_HOP_USE: Array<SharedU64, { redirector_ebpf::tables::NEXT_HOP_CELLS }> = Array::new();
+pub(crate) static NEXT_HOP_USE: LruHashMap<NeighbourKey, NextHopUse, 8192> = LruHashMap::new();
 
 /// Pool overrides, by service. Written by the agent.
 #[btf_map]

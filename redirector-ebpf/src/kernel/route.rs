@@ -8,7 +8,7 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup as fib_lookup;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::packet::headers::Mac;
-use redirector_ebpf::tables::{Route, next_hop_cell};
+use redirector_ebpf::tables::{NeighbourKey, NextHopUse, Route};
 
 use super::maps::{self, CachedRoute, ROUTE_CACHE_BITS};
 
@@ -17,6 +17,10 @@ const LIFETIME_NS: u64 = 20_000_000;
 
 /// Resolution of the times in `NEXT_HOP_USE`. All CPUs share them, so they must seldom change.
 const USE_RESOLUTION_NS: u64 = 250_000_000;
+
+/// How long after its last use a MAC address may replace a neighbour entry. Idle connections send keepalives after two
+/// hours (RFC 9293, section 3.8.4). After a longer time, the IP address may well belong to another host.
+const MAC_LIFETIME_NS: u64 = 3 * 3_600 * 1_000_000_000;
 
 /// The kernel's index of the loopback, in every network namespace.
 const LOOPBACK: u32 = 1;
@@ -80,23 +84,49 @@ pub(super) fn look_up_cached(ctx: &XdpContext, address: &Address, v6: bool, ifin
     if now < cached.until_ns && cached.v6 == u64::from(v6) && cached.address.same(address) {
         return cached.route;
     }
-    let route = look_up(ctx, None, address, v6, ifindex);
+    let route = Route(track_next_hop(look_up(ctx, None, address, v6, ifindex).0, now));
     if route.is_direct() {
         *cached = CachedRoute { address: *address, v6: v6.into(), until_ns: now + LIFETIME_NS, route };
-        record_use(now);
     }
     route
 }
 
-/// Records that the next hop of the last lookup is in use. The kernel does not notice that, so the agent verifies its
-/// MAC address.
-#[inline(always)]
-fn record_use(now: u64) -> Option<()> {
-    // SAFETY: all fields of the union are integers. A lookup replaces the destination by its gateway, if it has one.
-    let next_hop = Address { words: unsafe { maps::FIB_LOOKUP.get(0)?.__bindgen_anon_4.ipv6_dst } };
-    let used_at = maps::NEXT_HOP_USE.get(next_hop_cell(&next_hop))?;
-    if now > used_at.load() + USE_RESOLUTION_NS {
-        used_at.store(now);
+/// Records that the next hop of the last lookup is in use, and returns the [`Route`] to it. Global, so that the verifier
+/// checks it once.
+///
+/// The kernel does not notice that XDP uses a neighbour entry, so the agent verifies it. Without an agent, the kernel
+/// deletes the entry after a minute, and nothing would resolve it again. The route then gets the last MAC address.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn track_next_hop(route: u64, now: u64) -> u64 {
+    let mut route = Route(route);
+    let Some(key) = last_next_hop().filter(|_| route.has_interface()) else { return route.0 };
+    // SAFETY: copied at once. The kernel keeps a map's value until the program ends.
+    let last = unsafe { maps::NEXT_HOP_USE.get(key).copied() };
+
+    let is_agent_late = maps::LOCAL_STATUS.get(0).is_some_and(|status| status.is_agent_late(now));
+    if let Some(last) = last
+        && !route.is_direct()
+        && is_agent_late
+        && now < last.at_ns + MAC_LIFETIME_NS
+    {
+        route = route.with_mac(last.mac);
     }
-    Some(())
+
+    let is_recorded = last.is_some_and(|last| last.mac == route.mac() && now < last.at_ns + USE_RESOLUTION_NS);
+    if route.is_direct() && !is_recorded {
+        // If this fails, the next lookup tries again.
+        let _ = maps::NEXT_HOP_USE.insert(key, NextHopUse { at_ns: now, mac: route.mac() }, 0);
+    }
+    route.0
+}
+
+/// Returns the next hop that the last lookup on this CPU has found.
+#[inline(always)]
+fn last_next_hop() -> Option<NeighbourKey> {
+    let params = maps::FIB_LOOKUP.get(0)?;
+    // SAFETY: all fields of the union are integers. A lookup replaces the destination by its gateway, if it has one.
+    let words = unsafe { params.__bindgen_anon_4.ipv6_dst };
+    let address = if params.family == AF_INET6 { Address { words } } else { Address::mapped(words[0]) };
+    Some(NeighbourKey { address, ifindex: params.ifindex, pad: 0 })
 }

@@ -38,7 +38,7 @@ pub use outage::Outage;
 pub use passive_check::FlowSample;
 pub use path::{Backend, BackendState, ClosedService, NeighbourKey, Path, SegmentId, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-pub use route::{NEXT_HOP_CELLS, Route, RouteRange, RouteRanges, next_hop_cell};
+pub use route::{NextHopUse, Route, RouteRange, RouteRanges};
 pub use service::{MaglevEntry, Pool, PoolOverride, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
 

@@ -41,6 +41,13 @@ impl Route {
         self.0 & 0xffff_ffff_ffff
     }
 
+    /// Resolves the next hop of a route that has an interface, but no MAC address.
+    #[inline(always)]
+    #[must_use]
+    pub const fn with_mac(self, mac: u64) -> Self {
+        Self::new(self.interface(), self.vlan(), mac)
+    }
+
     /// The outgoing interface.
     #[inline(always)]
     pub const fn interface(self) -> u8 {
@@ -54,15 +61,14 @@ impl Route {
     }
 }
 
-/// Number of cells in `NEXT_HOP_USE`. Next hops that share a cell only cause needless ARP or ND requests.
-pub const NEXT_HOP_CELLS: usize = 1 << 12;
-
-/// Returns the cell of a next hop in `NEXT_HOP_USE`.
-#[inline(always)]
-pub fn next_hop_cell(address: &Address) -> u32 {
-    let [a, b, c, d] = address.words;
-    // Fibonacci hashing, in host order, since neighbours differ in their last bytes.
-    u32::from_be(a ^ b ^ c ^ d).wrapping_mul(0x9e37_79b9) >> (u32::BITS - NEXT_HOP_CELLS.ilog2())
+/// The last use of a next hop for a translated reply.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextHopUse {
+    /// Its monotonic time.
+    pub at_ns: u64,
+    /// The next hop's MAC address then, as [`crate::packet::headers::Mac::word`].
+    pub mac: u64,
 }
 
 /// Addresses that no route or rule distinguishes, and that have one next hop.
@@ -108,4 +114,4 @@ impl RouteRanges {
     }
 }
 
-no_padding! { RouteRange = 32, RouteRanges = 8 + 16 * 32 }
+no_padding! { NextHopUse = 16, RouteRange = 32, RouteRanges = 8 + 16 * 32 }

@@ -20,15 +20,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use aya::maps::{Array, MapData};
+use aya::maps::{HashMap, Map, MapData};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::net::arp_nd::packet::{self, Mac};
 use redirector_base::net::packet_socket;
 use redirector_base::netlink::{self, Neighbour, NeighbourState};
-use redirector_dataplane::maps::open_array;
-use redirector_ebpf::tables::next_hop_cell;
+use redirector_dataplane::maps::open;
+use redirector_ebpf::tables::{NeighbourKey, NextHopUse};
 use redirector_node::Node;
-use redirector_tables::address::address;
+use redirector_tables::address::mapped;
 use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_types::time::Time;
 use socket2::{Socket, Type};
@@ -48,7 +48,7 @@ const BROADCASTS_MAX: usize = 10;
 
 /// Sends the requests.
 pub struct NextHopVerifier {
-    used_at_ns: Array<MapData, u64>,
+    last_use: HashMap<MapData, NeighbourKey, NextHopUse>,
     /// Opened for the first request. It stays open, since closing a packet socket blocks.
     socket: Option<Socket>,
     schedule: Schedule,
@@ -60,7 +60,8 @@ impl NextHopVerifier {
     /// # Errors
     /// The map cannot be opened.
     pub fn open(directory: &Path) -> Result<Self> {
-        Ok(Self { used_at_ns: open_array(directory, "NEXT_HOP_USE")?, socket: None, schedule: Schedule::default() })
+        let last_use = open(directory, "NEXT_HOP_USE", Map::LruHashMap)?;
+        Ok(Self { last_use, socket: None, schedule: Schedule::default() })
     }
 
     /// Runs one round, if this node translates replies or a next hop is unresponsive.
@@ -94,8 +95,8 @@ impl NextHopVerifier {
     }
 
     fn is_used(&self, entry: &Neighbour, now: Time) -> bool {
-        let used_at_ns = self.used_at_ns.get(&next_hop_cell(&address(entry.address)), 0);
-        used_at_ns.is_ok_and(|time| time != 0 && now < Time::from_nanos(time) + USE_LIFETIME)
+        let key = NeighbourKey { address: mapped(entry.address), ifindex: entry.index, pad: 0 };
+        self.last_use.get(&key, 0).is_ok_and(|used| now < Time::from_nanos(used.at_ns) + USE_LIFETIME)
     }
 
     fn socket(&mut self) -> Result<&Socket> {

@@ -105,7 +105,7 @@ const INTERFACES: &[Map] = &[
     map("NEIGHBOURS", "MAC addresses of next hops", interfaces::neighbours),
     map("NEIGHBOUR_IDS", "next hops by address, for learning from ARP and ND", interfaces::neighbour_ids),
     map("ROUTE_RANGES", "clients that share a route, for NAT replies", interfaces::route_ranges),
-    map("NEXT_HOP_USE", "when a NAT reply last used each next hop", interfaces::next_hop_use),
+    map("NEXT_HOP_USE", "next hops of NAT replies: MAC address and last use", interfaces::next_hop_use),
     map("UNSENT_REPLIES", "queue of replies that the agent must send", |decoder| decoder.ring("UNSENT_REPLIES")),
 ];
 

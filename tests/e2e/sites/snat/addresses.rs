@@ -13,7 +13,7 @@ use super::site::{self, Service, advertised, member, vip};
 use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::{apply_host_profiles, wait_until_all_is_well};
-use crate::harness::{REPLY_TIMEOUT, WAIT_TIMEOUT, wait_at_most};
+use crate::harness::{REPLY_TIMEOUT, WAIT_TIMEOUT, shell, wait_at_most};
 
 const SNAT_PORT: u16 = 8000;
 const NAT_PORT: u16 = 8001;
@@ -76,7 +76,8 @@ fn clients_keep_their_source_address_and_may_change_their_mac_address() -> Resul
         let holder = lab.topology().find(&lab.holder(vip)?).context("the holder is no host")?;
         lines.push(format!("neighbour replace {vip} lladdr {} dev eth0 nud permanent", holder.mac()));
     }
-    new_mac_is_served(lab, &clients, &lines)
+    new_mac_is_served(lab, &clients, &lines)?;
+    known_clients_need_no_neighbour_entry_without_agents(lab, &clients)
 }
 
 /// Returns the source addresses that the backend sees for connections of a client.
@@ -149,8 +150,7 @@ fn mac_change(number: u8) -> String {
 
 fn new_mac_is_served(lab: &Lab, clients: &[Client], change: &[String]) -> Result<()> {
     // The nodes start with confirmed entries, whatever an earlier case has left.
-    let flush: Vec<String> = clients.iter().map(|client| format!("neighbour flush to {}", client.next_hop)).collect();
-    lab.nodes().iter().try_for_each(|node| lab.host(node)?.ip(&flush))?;
+    flush_neighbours(lab, clients)?;
     wait_until_served(lab, clients, WAIT_TIMEOUT).context("before the change")?;
 
     lab.client().ip(change)?;
@@ -158,6 +158,22 @@ fn new_mac_is_served(lab: &Lab, clients: &[Client], change: &[String]) -> Result
     wait_until_served(lab, clients, NEW_MAC_TIMEOUT)?;
     println!("all {} clients are served {:.1?} after the change", clients.len(), changed.elapsed());
     Ok(())
+}
+
+/// The kernel's garbage collection deletes these entries a minute after the agent has stopped verifying them.
+fn known_clients_need_no_neighbour_entry_without_agents(lab: &Lab, clients: &[Client]) -> Result<()> {
+    for node in lab.nodes() {
+        lab.kill_agent(&node)?;
+        // Otherwise the kernel would resolve the next hops, and send the replies.
+        shell(lab, &node, "nft 'table inet wall { chain forward { type filter hook forward priority 0; drop; }; }'")?;
+    }
+    flush_neighbours(lab, clients)?;
+    wait_until_served(lab, clients, WAIT_TIMEOUT).context("without agents and neighbour entries")
+}
+
+fn flush_neighbours(lab: &Lab, clients: &[Client]) -> Result<()> {
+    let flush: Vec<String> = clients.iter().map(|client| format!("neighbour flush to {}", client.next_hop)).collect();
+    lab.nodes().iter().try_for_each(|node| lab.host(node)?.ip(&flush))
 }
 
 fn wait_until_served(lab: &Lab, clients: &[Client], limit: Duration) -> Result<()> {

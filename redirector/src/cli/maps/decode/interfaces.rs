@@ -1,14 +1,15 @@
 //! Decoders for `maps dump`, one for each BPF map of interfaces, programs, next hops and routes.
 
 use anyhow::Result;
+use aya::maps::{HashMap, Map};
 use redirector_base::clock::now;
-use redirector_dataplane::maps::open_array;
 use redirector_dataplane::maps::route_ranges::address_at;
+use redirector_dataplane::maps::{open, open_array};
 use redirector_dataplane::program::shared::ProgramSet;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::PERMANENT;
-use redirector_ebpf::tables::{RouteRanges, XdpInterface, next_hop_cell};
-use redirector_tables::address::{address, ip};
+use redirector_ebpf::tables::{NeighbourKey, NextHopUse, RouteRanges, XdpInterface};
+use redirector_tables::address::ip;
 
 use super::{Contents, Decoder, Fill, entries_of, nonzero};
 use crate::api::view::names::mac;
@@ -85,12 +86,10 @@ pub(in crate::cli::maps) fn route_ranges(decoder: &Decoder) -> Result<Contents<'
     Ok(Contents { fill: Fill { used: Some(entries.len()), capacity, inner_bytes: 0 }, ..Contents::of(entries) })
 }
 
-/// Decodes when each next hop was last used. The index is a hash, so only the next hops in other maps can be named.
 pub(in crate::cli::maps) fn next_hop_use(decoder: &Decoder) -> Result<Contents<'_>> {
-    let registry = &decoder.names.registry;
-    let known: Vec<_> = registry.of(kind::NEIGHBOUR).into_iter().filter_map(|(id, _)| registry.next_hop(id)).collect();
-    Ok(Contents::of(decoder.array::<u64>("NEXT_HOP_USE")?.into_iter().map(|(index, time)| {
-        let next_hop = known.iter().map(|(hop, _)| *hop).find(|hop| next_hop_cell(&address(*hop)) == index);
-        entry!(hash: index => used_ago_us: now().saturating_sub(time) / 1000, next_hop: next_hop).at(index)
+    let map: HashMap<_, NeighbourKey, NextHopUse> = open(&decoder.directory, "NEXT_HOP_USE", Map::LruHashMap)?;
+    Ok(Contents::sorted(entries_of(map.iter(), "NEXT_HOP_USE")?.into_iter().map(|(key, used)| {
+        entry!(next_hop: ip(&key.address, true).to_canonical(), ifindex: key.ifindex =>
+            mac: mac(used.mac), used_ago_us: now().saturating_sub(used.at_ns) / 1000)
     })))
 }
