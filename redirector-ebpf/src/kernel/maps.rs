@@ -102,7 +102,7 @@ pub(crate) static REDIRECT_DEVS: DevMap<INTERFACES_MAX> = DevMap::new();
 #[btf_map]
 pub(crate) static VLANS: HashMap<SegmentId, XdpInterface, { 2 * VLANS_MAX }, NO_PREALLOC> = HashMap::new();
 
-/// The segments of both kinds of interfaces, by the kernel's interface index. Written by the agent.
+/// Interface number and VLAN of each entry of `INTERFACES` and `VLANS`, by the kernel's ifindex. Written by the agent.
 #[btf_map]
 pub(crate) static IFINDEX_TO_ID: HashMap<u32, SegmentId, { 2 * (INTERFACES_MAX + VLANS_MAX) }, NO_PREALLOC> =
     HashMap::new();
@@ -290,7 +290,8 @@ pub(crate) static NEIGHBOURS: Array<u64, 4096> = Array::new();
 #[btf_map]
 pub(crate) static NEIGHBOUR_IDS: HashMap<NeighbourKey, u32, 4096, NO_PREALLOC> = HashMap::new();
 
-/// Held IPv4 VIPs, each with a `HeldVip`. Written by the agent, and by XDP for an eviction.
+/// IPv4 VIPs for which this node answers ARP, each with a `HeldVip`. Written by the agent, and by XDP when a peer
+/// [takes a VIP away](redirector_ebpf::tables::held_vip) from this node because its agent is inactive.
 #[btf_map]
 pub(crate) static HELD_VIPS4: HashMap<u32, u32, 4096, NO_PREALLOC> = HashMap::new();
 
@@ -298,7 +299,7 @@ pub(crate) static HELD_VIPS4: HashMap<u32, u32, 4096, NO_PREALLOC> = HashMap::ne
 #[btf_map]
 pub(crate) static HELD_VIPS6: HashMap<Address, u32, 4096, NO_PREALLOC> = HashMap::new();
 
-/// The segments of the IPv4 flow table. Written by XDP, and by the agent for replicated and expired flows.
+/// The IPv4 flow table, in equal chunks of memory. Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]
 pub(crate) static FLOWS4: ArrayOfMaps<Array<FlowSegment<FlowRecord4>, 1, MMAPABLE>, SEGMENTS> = ArrayOfMaps::new();
 
@@ -310,7 +311,8 @@ pub(crate) static FLOWS6: ArrayOfMaps<Array<FlowSegment<FlowRecord6>, 1, MMAPABL
 #[btf_map]
 pub(crate) static FLOW_LAYOUTS: Array<SharedLayout, 2, MMAPABLE> = Array::new();
 
-/// Open connections and turns of backends, by id. Written by XDP, and by the agent for replicated and expired flows.
+/// What the schedulers know of each backend, by id: its open connections, and when it is next due for a new one.
+/// Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]
 pub(crate) static BACKEND_LOADS: Array<BackendLoad, 1, MMAPABLE> = Array::new();
 
@@ -346,7 +348,8 @@ pub(crate) static FRAGMENTS: Array<FragmentSet, FRAGMENT_SETS, MMAPABLE> = Array
 #[btf_map]
 pub(crate) static RATE_LIMITS: PerCpuArray<[SharedU64; RATE_LIMIT_COUNT], 1> = PerCpuArray::new();
 
-/// How many of the highest shed levels do not apply on each CPU. Written by the agent.
+/// How many priorities, from high to low, are exempt from load shedding on each CPU. The node's shed level is that of
+/// its busiest CPU, and the others need not deny as much. Written by the agent.
 #[btf_map]
 pub(crate) static SHED_RELIEF: PerCpuArray<u64, 1> = PerCpuArray::new();
 

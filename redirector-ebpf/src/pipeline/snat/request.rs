@@ -1,4 +1,6 @@
 //! Source NAT for requests: finds the *binding* (source address and port) of a client's flow, or allocates one.
+//!
+//! `barrier_ref` returns its argument unchanged. It only serves the verifier: see the [pipeline](crate::pipeline).
 
 use super::bound_flow::{self, BoundFlow};
 use super::{client_reset, forward_for, has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
@@ -37,6 +39,8 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     if let Some(destination) = find_flow(tables, node, context)? {
         return Ok(destination);
     }
+    // `use_binding` returns `None` if the flow needs a new binding. `bind` and `find_flow` return `None` on success,
+    // and `Some` if the packet goes elsewhere.
     if use_binding(tables, node, barrier_ref(context)).is_none()
         && let Some(destination) = bind(tables, node, barrier_ref(context))?
     {
@@ -170,7 +174,12 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
     let addresses = node.snat_sources.of(node.id).map_or(0, |source| source.count(context.packet.v6));
     let address = choose_address(tables, node, context, addresses);
     let opens_flow = opens_flow(&context.packet);
-    // The next owner has served the slot while this node was away. Its newest connections have no replicas yet.
+    // The slot's next owner gets the packet if, in the order of the conditions:
+    // - this node has no usable source address;
+    // - the flow is already open, so that owner may have bound it while this node was away, and not yet replicated it;
+    // - this node has lost its maps, so even a flow that looks new may have a binding there;
+    // - the packet is a fragment, and another node owns its flow;
+    // - this node could not deliver the replies.
     if (address.is_none()
         || !opens_flow
         || lacks_flows(tables)
@@ -219,8 +228,8 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
     if tuple.protocol == protocol::TCP {
         return Some(chosen);
     }
-    // Backends may still send to flows that this node does not know. Until an agent has started, new maps do not even
-    // know which boot range is free.
+    // Backends may still send to UDP flows that this node does not know, and a new client on the same port would get
+    // those replies. So each incarnation starts with another range of ports, which new maps learn only from an agent.
     let status = tables.local_status()?;
     if status.synced_at.load() == 0 && tables.heartbeat_config()?.incarnation == 0 {
         return None;
@@ -230,6 +239,7 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
     if quarantine_until_s[address_index(chosen, *v6)].load() <= now_s {
         return Some(chosen);
     }
+    // The chosen address is in quarantine for the same reason. The first one stands in, unless it is in quarantine too.
     (quarantine_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
 }
 

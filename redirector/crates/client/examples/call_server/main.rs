@@ -4,8 +4,9 @@
 //! redirector supervise --group calls --hot --checkpoints -- call-server 192.0.2.10:5060
 //! ```
 //!
-//! Each call is a section. The active server commits it before it responds, so the standby knows every call that a
-//! phone knows. With `--no-checkpoints`, it commits nothing: that shows what a failover costs without them.
+//! Each call is a *section*: a named value in the checkpoint that the supervisor replicates. The active server commits
+//! it before it responds, so the standby knows every call that a phone knows. With `--no-checkpoints`, it commits
+//! nothing: that shows what a failover costs without checkpoints.
 
 mod sip;
 

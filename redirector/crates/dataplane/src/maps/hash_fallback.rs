@@ -18,6 +18,8 @@ impl Maps {
         if record.binding.is_bound() || !service.has_hash_fallback(tuple.protocol) {
             return None;
         }
+        // A flow without an entry counts as older than any change in progress. So XDP sends it to the previous pool
+        // during an override, and to the previous backend of a migrating Maglev entry.
         let pool = if service.has_override() {
             self.pool_overrides.get(&service.id.into(), 0).ok()?.previous_pool
         } else {

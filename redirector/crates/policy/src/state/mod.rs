@@ -110,12 +110,13 @@ pub struct ClusterState {
     /// a group needs it to come back with its data.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub removed_groups: BTreeMap<String, GroupRecord>,
-    /// The last drill.
+    /// The last failover drill, with its result. It is committed first, so that two drills never begin at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drill: Option<Drill>,
     /// UUIDs of the disks that an operator has removed. Their nodes must join with a new log.
     pub removed_disks: BTreeSet<u128>,
-    /// Source addresses that a former member or an earlier incarnation had.
+    /// Source NAT addresses that a former member or an earlier incarnation had. Backends may still have connections
+    /// from them that their present member does not know.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub used_sources: BTreeSet<IpAddr>,
     /// Backends in slow start, by pool, and how many of [`SLOW_START_STEPS`] steps of their weight they have.
@@ -164,7 +165,8 @@ pub struct PreviousPool {
     pub pool: String,
     /// Whether all nodes track its flows.
     pub has_override: bool,
-    /// Whether it has lost a scheduler during the override, so that its flows still share the slot of their VIP.
+    /// Whether the service has stopped being [scheduled](redirector_ebpf::pipeline::schedule) during the override.
+    /// Scheduled flows share one slot per VIP. They keep that slot, and so their owner, until the override ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_scheduled: bool,
     /// Log index of the last change.
@@ -193,6 +195,9 @@ impl ClusterState {
     }
 
     /// Returns whether a pool's probe selects a role, and no backend is known to have it. Only a passed probe ends that.
+    ///
+    /// A role is, for example, primary or replica. The wait is recorded in `pools_in_panic`, as for any pool without a
+    /// healthy backend. But such a pool rejects clients, instead of using all its backends.
     pub(crate) fn awaits_role(&self, pool: &str) -> bool {
         self.pools_in_panic.contains_key(pool)
             && apply_pools::pools_with_roles(&self.config.content.objects).any(|name| name == pool)

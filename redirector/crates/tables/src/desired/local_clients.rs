@@ -8,7 +8,13 @@
 //! The rules for that table precede the table `local`, since a VIP may be on `lo`. Replies arrive as for any client.
 //!
 //! A backend in mode `snat` on this node lies behind the veth, as if on another host. XDP sends its requests out of
-//! `redirector1`. Its replies go to a source address, which is routed as the VIPs are.
+//! `redirector1`. Its replies go to a source NAT address, which is routed as the VIPs are.
+//!
+//! | `fwmark` | set by | on | selects table |
+//! |---|---|---|---|
+//! | [`TO_OWN_SERVER`] | nftables; the agent's checks | requests that must not be balanced (again) | `local` |
+//! | [`FROM_CONTAINER`] | nftables | requests of containers to a VIP | 4200 |
+//! | [`TO_OWN_CLIENT`] | nftables | replies from a VIP, on a NIC | `local`; `main` for the reverse path filter |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -52,11 +58,11 @@ pub struct LocalClients {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Steering {
     family: Family,
-    /// The address that backends see.
+    /// The address of this node from which its local clients connect.
     source: IpAddr,
     /// All addresses of the configured interfaces. A program may choose any of them as its source.
     own: Vec<Prefix>,
-    /// The balanced VIPs, and the source addresses.
+    /// All destinations that are routed into the veth: the balanced VIPs, and the members' source NAT addresses.
     vips: BTreeSet<Prefix>,
     /// Other VIPs and addresses of this host inside those.
     exceptions: Vec<Prefix>,
@@ -103,8 +109,8 @@ impl LocalClients {
     pub fn routing_rules(&self) -> Vec<RoutingRule> {
         let marked = |mark, table| RoutingRule { interface: None, mark: Some(mark), table };
         let mut rules = vec![marked(TO_OWN_SERVER, TABLE_LOCAL)];
-        // A reverse path filter must find a reply's source behind the NIC, not on `lo` or behind the veth. The reply
-        // itself has the same mark, and still needs the table `local`.
+        // `TO_OWN_CLIENT` selects two tables. A reply arriving on a NIC needs `local`. The reverse path filter looks
+        // up its source with the same mark, and needs `main` to find the VIP behind the NIC, not on `lo` or the veth.
         for name in self.interfaces.keys() {
             rules.push(RoutingRule { interface: Some(name.clone()), ..marked(TO_OWN_CLIENT, TABLE_LOCAL) });
         }
@@ -148,6 +154,7 @@ impl LocalClients {
         rules
     }
 
+    /// Returns two rules: one marks replies from the VIPs, the other applies `requests` to packets for the VIPs.
     fn with_replies(&self, steering: &Steering, mut requests: Vec<Rule>) -> Vec<Rule> {
         let mark_reply = |index: &u32| steering.rule(vec![Match::Interface(*index)], Action::Mark(TO_OWN_CLIENT));
         let mut replies: Vec<Rule> = self.interfaces.values().map(mark_reply).collect();
@@ -231,8 +238,8 @@ pub(super) fn client_address(config: &Config, links: &Links, vip: IpAddr) -> Opt
     config.interfaces.iter().find_map(|interface| source(links, &interface.name, vip).ok())
 }
 
-/// Returns the source addresses, and the VIPs with a service that local clients can use. In mode `nat`, XDP could not
-/// tell their replies from those to the node's checks.
+/// Returns the source NAT addresses, and the VIPs with a service that local clients can use. In mode `nat`, XDP could
+/// not tell their replies from those to the node's checks.
 fn balanced_vips(config: &Config) -> BTreeSet<Prefix> {
     let nat_pools: BTreeSet<&String> =
         config.pools.iter().filter(|pool| pool.mode == Mode::Nat).map(|pool| &pool.name).collect();

@@ -51,8 +51,9 @@ impl FlowSender {
         if !self.view.extra_replica_services.contains(&flow.record.service) {
             return false;
         }
-        // One sender is enough for an extra replica. But the owners of a VIP get the packets of its scheduled flows, and
-        // after an isolation only the node that opened such a flow has it.
+        // The peer gets an extra replica, for which one sender is enough: the slot's owner. But *scheduled* flows
+        // (round robin, for example) share one slot per VIP, whose owners get their packets. After an isolation, only
+        // the node that opened such a flow has it, so that node sends it too.
         let may_own_vip = peer.wanted.contains(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask()));
         self.view.owner(slot) == self.own.node || (may_own_vip && self.is_own_choice(key, flow))
     }
@@ -91,6 +92,7 @@ impl FlowSender {
                 && !self.was_ignored(&key, &flow)
             {
                 self.refresh_flow(flows, key, &flow, now);
+                // The round also finds ended source NAT flows. `poll_batches` tries to release their ports.
                 if self.has_own_finished_binding(&flow) {
                     self.finished.push(key);
                 }
@@ -111,6 +113,8 @@ impl FlowSender {
         }
         self.replicas.record_local(key, flow.entry.backend());
 
+        // A node outside the slot's ranks leaves the refresh to the owners, unless it may know more than they do: it
+        // gets the packets of a scheduled flow, or has chosen the backend.
         let is_outside = self.view.is_outside(slot, self.own.node);
         if is_outside && !self.owns_scheduled_vip(&key, flow) && !self.is_own_choice(&key, flow) {
             return;
@@ -133,6 +137,7 @@ impl FlowSender {
         }
     }
 
+    /// Returns whether this node chose the flow's backend, instead of learning it from a peer.
     fn is_own_choice(&self, key: &FlowKey, flow: &Flow) -> bool {
         self.replicas.origin(key, flow.entry).node == self.own.node
     }

@@ -215,11 +215,13 @@ impl<D: Disk> RaftNode<D> {
                     JoinCandidate { disk: envelope.disk, incarnation, address, weight, witness: false, tick };
                 self.handle_hello(from, versions, candidate);
             }
+            // The `Hello` of a witness: a voter without a data plane.
             (Body::Witness { address, versions }, _) => {
                 let disk = envelope.disk;
                 let candidate = JoinCandidate { disk, incarnation: 0, address, weight: 0, witness: true, tick };
                 self.handle_hello(from, versions, candidate);
             }
+            // Before an unsafe recovery, a node asks which members are reachable, and how long their logs are.
             (Body::Survey, Phase::Running(running)) => {
                 let (term, last) = running.end_of_log();
                 self.own.send(from, running.log().identity.disk, Body::Surveyed { term, last });
@@ -230,7 +232,8 @@ impl<D: Disk> RaftNode<D> {
                     self.own.surveyed.insert(from, SurveyResponse { end_of_log: (term, last), tick });
                 }
             }
-            // A node of another cluster cannot remove a member of this one.
+            // A node of another cluster must not remove a member of a working one. But without a quorum, this node's
+            // member list may be outdated, so it believes any sender.
             (Body::Removed(lost), phase)
                 if own_disk == Some(lost) && (self.own.has_joined(from) || !phase.has_quorum(&self.own)) =>
             {
@@ -241,6 +244,7 @@ impl<D: Disk> RaftNode<D> {
             {
                 running.stop_unless_supported(&self.own, version);
             }
+            // The sender announces that it is a member of a cluster, which may be another one.
             (Body::Begun, _) => self.own.handle_cluster_announcement(from, envelope.disk),
             (Body::Raft(message), Phase::Running(running)) => {
                 running.handle(&mut self.own, from, envelope.disk, message)
@@ -348,13 +352,13 @@ impl<D: Disk> RaftNode<D> {
     pub(crate) fn set_agent_ages(&mut self, ages: impl Iterator<Item = (NodeId, u64)>) {
         let NodeCommon { rest, state, tick, .. } = &mut self.own;
         rest.active_at.clear();
-        // No rest with standby groups: their failover replaces a leader that is late with a single Raft heartbeat.
+        // Skip none with standby groups: their failover replaces a leader that is late with a single Raft heartbeat.
         if state.groups.is_empty() {
             rest.active_at.extend(ages.map(|(peer, age)| (peer, tick.saturating_sub(age))));
         }
     }
 
-    /// Returns whether Raft may rest between this node and a peer.
+    /// Returns whether Raft may *rest* between this node and a peer: skip Raft heartbeats while its agent is active.
     pub(crate) fn rests_with(&self, peer: NodeId) -> bool {
         self.own.rest.includes(peer, self.own.tick)
     }

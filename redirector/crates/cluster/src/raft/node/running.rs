@@ -175,6 +175,8 @@ impl<D: Disk> Running<D> {
     }
 
     /// Returns whether this is a witness that should take the lead, and pass it to a node that has lost the leader.
+    /// In a partial partition only the leader gets traffic, so the node with the active instance of a standby group
+    /// must lead. That node may lack the last log entries, and so cannot win an election itself.
     fn should_lead_for(&self, own: &NodeCommon, node: NodeId) -> bool {
         // After the election timeout, the witness grants pre-votes, and a second candidate would split the votes.
         let hears_leader = self.raft().election_elapsed < ELECTION;
@@ -271,6 +273,7 @@ impl<D: Disk> Running<D> {
         let preference = |id: u64| {
             let node = node_of(id);
             let needs_lead = own.config.witness.then(|| own.state.need_for_lead(node));
+            // Compared in order: not a witness, need for the lead, length of the log, and the id to break ties.
             (own.state.is_node(node), needs_lead, matched(id), id)
         };
         if self.raft().state == StateRole::Leader
@@ -435,6 +438,7 @@ impl<D: Disk> Running<D> {
         if own.state.index == LogIndex::NONE || self.has_left(own) {
             return;
         }
+        // Rivals have announced a cluster from a disk that has not joined this one. They must learn of this one too.
         let rivals = own.rivals();
         let is_missing = |peer: &NodeId| !own.has_joined(*peer) || rivals.contains(peer);
         for peer in own.config.peers.clone().into_iter().filter(is_missing).collect::<Vec<_>>() {

@@ -5,7 +5,8 @@
 //!   it balances these connections in midstream, and other workers reset them;
 //! - a node holds the VIP, which shows that no host has answered for the address.
 //!
-//! A new port waits for late nodes too, since they would drop their share of its connections.
+//! A *late node* gets traffic, but may not have applied the newest VIPs and services. A new port waits for late nodes
+//! too, since they would drop their share of its connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

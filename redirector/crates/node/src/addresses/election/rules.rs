@@ -1,4 +1,6 @@
-//! Which node should hold a VIP. `ranks` lists its nodes, the best first; see the [election](super) for *out*.
+//! Which node should hold a VIP. `ranks` lists its nodes, the best first.
+//!
+//! A node is *out* if it has failed, or reports that it holds no VIPs. See the [election](super) for the whole picture.
 
 use redirector_types::node::NodeId;
 
@@ -11,11 +13,11 @@ pub enum ShouldHold {
     Other,
     /// Yes, if no other node answers for it.
     Perhaps,
-    /// Yes: a quorum agrees that the better nodes are out.
+    /// Yes: a quorum agrees that all better nodes are out, or that one has failed while the rest are out or cannot act.
     Mine,
 }
 
-/// Returns whether node `me` should hold a VIP: all better-ranked nodes are out.
+/// Returns whether node `me` should hold a VIP: each better-ranked node is out, or cannot act.
 pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> ShouldHold {
     if view.eligibility == Eligibility::LastResort {
         return ShouldHold::Perhaps;
@@ -27,13 +29,15 @@ pub fn should_hold(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> Shou
     for &node in ranks[..rank].iter().filter(|node| view.members.contains(node)) {
         let has_failed = has_failed(view, me, node);
         let is_out = has_failed || view.ineligible.contains(node.0);
+        // A better node comes first unless it is out or cannot act: it has no agent, or waits for a node that has none.
         if !is_out && !view.without_agent.contains(node.0) && !waits_for_node_without_agent(view, me, node, ranks) {
             return ShouldHold::Other;
         }
         all_are_out &= is_out;
         one_has_failed |= has_failed;
     }
-    // Clients may have the address of the failed node, and a node without an agent announces nothing.
+    // A better node that cannot act may still hold the VIP, so this node probes first. But not if another one has
+    // failed: clients may have the failed node's MAC address, and a node without an agent announces nothing.
     if quorum && (all_are_out || one_has_failed) { ShouldHold::Mine } else { ShouldHold::Perhaps }
 }
 
@@ -76,8 +80,8 @@ pub(super) fn has_new_failure(old: &ClusterLiveness, view: &ClusterLiveness, me:
     failed.any(|node| !old.members.contains(node) || !has_failed(old, me, *node))
 }
 
-/// Returns whether clients may still send to a failed node although another one answers: a better node has failed, and
-/// a node that responds has no agent.
+/// Returns whether clients may still send to a failed holder although probes for the VIP are answered. That takes two
+/// nodes: a better one that has failed, and any member without an agent, which answers probes but announces nothing.
 pub(super) fn may_be_unannounced(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> bool {
     let mut better = ranks.iter().take_while(|node| **node != me).filter(|node| view.members.contains(node));
     better.any(|node| has_failed(view, me, *node)) && view.lacks_an_agent()

@@ -7,7 +7,9 @@
 //! | a far end in a subnet of an `[[interface]]` | that interface, and its address in the subnet |
 //! | another far end | the kernel's route; if that is lost or unusable, what the path had before |
 //!
-//! A tunnel keeps its source while the host has that address, and the path keeps its interface and its far end.
+//! A path's source is the first of: its configured `source`, a tunnel's saved source, a tunnel's source in the maps,
+//! the source of its subnet or route, and the interface's first address. Backends accept tunnels only from known
+//! sources, so a tunnel keeps its source while the host has that address, and the path keeps its interface and far end.
 
 mod sources;
 #[cfg(test)]
@@ -71,7 +73,7 @@ pub enum UnusableReason {
 struct Route<'a> {
     interface: &'a str,
     next_hop: IpAddr,
-    /// `None`: the interface's first address.
+    /// `None`: the interface's first address. That is the default, so a path that needs nothing else is not copied.
     source: Option<IpAddr>,
 }
 
@@ -176,6 +178,7 @@ impl<'a> HostNetwork<'a> {
                 .or_else(|| self.kept_source(path, route.interface, entry()?, registry))
         {
             let first = self.interface(route.interface).and_then(|interface| first_address(interface, kept));
+            // The first address is the default, and so is written as `None`.
             route.source = Some(kept).filter(|_| first != Some(kept));
         }
         Ok((!self.is_default(path, &route)).then(|| route.complete(path)))
@@ -191,6 +194,7 @@ impl<'a> HostNetwork<'a> {
         let [source, remote] = [entry.local, entry.remote].map(|address| ip(&address, entry.outer_v6 != 0));
         let (_, before) = registry.next_hop(entry.neighbour)?;
         let is_same = entry.is_tunnel() && remote == path.remote && before == interface;
+        // With `source_bits`, the source was a configured prefix and varied by flow: it has no address to keep.
         (is_same && entry.source_bits == 0 && self.sources.contains(&source)).then_some(source)
     }
 
