@@ -160,7 +160,7 @@ pub(crate) static ROUTE_RANGES: Array<RouteRanges, 2> = Array::new();
 #[btf_map]
 pub(crate) static ROUTE_CACHE: PerCpuArray<CachedRoute, { 1 << ROUTE_CACHE_BITS }> = PerCpuArray::new();
 
-/// The next hops to which translated replies went last. Written by XDP.
+/// The next hops to which translated replies went last. Written by XDP. The agent updates their MAC addresses.
 #[btf_map]
 pub(crate) static NEXT_HOP_USE: LruHashMap<NeighbourKey, NextHopUse, 8192> = LruHashMap::new();
 

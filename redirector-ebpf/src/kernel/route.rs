@@ -84,41 +84,41 @@ pub(super) fn look_up_cached(ctx: &XdpContext, address: &Address, v6: bool, ifin
     if now < cached.until_ns && cached.v6 == u64::from(v6) && cached.address.same(address) {
         return cached.route;
     }
-    let route = Route(track_next_hop(look_up(ctx, None, address, v6, ifindex).0, now));
+    let route = look_up(ctx, None, address, v6, ifindex);
     if route.is_direct() {
         *cached = CachedRoute { address: *address, v6: v6.into(), until_ns: now + LIFETIME_NS, route };
+        record_next_hop(route.mac(), now);
     }
     route
 }
 
-/// Records that the next hop of the last lookup is in use, and returns the [`Route`] to it. Global, so that the verifier
-/// checks it once.
-///
-/// The kernel does not notice that XDP uses a neighbour entry, so the agent verifies it. Without an agent, the kernel
-/// deletes the entry after a minute, and nothing would resolve it again. The route then gets the last MAC address.
+/// Records that the next hop of the last lookup is in use. The kernel does not notice that, so the agent verifies its
+/// MAC address. Global, so that the verifier checks it once.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn track_next_hop(route: u64, now: u64) -> u64 {
-    let mut route = Route(route);
-    let Some(key) = last_next_hop().filter(|_| route.has_interface()) else { return route.0 };
+extern "C" fn record_next_hop(mac: u64, now: u64) -> u32 {
+    let Some(key) = last_next_hop() else { return 0 };
     // SAFETY: copied at once. The kernel keeps a map's value until the program ends.
     let last = unsafe { maps::NEXT_HOP_USE.get(key).copied() };
-
-    let is_agent_late = maps::LOCAL_STATUS.get(0).is_some_and(|status| status.is_agent_late(now));
-    if let Some(last) = last
-        && !route.is_direct()
-        && is_agent_late
-        && now < last.at_ns + MAC_LIFETIME_NS
-    {
-        route = route.with_mac(last.mac);
-    }
-
-    let is_recorded = last.is_some_and(|last| last.mac == route.mac() && now < last.at_ns + USE_RESOLUTION_NS);
-    if route.is_direct() && !is_recorded {
+    if last.is_none_or(|last| last.mac != mac || now > last.at_ns + USE_RESOLUTION_NS) {
         // If this fails, the next lookup tries again.
-        let _ = maps::NEXT_HOP_USE.insert(key, NextHopUse { at_ns: now, mac: route.mac() }, 0);
+        let _ = maps::NEXT_HOP_USE.insert(key, NextHopUse { at_ns: now, mac }, 0);
     }
-    route.0
+    0
+}
+
+/// Returns the recorded MAC address of the next hop that the last lookup has left unresolved. 0 if there is none, or if
+/// the agent runs and so can resolve it. Global, so that the verifier checks it once.
+#[inline(never)]
+#[unsafe(no_mangle)]
+pub(super) extern "C" fn recorded_mac(now: u64) -> u64 {
+    let is_agent_late = maps::LOCAL_STATUS.get(0).is_some_and(|status| status.is_agent_late(now));
+    let Some(key) = last_next_hop().filter(|_| is_agent_late) else { return 0 };
+    // SAFETY: as in `record_next_hop`.
+    match unsafe { maps::NEXT_HOP_USE.get(key).copied() } {
+        Some(last) if now < last.at_ns + MAC_LIFETIME_NS => last.mac,
+        _ => 0,
+    }
 }
 
 /// Returns the next hop that the last lookup on this CPU has found.

@@ -307,6 +307,13 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
+    fn lasting_client_route(&self, address: &Address, v6: bool) -> Route {
+        let route = self.client_route(address, v6);
+        let is_unresolved = route.has_interface() && !route.is_direct();
+        if is_unresolved { route.with_mac(route::recorded_mac(self.now())) } else { route }
+    }
+
+    #[inline(always)]
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket> {
         flow_table::bucket(v6, index)
     }

@@ -118,6 +118,11 @@ pub trait Tables {
     fn route_back(&self, tuple: &crate::packet::Tuple, v6: bool) -> Route;
     /// The kernel's route for translated replies to a client. It may be some milliseconds old.
     fn client_route(&self, address: &Address, v6: bool) -> Route;
+    /// The same for source NAT, whose replies the kernel may not forward. Without an agent, the kernel deletes unused
+    /// neighbour entries after a minute, and nothing resolves them again. The next hop then keeps its last MAC address.
+    fn lasting_client_route(&self, address: &Address, v6: bool) -> Route {
+        self.client_route(address, v6)
+    }
     /// A bucket of the flow table.
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket>;
     /// The generations of the flow table.

@@ -67,7 +67,7 @@ impl Route {
 pub struct NextHopUse {
     /// Its monotonic time.
     pub at_ns: u64,
-    /// The next hop's MAC address then, as [`crate::packet::headers::Mac::word`].
+    /// The next hop's last known MAC address, as [`crate::packet::headers::Mac::word`].
     pub mac: u64,
 }
 

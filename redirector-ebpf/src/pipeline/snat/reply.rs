@@ -289,7 +289,7 @@ fn route_to_client<F: Frame, T: Tables>(
     tables: &T,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
-    let route = tables.client_route(&context.translated.dst, context.packet.v6);
+    let route = tables.lasting_client_route(&context.translated.dst, context.packet.v6);
     let packet = &mut context.packet;
     // No errors about error messages and later fragments (RFC 1812, section 4.3.2.7).
     let may_report = !matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment);

@@ -28,7 +28,7 @@ use redirector_base::netlink::{self, Neighbour, NeighbourState};
 use redirector_dataplane::maps::open;
 use redirector_ebpf::tables::{NeighbourKey, NextHopUse};
 use redirector_node::Node;
-use redirector_tables::address::mapped;
+use redirector_tables::address::{mac_word, mapped};
 use redirector_tables::desired::{DesiredTables, HostInterface};
 use redirector_types::time::Time;
 use socket2::{Socket, Type};
@@ -80,6 +80,7 @@ impl NextHopVerifier {
             desired.host_interfaces.values().map(|interface| (interface.index, interface)).collect();
         let mut due = netlink::neighbours().await?;
         let now = Time::now();
+        due.iter().for_each(|entry| self.update_recorded_mac(entry));
         due.retain(|entry| interfaces.contains_key(&entry.index) && is_unconfirmed(entry));
         due.retain(|entry| unresponsive.contains(&entry.address) || self.is_used(entry, now));
 
@@ -94,9 +95,19 @@ impl NextHopVerifier {
         Ok(())
     }
 
+    /// Gives `NEXT_HOP_USE` the MAC address that the kernel has learnt while XDP sent nothing to a next hop. Otherwise
+    /// XDP would fall back on the old one once the agent has stopped.
+    fn update_recorded_mac(&mut self, entry: &Neighbour) {
+        let (Some(mac), Ok(used)) = (entry.mac.map(mac_word), self.last_use.get(&key_of(entry), 0)) else { return };
+        if used.mac != mac
+            && let Err(error) = self.last_use.insert(key_of(entry), NextHopUse { mac, ..used }, 0)
+        {
+            tracing::debug!(next_hop = %entry.address, %error, "cannot record a new MAC address, will retry");
+        }
+    }
+
     fn is_used(&self, entry: &Neighbour, now: Time) -> bool {
-        let key = NeighbourKey { address: mapped(entry.address), ifindex: entry.index, pad: 0 };
-        self.last_use.get(&key, 0).is_ok_and(|used| now < Time::from_nanos(used.at_ns) + USE_LIFETIME)
+        self.last_use.get(&key_of(entry), 0).is_ok_and(|used| now < Time::from_nanos(used.at_ns) + USE_LIFETIME)
     }
 
     fn socket(&mut self) -> Result<&Socket> {
@@ -106,6 +117,10 @@ impl NextHopVerifier {
         };
         Ok(self.socket.insert(socket))
     }
+}
+
+fn key_of(entry: &Neighbour) -> NeighbourKey {
+    NeighbourKey { address: mapped(entry.address), ifindex: entry.index, pad: 0 }
 }
 
 /// Returns whether the kernel has learnt an entry's MAC address, and has no recent proof of it.

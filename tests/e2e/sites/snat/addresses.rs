@@ -13,7 +13,7 @@ use super::site::{self, Service, advertised, member, vip};
 use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::{apply_host_profiles, wait_until_all_is_well};
-use crate::harness::{REPLY_TIMEOUT, WAIT_TIMEOUT, shell, wait_at_most};
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, shell, wait_at_most, wait_until};
 
 const SNAT_PORT: u16 = 8000;
 const NAT_PORT: u16 = 8001;
@@ -77,7 +77,9 @@ fn clients_keep_their_source_address_and_may_change_their_mac_address() -> Resul
         lines.push(format!("neighbour replace {vip} lladdr {} dev eth0 nud permanent", holder.mac()));
     }
     new_mac_is_served(lab, &clients, &lines)?;
-    known_clients_need_no_neighbour_entry_without_agents(lab, &clients)
+
+    let snat_clients: Vec<Client> = clients.into_iter().filter(|client| client.target.port() == SNAT_PORT).collect();
+    idle_clients_are_served_without_agents_and_neighbour_entries(cluster, &snat_clients)
 }
 
 /// Returns the source addresses that the backend sees for connections of a client.
@@ -145,7 +147,11 @@ fn add_clients(lab: &Lab) -> Result<Vec<Client>> {
 
 /// Returns the `ip` line that gives the client a new MAC address. Linux does not announce it.
 fn mac_change(number: u8) -> String {
-    format!("link set eth0 address 02:00:00:77:99:{number:02x}")
+    format!("link set eth0 address {}", mac(number))
+}
+
+fn mac(number: u8) -> String {
+    format!("02:00:00:77:99:{number:02x}")
 }
 
 fn new_mac_is_served(lab: &Lab, clients: &[Client], change: &[String]) -> Result<()> {
@@ -161,12 +167,21 @@ fn new_mac_is_served(lab: &Lab, clients: &[Client], change: &[String]) -> Result
 }
 
 /// The kernel's garbage collection deletes these entries a minute after the agent has stopped verifying them.
-fn known_clients_need_no_neighbour_entry_without_agents(lab: &Lab, clients: &[Client]) -> Result<()> {
+fn idle_clients_are_served_without_agents_and_neighbour_entries(cluster: &Cluster, clients: &[Client]) -> Result<()> {
+    let lab = &cluster.lab;
+    // Only the kernels learn this address, since XDP sends nothing to the clients before the agents stop.
+    lab.client().ip(&[mac_change(3)])?;
+    let learn = |client: &Client| format!("neighbour replace {} lladdr {} dev eth0", client.next_hop, mac(3));
     for node in lab.nodes() {
-        lab.kill_agent(&node)?;
+        lab.host(&node)?.ip(&clients.iter().map(|client| learn(client) + " nud stale").collect::<Vec<_>>())?;
+        wait_until("XDP has the new MAC address", || {
+            let next_hops = cluster.run_ok(&node, &["maps", "dump", "NEXT_HOP_USE"])?;
+            Ok(next_hops.matches(&mac(3)).count() >= clients.len())
+        })?;
         // Otherwise the kernel would resolve the next hops, and send the replies.
         shell(lab, &node, "nft 'table inet wall { chain forward { type filter hook forward priority 0; drop; }; }'")?;
     }
+    lab.nodes().iter().try_for_each(|node| lab.kill_agent(node).map(drop))?;
     flush_neighbours(lab, clients)?;
     wait_until_served(lab, clients, WAIT_TIMEOUT).context("without agents and neighbour entries")
 }
