@@ -60,7 +60,8 @@ impl Promise<'_> {
                 outage::BACKEND_LINK_FLAP_IN_PARTITION - outage::NODE_FAILURE
             }
             Kind::ShortCutBackend => outage::BACKEND_LINK_FLAP,
-            Kind::PartitionFromBackends | Kind::PartitionFromOneBackend => outage::BACKENDS_UNREACHABLE,
+            Kind::PartitionFromBackends => outage::BACKENDS_UNREACHABLE,
+            Kind::PartitionFromOneBackend => outage::PATH_FAILURE,
             _ if loses_peer && self.loses_last_peer_without_agent() => outage::LAST_PEER_WITHOUT_AGENT,
             _ if loses_peer || kind == Kind::ShortCut => outage::NODE_FAILURE,
             _ => Duration::ZERO,
