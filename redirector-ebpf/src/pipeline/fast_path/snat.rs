@@ -1,4 +1,4 @@
-//! The fast path for [established](crate::pipeline::established) flows with source NAT: one program for requests, and
+//! The fast path for [established] flows with source NAT: one program for requests, and
 //! one for replies. Both return `None` for any other packet, before they change anything.
 
 use super::{finish, parse};
