@@ -162,10 +162,16 @@ impl<D: Disk> Running<D> {
             Some(_) if self.unwritten.is_some() => own.counters.out_of_turn += 1,
             Some(message) => {
                 let has_lost_leader = message.get_msg_type() == MessageType::MsgRequestPreVote;
+                let is_from_rival = message.get_msg_type() == MessageType::MsgRequestVote
+                    && (self.raft().state, self.raft().term) == (StateRole::Candidate, message.term);
                 own.rest.record(&message, self.raft().term, own.tick);
                 // Raft rejects messages it has no use for, such as a response from a removed voter.
                 let _ = self.raw.step(message);
                 self.set_election_timeout(own);
+                // Two candidates may have split the votes. The lower id retries soon, as random timeouts could collide again.
+                if is_from_rival && own.config.node < from {
+                    self.raw.raft.election_elapsed = self.election_timeout - LEADER_LATE_TICKS;
+                }
                 self.process_ready(own);
                 if has_lost_leader && self.should_lead_for(own, from) {
                     self.replace_leader(own);
