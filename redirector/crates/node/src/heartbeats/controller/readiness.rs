@@ -1,7 +1,7 @@
 //! Decides when a node that starts or returns may serve, and when peers may mark it alive again. It first needs the
 //! committed state and its peers' flows. Also finds *outdated* nodes, which have stopped receiving committed state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use redirector_ebpf::tables::liveness::NodeStatus;
@@ -11,7 +11,7 @@ use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::{CommittedView, LivenessController, reported_view};
+use super::{CommittedView, LivenessController, agent_active_at, reported_view};
 use crate::addresses::rejoin::OtherSide;
 use crate::eligibility::LinkGrade;
 use crate::flow_sync::FlowSyncStatus;
@@ -147,6 +147,11 @@ impl LivenessController {
 
     /// Returns whether the peers that respond serve without this node, which has applied `state`.
     pub(crate) fn other_side(&self, maps: &impl LivenessTables, state: &ClusterState, time: Time) -> OtherSide {
+        // A single peer that is cut off from this node takes nothing over, even if it is the first to respond after a stall.
+        if self.is_alive_for_majority(maps, time) {
+            return OtherSide::NotServing;
+        }
+
         let mut other_side = OtherSide::NotServing;
         let ahead = self.peers_ahead(maps, Some(state.index));
         for (node, rx) in self.live_links(maps, time).filter(|(node, _)| self.has_active_agent(*node)) {
@@ -168,6 +173,15 @@ impl LivenessController {
             }
         }
         other_side
+    }
+
+    /// Returns whether most members consider this node alive. The view of a node without an agent is frozen, and is left out.
+    fn is_alive_for_majority(&self, maps: &impl LivenessTables, time: Time) -> bool {
+        let agreeing = self
+            .live_links(maps, time)
+            .filter(|(_, rx)| time - agent_active_at(rx) < AGENT_TIMEOUT && reported_view(rx).is_alive(self.me.0));
+        let agreeing: BTreeSet<NodeId> = agreeing.map(|(node, _)| node).chain([self.me]).collect();
+        agreeing.len() * 2 > self.configured_peers.len() + 1
     }
 
     /// Returns the loads of the peers that serve, in per cent.
