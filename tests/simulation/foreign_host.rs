@@ -6,7 +6,6 @@ use promises::outage;
 use redirector_node::addresses::holder::Claim;
 
 use crate::nanos;
-use crate::segment::reply;
 use crate::world::World;
 
 /// Its MAC address.
@@ -37,7 +36,7 @@ impl World {
             // The advertisement goes to all hosts (RFC 4861, section 7.2.4).
             self.announce_foreign_host();
         } else {
-            self.deliver_claim(at, Claim { foreign_host: Some(FOREIGN_MAC), ..reply(vip) });
+            self.deliver_claim(at, reply(vip));
         }
     }
 
@@ -47,7 +46,7 @@ impl World {
         foreign.has_clients_since.get_or_insert(self.now);
         let vip = foreign.vip;
         for at in 0..self.hosts.len() {
-            self.deliver_claim(at, Claim { foreign_host: Some(FOREIGN_MAC), ..reply(vip) });
+            self.deliver_claim(at, reply(vip));
         }
     }
 
@@ -65,4 +64,8 @@ impl World {
             self.checks.fail(format_args!("clients still send to a foreign host; {vip} is held by {holders:?}"));
         }
     }
+}
+
+fn reply(vip: IpAddr) -> Claim {
+    Claim { vip, peer: None, sender: FOREIGN_MAC, is_foreign: true, is_on_own_interface: true, is_broadcast: false }
 }

@@ -5,8 +5,9 @@ use std::net::IpAddr;
 
 use fixtures::random::Random;
 use promises::{Exemption, outage};
-use redirector_node::addresses::holder::Claim;
+use redirector_node::addresses::holder::{AddressInput, Claim};
 use redirector_types::node::NodeId;
+use redirector_types::time::Time;
 
 use super::foreign_host::ForeignHost;
 use super::host::Host;
@@ -68,7 +69,7 @@ impl World {
                 // The advertisement goes to all hosts (RFC 4861, section 7.2.4).
                 self.announce(holder, vip);
             } else if self.hears(holder, at, vip) {
-                self.deliver_claim(at, Claim { peer: Some(self.hosts[holder].id), ..reply(vip) });
+                self.deliver_claim(at, reply_of(self.hosts[holder].id, vip));
             }
         }
         self.probe_foreign_host(at, vip);
@@ -102,17 +103,28 @@ impl World {
         }
         for other in 0..self.hosts.len() {
             if self.hears(at, other, vip) {
-                self.deliver_claim(other, Claim { peer: Some(id), is_broadcast: true, ..reply(vip) });
+                self.deliver_claim(other, Claim { is_broadcast: true, ..reply_of(id, vip) });
             }
         }
     }
 
+    /// Sends a release request of a host to the holder of a VIP.
+    pub(super) fn request_release(&mut self, at: usize, holder: usize, vip: IpAddr) {
+        if self.hears(at, holder, vip) {
+            self.deliver_frame(holder, AddressInput::ReleaseRequested(vip));
+        }
+    }
+
     pub(super) fn deliver_claim(&mut self, at: usize, claim: Claim) {
+        self.deliver_frame(at, AddressInput::Claim(claim));
+    }
+
+    fn deliver_frame(&mut self, at: usize, input: AddressInput) {
         let host = &mut self.hosts[at];
         let time = host.time(self.now);
         let is_running = host.is_agent_running();
         if let (Some(plane), Some(agent), true) = (&mut host.plane, &mut host.agent, is_running) {
-            agent.handle_claim(plane, claim, time);
+            agent.handle_address(input, plane, Time::from_nanos(time));
         }
     }
 
@@ -155,7 +167,8 @@ impl World {
     }
 }
 
-/// Returns the reply of an unknown host to a probe.
-pub(super) fn reply(vip: IpAddr) -> Claim {
-    Claim { vip, peer: None, foreign_host: None, is_on_own_interface: true, is_broadcast: false }
+/// Returns the reply of a node to a probe. Its MAC address ends with its id.
+fn reply_of(node: NodeId, vip: IpAddr) -> Claim {
+    let sender = [2, 0, 0, 0, 0, node.0];
+    Claim { vip, peer: Some(node), sender, is_foreign: false, is_on_own_interface: true, is_broadcast: false }
 }

@@ -1,7 +1,7 @@
 //! Single cases of two nodes, most with a witness. Each also runs all invariants of a site.
 
 use redirector_status::problem::ProblemKind;
-use simulation::sites::{Habit, Health, Kind, Site};
+use simulation::sites::{Fault, Habit, Health, Kind, Site};
 
 use crate::scenarios::{Result, end_node_faults_with, finish, servers_of, start};
 
@@ -87,5 +87,19 @@ fn peer_that_only_answers_arp_still_counts_as_a_holder() -> Result {
     site.run_for(15)?;
     let problems = site.problems();
     assert!(problems.iter().all(|problem| problem.kind != ProblemKind::VipNotHeld), "{problems:#?}");
+    Ok(())
+}
+
+#[test]
+fn holder_without_peer_and_backends_keeps_its_vip_unless_the_peer_can_serve() -> Result {
+    let isolate: fn(&mut Site, u8) = Site::isolate_by_firewall;
+    for (fault_of_n2, cut_off, holder) in [(isolate, &[1][..], 2), (isolate, &[1, 2], 1), (Site::kill_node, &[1], 1)] {
+        let mut site = start(Kind::Tier, 2, 2, |_| {})?;
+        assert_eq!(site.holders(), [1]);
+        fault_of_n2(&mut site, 2);
+        cut_off.iter().for_each(|node| site.inject(Fault::CutFromBackends, *node));
+        site.run_for(2)?;
+        assert_eq!(site.holders(), [holder], "{cut_off:?}");
+    }
     Ok(())
 }

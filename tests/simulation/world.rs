@@ -365,6 +365,7 @@ impl World {
                 }
                 AgentOutput::Tickle { client, service } => self.tickles.push((client, service)),
                 AgentOutput::Evict(vip) => self.evict(at, vip),
+                AgentOutput::RequestRelease(vip, holder) => self.request_release(at, usize::from(holder) - 1, vip),
                 AgentOutput::Probe(vip) => self.probe(at, vip),
                 AgentOutput::Announce(vip) => self.announce(at, vip),
                 AgentOutput::ProposalResult(change, response) => self.handle_proposal_result(at, change, response),

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use redirector_node::addresses::floating::floating_vips;
-use redirector_node::addresses::holder::{AddressInput, AddressOutput, Claim};
+use redirector_node::addresses::holder::{AddressInput, AddressOutput};
+use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::{Agent, AgentOutput};
@@ -14,11 +15,6 @@ use crate::injected_bugs::InjectedBug;
 const IFINDEX: u32 = 2;
 
 impl Agent {
-    /// Handles an ARP reply or an announcement of another node, or of a foreign host.
-    pub fn handle_claim(&mut self, plane: &mut Plane, claim: Claim, now: u64) {
-        self.handle_address(AddressInput::Claim(claim), plane, Time::from_nanos(now));
-    }
-
     /// Returns the foreign hosts that `status` names, each with its VIP.
     pub(crate) fn foreign_hosts(&self) -> Vec<(IpAddr, [u8; 6])> {
         self.addresses.foreign_hosts()
@@ -41,7 +37,7 @@ impl Agent {
         self.outputs.extend(frames.into_iter().map(|(vip, _)| AgentOutput::Announce(vip)));
     }
 
-    pub(super) fn handle_address(&mut self, input: AddressInput, plane: &mut Plane, now: Time) {
+    pub(crate) fn handle_address(&mut self, input: AddressInput, plane: &mut Plane, now: Time) {
         let memory = &mut plane.tables.memory;
         self.addresses.handle(input, now);
         while let Some(output) = self.addresses.poll_output() {
@@ -56,6 +52,9 @@ impl Agent {
                 }
                 AddressOutput::Probe(vip) => self.outputs.push(AgentOutput::Probe(vip)),
                 AddressOutput::Evict(vip) => self.outputs.push(AgentOutput::Evict(vip)),
+                AddressOutput::RequestRelease(vip, [.., holder]) => {
+                    self.outputs.push(AgentOutput::RequestRelease(vip, NodeId(holder)));
+                }
             }
         }
     }

@@ -77,6 +77,8 @@ pub enum AgentOutput {
     Probe(IpAddr),
     /// Ask a holder without an agent to release a floating VIP.
     Evict(IpAddr),
+    /// Ask the holder of a VIP to release it.
+    RequestRelease(IpAddr, NodeId),
     /// Ask a client whether it still has its connection to a service.
     Tickle { client: SocketAddr, service: SocketAddr },
     /// Send the peers a flow report.

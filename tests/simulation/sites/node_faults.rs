@@ -104,6 +104,11 @@ impl Site {
         self.world.segment.dead_nic = Some(NodeId(node));
     }
 
+    /// Returns the nodes that answer ARP for the VIP of the services.
+    pub fn holders(&self) -> Vec<u8> {
+        self.world.holders().into_iter().map(|node| node.0).collect()
+    }
+
     /// Drops all frames between a node and one server. The other nodes still reach it.
     pub fn cut_path(&mut self, node: u8, server: ServerId) {
         self.note_node_trouble(format_args!("n{node} loses its path to b{server}"));

@@ -331,6 +331,9 @@ impl VipThread {
                 AddressOutput::Evict(vip) => {
                     self.on_segment("probe for", vip, |segment| segment.send_marked_probe(vip, EVICTION_MARK))
                 }
+                AddressOutput::RequestRelease(vip, holder) => {
+                    self.on_segment("probe for", vip, |segment| segment.request_release(vip, holder))
+                }
             }
         }
     }
@@ -408,20 +411,25 @@ impl VipThread {
 
     fn read_claims(&mut self) {
         let mut claims = BTreeSet::new();
+        let mut requested = BTreeSet::new();
         for (name, segment) in &self.segments {
-            for AddressClaim { address: vip, sender: mac, is_broadcast } in segment.claims() {
+            for AddressClaim { address: vip, sender, is_broadcast, is_release_request } in segment.claims() {
                 let Some(interface) = self.settings.interfaces.get(&vip) else { continue };
-                claims.insert(Claim {
-                    vip,
-                    peer: self.reported.get(&mac).map(|(peer, _)| *peer),
-                    foreign_host: self.is_foreign(name, mac, vip).then_some(mac),
-                    is_on_own_interface: interface == name,
-                    is_broadcast,
-                });
+                let is_on_own_interface = interface == name;
+                let is_foreign = self.is_foreign(name, sender, vip);
+                if !is_release_request {
+                    let peer = self.reported.get(&sender).map(|(peer, _)| *peer);
+                    claims.insert(Claim { vip, peer, sender, is_foreign, is_on_own_interface, is_broadcast });
+                } else if is_on_own_interface && !is_foreign {
+                    requested.insert(vip);
+                }
             }
         }
         for claim in claims {
             self.handle(AddressInput::Claim(claim));
+        }
+        for vip in requested {
+            self.handle(AddressInput::ReleaseRequested(vip));
         }
     }
 

@@ -4,7 +4,7 @@
 //! were announced less often go first: no VIP waits for the repetitions of another one.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -63,8 +63,8 @@ pub(super) struct AnnouncementSchedule {
     vips: BTreeMap<IpAddr, VipSchedule>,
     /// The repetition of each source address. All other addresses use [`Repetition::Vip`].
     pub(super) repetitions: BTreeMap<IpAddr, Repetition>,
-    /// Whether only the first announcements of each address are sent.
-    pub(super) skips_repetitions: bool,
+    /// The addresses of which only the first announcements are sent.
+    pub(super) unrepeated: BTreeSet<IpAddr>,
     /// When the rate limit allows the next frames.
     next_batch: Time,
 }
@@ -81,7 +81,7 @@ struct VipSchedule {
 impl AnnouncementSchedule {
     /// Creates a schedule without VIPs.
     pub(super) fn new(now: Time) -> Self {
-        Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), skips_repetitions: false, next_batch: now }
+        Self { vips: BTreeMap::new(), repetitions: BTreeMap::new(), unrepeated: BTreeSet::new(), next_batch: now }
     }
 
     /// Starts or restarts the announcements of a VIP.
@@ -116,7 +116,7 @@ impl AnnouncementSchedule {
             && let Some(Reverse((schedule, vip))) = due.pop()
         {
             let frames_per_announcement = announcement_len(vip);
-            if !self.skips_repetitions || schedule.sent / frames_per_announcement < FIRST_ANNOUNCEMENTS {
+            if !self.unrepeated.contains(&vip) || schedule.sent / frames_per_announcement < FIRST_ANNOUNCEMENTS {
                 frames.push((vip, schedule.sent % frames_per_announcement));
             }
             let repetition = self.repetitions.get(&vip).copied().unwrap_or_default();

@@ -22,6 +22,7 @@ use super::floating::{FloatingGroup, HostEligibility};
 use super::foreign::{ForeignClaims, Mac};
 use super::liveness::{ClusterLiveness, Eligibility, OwnLink};
 use super::settings::AddressSettings;
+use super::stranded::Stranded;
 use super::watch::HolderWatch;
 
 /// Least time between two defences of a peer's source address. The five announcements of one defence take this long.
@@ -37,8 +38,10 @@ pub struct Claim {
     pub vip: IpAddr,
     /// The member that claims it, if its MAC address is known.
     pub peer: Option<NodeId>,
-    /// The host's MAC address, if the host is known not to be a member.
-    pub foreign_host: Option<Mac>,
+    /// The host's MAC address.
+    pub sender: Mac,
+    /// Whether the host is known not to be a member.
+    pub is_foreign: bool,
     /// Whether the frame arrived on the interface of that address.
     pub is_on_own_interface: bool,
     /// Whether the frame went to all hosts, so that the clients have got it too.
@@ -66,6 +69,8 @@ pub enum AddressInput {
     Drill(bool),
     /// Another host claims an address.
     Claim(Claim),
+    /// A peer has sent [`AddressOutput::RequestRelease`] for this address.
+    ReleaseRequested(IpAddr),
     /// A frame for this address could not be sent, so a missing response means nothing.
     SendFailed(IpAddr),
     /// An interface has a new MAC address, which the neighbours must learn.
@@ -87,6 +92,8 @@ pub enum AddressOutput {
     Probe(IpAddr),
     /// Ask a holder without an agent to release the floating VIP.
     Evict(IpAddr),
+    /// Ask the holder with this MAC address to release the address, in case it cannot serve it.
+    RequestRelease(IpAddr, Mac),
 }
 
 /// Decides which addresses this node holds, and when it probes for them and announces them.
@@ -100,6 +107,7 @@ pub struct AddressHolder {
     /// The addresses that a peer has lately claimed, and when.
     peer_claims: BTreeMap<IpAddr, Time>,
     unserved: BTreeSet<IpAddr>,
+    stranded: Stranded,
     view: Option<ClusterLiveness>,
     is_in_drill: bool,
     outputs: VecDeque<AddressOutput>,
@@ -118,6 +126,7 @@ impl AddressHolder {
             foreign_claims: ForeignClaims::default(),
             peer_claims: BTreeMap::new(),
             unserved: BTreeSet::new(),
+            stranded: Stranded::default(),
             view: None,
             is_in_drill: false,
             outputs: VecDeque::new(),
@@ -160,6 +169,7 @@ impl AddressHolder {
             AddressInput::HostEligibility(first, eligibility) => self.floating.set_host_eligibility(first, eligibility),
             AddressInput::HostSetUp(result) => self.floating.handle_host_setup(result, now),
             AddressInput::Claim(claim) => self.handle_claim(claim, now),
+            AddressInput::ReleaseRequested(vip) => self.release_if_stranded(vip, now),
             AddressInput::SendFailed(vip) => {
                 self.watch.forget(vip);
                 self.floating.handle_unsent_frame(vip);
@@ -252,8 +262,9 @@ impl AddressHolder {
             view.eligibility = Eligibility::Draining;
         }
         self.announcements.repetitions = self.settings.repetitions(Some(&view));
-        // With a send-only link, this node cannot hear that a peer serves, and would keep drawing its clients away.
-        self.announcements.skips_repetitions = view.own_link == OwnLink::NoReplies;
+        self.stranded.update(view.own_link, &self.settings, now);
+        // This node may not hear that a peer serves, as with a send-only link, and would keep drawing its clients away.
+        self.announcements.unrepeated.clone_from(self.stranded.addresses());
         self.floating.handle_view(&view, now);
         let inherited = self.election.inherited_watches(&view);
         if !inherited.is_empty() {
@@ -275,20 +286,17 @@ impl AddressHolder {
     }
 
     fn handle_claim(&mut self, claim: Claim, now: Time) {
-        let Claim { vip, peer, foreign_host, is_on_own_interface, is_broadcast } = claim;
+        let Claim { vip, peer, sender, is_foreign, is_on_own_interface, is_broadcast } = claim;
         // Other interfaces do not count: on the same segment, they hear this node's own announcements.
-        let is_from_peer = is_on_own_interface && foreign_host.is_none();
+        let is_from_peer = is_on_own_interface && !is_foreign;
         if is_on_own_interface {
             self.floating.handle_response(vip);
         }
-        if let Some(mac) = foreign_host {
-            self.foreign_claims.note(vip, mac, now);
+        if is_foreign {
+            self.foreign_claims.note(vip, sender, now);
         }
         if is_from_peer {
-            self.peer_claims.insert(vip, now);
-            if is_broadcast {
-                self.election.note_announcement(vip);
-            }
+            self.note_peer_claim(vip, sender, is_broadcast, now);
         }
 
         // A peer that hands over will soon stop answering. If it is the temporary holder, its response would hide the
@@ -298,10 +306,12 @@ impl AddressHolder {
             self.watch.forget(vip);
         }
 
-        let actions = match foreign_host {
-            None => self.election.handle_response(vip, now),
-            Some(_) if self.settings.preempting.contains(&vip) => self.election.overrule_foreign_host(vip, now),
-            Some(_) => self.election.handle_foreign_response(vip, now),
+        let actions = if !is_foreign {
+            self.election.handle_response(vip, now)
+        } else if self.settings.preempting.contains(&vip) {
+            self.election.overrule_foreign_host(vip, now)
+        } else {
+            self.election.handle_foreign_response(vip, now)
         };
         // A member that has lost a carrier claims its source address until it suspects all peers. Its last claim must
         // be overridden soon, or backends would keep sending to it.
@@ -310,6 +320,28 @@ impl AddressHolder {
             self.election.end_hold_down_by(vip, now + SOURCE_HOLD_DOWN);
         }
         self.queue(actions, now);
+    }
+
+    fn note_peer_claim(&mut self, vip: IpAddr, sender: Mac, is_broadcast: bool, now: Time) {
+        self.peer_claims.insert(vip, now);
+        if is_broadcast {
+            self.election.note_announcement(vip);
+        }
+        if self.election.probes_without_quorum(vip) && !self.stranded.addresses().contains(&vip) {
+            self.outputs.push_back(AddressOutput::RequestRelease(vip, sender));
+        }
+        // Peers with a quorum take a VIP without a request. A source address stays: that peer may be stranded too, and
+        // this node needs the address to notice that its backends are back.
+        if !self.settings.sources.contains_key(&vip) {
+            self.release_if_stranded(vip, now);
+        }
+    }
+
+    fn release_if_stranded(&mut self, vip: IpAddr, now: Time) {
+        if self.stranded.must_release(vip, now) {
+            let actions = self.election.release_to_peer(vip, now);
+            self.queue(actions, now);
+        }
     }
 
     fn handle_timeout(&mut self, now: Time) {
@@ -378,8 +410,14 @@ mod tests {
 
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 10));
     const START: Time = Time::from_secs(1000);
-    const PEER_CLAIM: Claim =
-        Claim { vip: VIP, peer: None, foreign_host: None, is_on_own_interface: true, is_broadcast: false };
+    const PEER_CLAIM: Claim = Claim {
+        vip: VIP,
+        peer: None,
+        sender: [2; 6],
+        is_foreign: false,
+        is_on_own_interface: true,
+        is_broadcast: false,
+    };
 
     fn settings(ranks: &[u8]) -> AddressSettings {
         AddressSettings {
@@ -387,6 +425,7 @@ mod tests {
             plan: [(VIP, ranks.iter().copied().map(NodeId).collect())].into(),
             sources: BTreeMap::new(),
             floating: BTreeSet::new(),
+            gateways: BTreeSet::new(),
             preempting: BTreeSet::new(),
         }
     }

@@ -21,7 +21,7 @@ pub enum Eligibility {
     Ineligible,
 }
 
-/// Early signs of a fault on this node's link, from its pings. They apply before the node hands its traffic over.
+/// Signs of a fault on this node's link. They apply while the node cannot compare itself with its peers, or has not yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OwnLink {
     /// Nothing that matters for VIPs.
@@ -29,8 +29,10 @@ pub enum OwnLink {
     Steady,
     /// It has just begun to lose frames. Timeouts mean little, and a peer will soon serve instead.
     Unsteady,
-    /// Neither a peer nor an upstream replies. The link may still send.
-    NoReplies,
+    /// It hears no peer, and gets no packets from clients. The site may just be quiet.
+    NoClients,
+    /// It hears no peer, and either no upstream or no backend. The link may still send.
+    Stranded,
 }
 
 /// What a node knows about the cluster.

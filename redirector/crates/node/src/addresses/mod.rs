@@ -12,4 +12,5 @@ pub mod liveness;
 pub mod paused;
 pub(crate) mod rejoin;
 pub mod settings;
+mod stranded;
 pub mod watch;

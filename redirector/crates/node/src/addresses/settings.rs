@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use redirector_config::Config;
+use redirector_config::{Config, Mode};
 use redirector_policy::vip_plan::{self, HolderPlan};
 use redirector_types::node::NodeId;
 
@@ -20,6 +20,8 @@ pub struct AddressSettings {
     /// The member of each source address.
     pub(super) sources: BTreeMap<IpAddr, NodeId>,
     pub(super) floating: BTreeSet<IpAddr>,
+    /// The VIPs through which backends of mode `nat` may reply: those without a service.
+    pub(super) gateways: BTreeSet<IpAddr>,
     /// VIPs that the cluster takes although a foreign host answers.
     pub(super) preempting: BTreeSet<IpAddr>,
 }
@@ -33,6 +35,7 @@ impl AddressSettings {
             plan: vip_plan::committed(config, committed),
             sources: sources.collect(),
             floating: floating_vips(config).map(|vip| vip.address.address()).collect(),
+            gateways: gateways(config),
             preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
         }
     }
@@ -49,4 +52,16 @@ impl AddressSettings {
         });
         repetitions.collect()
     }
+}
+
+fn gateways(config: &Config) -> BTreeSet<IpAddr> {
+    if config.pools.iter().all(|pool| pool.mode != Mode::Nat) {
+        return BTreeSet::new();
+    }
+    let mut unused: BTreeSet<IpAddr> = config.vips.iter().map(|vip| vip.address.address()).collect();
+    let of_services = config.services.iter().map(|service| service.vip.address());
+    for address in of_services.chain(config.members.iter().flat_map(|member| member.sources.iter().copied())) {
+        unused.remove(&address);
+    }
+    unused
 }

@@ -60,6 +60,11 @@ impl Reach {
         !matches!(self, Self::Unknown | Self::All | Self::SmallFrames)
     }
 
+    /// Returns whether all upstreams or all backends are unreachable, so that the node serves no client without a peer.
+    pub(crate) fn misses_one_side(self) -> bool {
+        matches!(self, Self::Nothing | Self::NoBackend | Self::NoHost)
+    }
+
     /// Returns whether clients are clearly better served with this reach. It is a partial order: `Unknown` may hide an
     /// unreachable upstream.
     pub(super) fn is_better_than(self, other: Self) -> bool {

@@ -12,6 +12,7 @@ use super::Node;
 use super::context::{Context, MapTypes};
 use super::output::Output;
 use super::steps::Step;
+use crate::addresses::liveness::OwnLink;
 use crate::addresses::paused;
 use crate::addresses::rejoin::{IDLE_MIN, Observation, OtherSide};
 use crate::committed_view::CommittedView;
@@ -193,7 +194,10 @@ impl Node {
     }
 
     pub(super) fn update_view(&mut self, context: &Context<'_, impl MapTypes>, now: Time) {
-        let view = self.controller.view(context.liveness, context.config, self.measurement.is_attached, now);
+        let mut view = self.controller.view(context.liveness, context.config, self.measurement.is_attached, now);
+        if view.own_link == OwnLink::Steady && self.rejoin.is_isolated_without_clients(now) {
+            view.own_link = OwnLink::NoClients;
+        }
         assert!(self.record().may_serve() || !view.should_serve(), "a node that syncs must attract no clients");
         assert!(!self.record().is_removed || !view.should_serve(), "a removed node must attract no clients");
         if view != self.view {

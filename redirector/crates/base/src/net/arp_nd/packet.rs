@@ -13,6 +13,8 @@ pub type Mac = [u8; 6];
 
 const BROADCAST: Mac = [0xff; 6];
 const NO_MAC: Mac = [0; 6];
+/// Marks a [`release_request`].
+const RELEASE_MARK: Mac = *b"\x02yield";
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 /// Hop limit of all neighbour discovery. A smaller one shows that a packet has passed a router (RFC 4861, section 7.1).
@@ -59,6 +61,22 @@ pub fn marked_probe(vip: IpAddr, mac: Mac, mark: [u8; 6]) -> Vec<u8> {
             icmp6(mac, Ipv6Addr::UNSPECIFIED, solicited_node(vip), Icmpv6Type::NeighborSolicitation, &body)
         }
     }
+}
+
+/// Returns a frame by which a node asks the `holder` of a VIP to release it. It has the form of an [`announcement`], so
+/// that XDP passes it on to the agent. But only the holder gets it, and it is marked: in IPv4 by the target MAC address,
+/// in IPv6 by a nonce.
+pub fn release_request(vip: IpAddr, mac: Mac, holder: Mac) -> Vec<u8> {
+    let mut frame = match vip {
+        IpAddr::V4(vip) => arp(ArpOperation::REQUEST, (mac, vip), (RELEASE_MARK, vip)),
+        IpAddr::V6(vip) => {
+            let flags = NeighborAdvertisementHeader { router: false, solicited: false, r#override: false };
+            let body = [&vip.octets()[..], &[OPTION_NONCE, 1], &RELEASE_MARK].concat();
+            icmp6(mac, vip, ALL_NODES, Icmpv6Type::NeighborAdvertisement(flags), &body)
+        }
+    };
+    frame[..holder.len()].copy_from_slice(&holder);
+    frame
 }
 
 /// Returns an ARP request or a neighbour solicitation for `target`, as the kernel sends it. The reply updates the kernel's

@@ -64,6 +64,8 @@ pub struct AddressClaim {
     pub sender: Mac,
     /// Whether the frame went to all hosts, by broadcast or multicast.
     pub is_broadcast: bool,
+    /// Whether it is a [`packet::release_request`]. Its sender does not hold the address then, but wants to.
+    pub is_release_request: bool,
 }
 
 /// An interface with its sockets.
@@ -146,6 +148,14 @@ impl Segment {
         self.send(&packet::marked_probe(vip, self.mac, mark))
     }
 
+    /// Sends a [`packet::release_request`].
+    ///
+    /// # Errors
+    /// As [`Segment::probe`].
+    pub fn request_release(&self, vip: IpAddr, holder: Mac) -> io::Result<()> {
+        self.send(&packet::release_request(vip, self.mac, holder))
+    }
+
     /// Asks a neighbour with a known MAC address to confirm its address.
     ///
     /// # Errors
@@ -173,10 +183,20 @@ impl Segment {
         for mut socket in [&self.arp, &self.ip6] {
             let mut frame = [0u8; FRAME_MAX];
             while let Ok(len) = socket.read(&mut frame) {
+                let frame = &frame[..len];
+                let Some(address) = packet::claimed_address(frame, self.mac).filter(|_| is_wanted(frame)) else {
+                    continue;
+                };
                 let sender = std::array::from_fn(|byte| frame[6 + byte]);
-                let address = packet::claimed_address(&frame[..len], self.mac).filter(|_| is_wanted(&frame[..len]));
-                let is_broadcast = frame[0] & GROUP_BIT != 0;
-                claimed.extend(address.map(|address| AddressClaim { address, sender, is_broadcast }));
+                // Any destination counts: a request to another node, which a switch may flood, is no claim either.
+                let request = packet::release_request(address, sender, std::array::from_fn(|byte| frame[byte]));
+                let is_release_request = frame.starts_with(&request);
+                claimed.push(AddressClaim {
+                    address,
+                    sender,
+                    is_broadcast: frame[0] & GROUP_BIT != 0,
+                    is_release_request,
+                });
             }
         }
         claimed

@@ -23,6 +23,7 @@
 //! | probing | probes time out → held; another node answers → contested; a better node is back → standby |
 //! | contested | hold-down is over → held; no quorum, now or at first → probing; a better node is back → standby |
 //! | held | a better node is back, or this node drains → temporary holder |
+//! | held | this node [cannot serve](super::stranded) the VIP, and a peer wants it → contested |
 //! | temporary holder | after the hold-down, another node answers → standby or off; every better node is out again → held |
 //! | any | this node is unhealthy → off |
 //!
@@ -305,6 +306,18 @@ impl VipStateMachine {
             *state = next;
         }
         actions
+    }
+
+    /// Leaves a VIP to a peer that wants it. This node takes it back only if its probes time out after a hold-down.
+    pub(crate) fn release_to_peer(&mut self, vip: IpAddr, now: Time) -> Vec<VipAction> {
+        let Some((_, state @ VipState::Held)) = self.vips.get_mut(&vip) else { return Vec::new() };
+        *state = VipState::Contested { turn: ShouldHold::Perhaps, due: now + HOLD_DOWN };
+        vec![VipAction::Release(vip)]
+    }
+
+    /// Returns whether this node probes for a VIP, and has no quorum that would let it overrule a response.
+    pub(crate) fn probes_without_quorum(&self, vip: IpAddr) -> bool {
+        !has_quorum(&self.view) && matches!(self.vips.get(&vip), Some((_, VipState::Probing { .. })))
     }
 
     /// Handles a response for a VIP from a host outside the cluster.

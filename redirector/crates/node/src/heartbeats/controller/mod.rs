@@ -40,7 +40,7 @@ use super::schedule::{HeartbeatPlan, LinkPlan, idle_round};
 use crate::addresses::liveness::{ClusterLiveness, Eligibility, OwnLink};
 use crate::committed_view::CommittedView;
 use crate::eligibility::meter::LinkReading;
-use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Reach, Verdict};
+use crate::eligibility::{EligibilityRule, LinkGrade, REPORT_LIFETIME, Verdict};
 use crate::flow_sync::FlowSyncStatus;
 use crate::record::{NodeRecord, SelfState};
 
@@ -513,7 +513,7 @@ impl LivenessController {
         view.alive.set(self.me.0, true);
         view.own_link = match self.self_report.links {
             LinkReading { is_unsteady: true, .. } => OwnLink::Unsteady,
-            LinkReading { reach: Reach::Nothing | Reach::NoHost, .. } if self.record.is_isolated => OwnLink::NoReplies,
+            LinkReading { reach, .. } if self.record.is_isolated && reach.misses_one_side() => OwnLink::Stranded,
             _ => OwnLink::Steady,
         };
         view.eligibility = if attached { self.record.vip_eligibility() } else { Eligibility::Ineligible };

@@ -1,0 +1,54 @@
+//! Moves an address from a holder that cannot serve it to a peer that can, although no heartbeats pass between the two.
+//!
+//! An isolated node keeps its addresses, since it may be the last node. And without a quorum, its peer takes no address
+//! that is still answered for. If only ARP and ND pass between them, the peer therefore sends a *release request* in reply
+//! to each response. The holder releases the address if it is *stranded*:
+//!
+//! | this node hears no peer, and | stranded addresses |
+//! |---|---|
+//! | no upstream, or no backend | all |
+//! | gets no packets from clients | the NAT gateways, which must be on the node that has the clients |
+//!
+//! A node neither requests a stranded address nor repeats its announcements. So a fault that both nodes share moves
+//! nothing, and the node that can serve announces last.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use redirector_types::time::Time;
+
+use super::liveness::OwnLink;
+use super::settings::AddressSettings;
+
+/// How much later the peer may notice a fault that both nodes have. Its requests count only after that.
+const DWELL: Duration = Duration::from_millis(400);
+
+/// The addresses that this node cannot serve in its isolation.
+#[derive(Debug, Default)]
+pub(super) struct Stranded {
+    addresses: BTreeSet<IpAddr>,
+    since: Time,
+}
+
+impl Stranded {
+    pub(super) fn update(&mut self, own_link: OwnLink, settings: &AddressSettings, now: Time) {
+        let addresses = match own_link {
+            OwnLink::Steady | OwnLink::Unsteady => BTreeSet::new(),
+            OwnLink::NoClients => settings.gateways.clone(),
+            OwnLink::Stranded => settings.plan.keys().copied().collect(),
+        };
+        if addresses != self.addresses {
+            *self = Self { addresses, since: now };
+        }
+    }
+
+    pub(super) fn addresses(&self) -> &BTreeSet<IpAddr> {
+        &self.addresses
+    }
+
+    /// Returns whether to release an address to a peer that wants it.
+    pub(super) fn must_release(&self, address: IpAddr, now: Time) -> bool {
+        self.addresses.contains(&address) && now - self.since >= DWELL
+    }
+}
