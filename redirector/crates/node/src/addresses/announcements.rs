@@ -32,6 +32,9 @@ pub(super) enum Repetition {
     /// Once a second for ten seconds, for hosts that were not ready. Then once a minute.
     #[default]
     Vip,
+    /// As `Vip`, but twice a second for twelve seconds. A node with a quorum uses it while a member is unreachable. That
+    /// member may announce the VIP too, and must not keep the clients: no peer would notice its death.
+    ContestedVip,
     /// Every 100 ms for two seconds, since a peer may notice a partition later. Then as a VIP, but at least every ten
     /// seconds.
     OwnSource,
@@ -50,8 +53,9 @@ impl Repetition {
             (_, ..FIRST_ANNOUNCEMENTS) | (Self::ContestedSource, ..25) => Some(Duration::from_millis(25)),
             (Self::OwnSource, ..25) | (Self::ContestedSource, ..40) => Some(Duration::from_millis(100)),
             (Self::Vip, ..15) | (Self::OwnSource, ..35) | (Self::ContestedSource, _) => Some(Duration::from_secs(1)),
+            (Self::ContestedVip, ..29) => Some(Duration::from_millis(500)),
             (Self::OwnSource, _) => Some(Duration::from_secs(10)),
-            (Self::Vip, _) => Some(Duration::from_secs(60)),
+            (Self::Vip | Self::ContestedVip, _) => Some(Duration::from_secs(60)),
             (Self::PeerSource, _) => None,
         }
     }
@@ -61,7 +65,7 @@ impl Repetition {
 #[derive(Debug)]
 pub(super) struct AnnouncementSchedule {
     vips: BTreeMap<IpAddr, VipSchedule>,
-    /// The repetition of each source address. All other addresses use [`Repetition::Vip`].
+    /// The repetition of each address. Those without an entry use [`Repetition::Vip`].
     pub(super) repetitions: BTreeMap<IpAddr, Repetition>,
     /// The addresses of which only the first announcements are sent.
     pub(super) unrepeated: BTreeSet<IpAddr>,

@@ -8,6 +8,7 @@ use redirector_policy::vip_plan::{self, HolderPlan};
 use redirector_types::node::NodeId;
 
 use super::announcements::Repetition;
+use super::election::has_quorum;
 use super::floating::floating_vips;
 use super::liveness::ClusterLiveness;
 
@@ -40,7 +41,7 @@ impl AddressSettings {
         }
     }
 
-    /// Returns how each source address is announced, by this view of the cluster.
+    /// Returns how the addresses are announced, by this view of the cluster.
     pub(super) fn repetitions(&self, view: Option<&ClusterLiveness>) -> BTreeMap<IpAddr, Repetition> {
         let is_contested = view.is_some_and(ClusterLiveness::has_lost_member);
         let own = if is_contested { Repetition::ContestedSource } else { Repetition::OwnSource };
@@ -50,7 +51,9 @@ impl AddressSettings {
                 view.is_some_and(|view| view.alive.is_alive(member.0) && view.ineligible.contains(member.0));
             (source, if member == self.me || is_draining { own } else { Repetition::PeerSource })
         });
-        repetitions.collect()
+        let outranks_lost_member = is_contested && view.is_some_and(has_quorum);
+        let of_vips = self.plan.keys().filter(|vip| outranks_lost_member && !self.sources.contains_key(vip));
+        repetitions.chain(of_vips.map(|vip| (*vip, Repetition::ContestedVip))).collect()
     }
 }
 

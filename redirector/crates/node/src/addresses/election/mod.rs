@@ -46,8 +46,9 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 pub use self::rules::ShouldHold;
+pub(super) use self::rules::has_quorum;
 pub use self::rules::should_hold;
-use self::rules::{has_new_failure, has_quorum, holder, is_first_only_without_agent, may_be_unannounced, watcher};
+use self::rules::{has_new_failure, holder, is_first_only_without_agent, may_be_unannounced, watcher};
 use super::liveness::{ClusterLiveness, Eligibility};
 
 /// Number of probes that must time out before a VIP counts as free.

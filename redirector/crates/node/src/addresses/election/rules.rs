@@ -106,7 +106,7 @@ fn suspects(view: &ClusterLiveness, me: NodeId, member: NodeId, node: NodeId) ->
     may_vote && view.peers.get(&member).is_some_and(|sees_alive| !sees_alive.is_alive(node.0))
 }
 
-pub(super) fn has_quorum(view: &ClusterLiveness) -> bool {
+pub(crate) fn has_quorum(view: &ClusterLiveness) -> bool {
     is_quorum(view, |member| view.has_vote(member))
 }
 
