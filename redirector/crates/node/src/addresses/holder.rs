@@ -16,7 +16,7 @@ use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::announcements::{AnnouncementSchedule, Repetition};
-use super::election::{VipAction, VipStateMachine};
+use super::election::{VipAction, VipStateMachine, has_quorum};
 use super::floating::groups::FloatingGroups;
 use super::floating::{FloatingGroup, HostEligibility};
 use super::foreign::{ForeignClaims, Mac};
@@ -306,6 +306,12 @@ impl AddressHolder {
             self.watch.forget(vip);
         }
 
+        // Nor must it start a hold-down on its successor: it would release the VIP before that ends.
+        let is_ready = self.view.as_ref().is_some_and(|view| view.eligibility == Eligibility::Ready);
+        if is_leaving && is_ready && self.election.is_probing(vip) {
+            return;
+        }
+
         let actions = if !is_foreign {
             self.election.handle_response(vip, now)
         } else if self.settings.preempting.contains(&vip) {
@@ -327,7 +333,8 @@ impl AddressHolder {
         if is_broadcast {
             self.election.note_announcement(vip);
         }
-        if self.election.probes_without_quorum(vip) && !self.stranded.addresses().contains(&vip) {
+        let lacks_quorum = !self.view.as_ref().is_some_and(has_quorum);
+        if lacks_quorum && self.election.is_probing(vip) && !self.stranded.addresses().contains(&vip) {
             self.outputs.push_back(AddressOutput::RequestRelease(vip, sender));
         }
         // Peers with a quorum take a VIP without a request. A source address stays: that peer may be stranded too, and

@@ -316,9 +316,9 @@ impl VipStateMachine {
         vec![VipAction::Release(vip)]
     }
 
-    /// Returns whether this node probes for a VIP, and has no quorum that would let it overrule a response.
-    pub(crate) fn probes_without_quorum(&self, vip: IpAddr) -> bool {
-        !has_quorum(&self.view) && matches!(self.vips.get(&vip), Some((_, VipState::Probing { .. })))
+    /// Returns whether this node waits for responses before it takes a VIP.
+    pub(crate) fn is_probing(&self, vip: IpAddr) -> bool {
+        matches!(self.vips.get(&vip), Some((_, VipState::Probing { .. })))
     }
 
     /// Handles a response for a VIP from a host outside the cluster.
