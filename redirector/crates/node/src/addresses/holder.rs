@@ -262,7 +262,11 @@ impl AddressHolder {
             view.eligibility = Eligibility::Draining;
         }
         self.announcements.repetitions = self.settings.repetitions(Some(&view));
-        self.stranded.update(view.own_link, &self.settings, now);
+        // Clients may have the MAC address of a peer that has failed since, or is stranded now.
+        let recovered = self.stranded.update(view.own_link, &self.settings, now);
+        for vip in self.held().into_iter().filter(|vip| recovered.contains(vip)) {
+            self.announcements.start(vip, now);
+        }
         // This node may not hear that a peer serves, as with a send-only link, and would keep drawing its clients away.
         self.announcements.unrepeated.clone_from(self.stranded.addresses());
         self.floating.handle_view(&view, now);

@@ -98,17 +98,14 @@ impl Isolation {
         self.reached_no_backend_at.is_some_and(|at| now - at <= RECOVERY_TIME)
     }
 
-    fn is_idle(&self, now: Time) -> bool {
-        // Clients that send rarely leave long pauses, so the pause must also cover the second half of the isolation.
-        now - self.served_at >= IDLE_MIN.max((now - self.since) / 2)
-    }
-
     fn has_lost_clients_to(&self, other_side: OtherSide, now: Time) -> bool {
+        // Clients that send rarely leave long pauses, so the pause must also cover the second half of the isolation.
+        let is_idle = now - self.served_at >= IDLE_MIN.max((now - self.since) / 2);
         match other_side {
             OtherSide::NotServing => false,
             // Idleness is not enough here: on a quiet site both nodes are idle, and both would withdraw.
             OtherSide::Serving => self.had_dead_link(now),
-            OtherSide::Connected => self.had_dead_link(now) || self.is_idle(now),
+            OtherSide::Connected => self.had_dead_link(now) || is_idle,
         }
     }
 }
@@ -146,7 +143,7 @@ impl Rejoin {
     }
 
     pub(crate) fn is_isolated_without_clients(&self, now: Time) -> bool {
-        matches!(self, Self::Isolated(isolation) if isolation.is_idle(now))
+        matches!(self, Self::Isolated(isolation) if now - isolation.served_at >= IDLE_MIN)
     }
 
     pub(crate) fn is_withdrawn(&self) -> bool {

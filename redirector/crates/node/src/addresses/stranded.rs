@@ -9,8 +9,8 @@
 //! | no upstream, or no backend | all |
 //! | gets no packets from clients | the NAT gateways, which must be on the node that has the clients |
 //!
-//! A node neither requests a stranded address nor repeats its announcements. So a fault that both nodes share moves
-//! nothing, and the node that can serve announces last.
+//! A node neither requests a stranded address nor repeats its announcements, and announces it once it recovers. So a
+//! fault that both nodes share moves nothing, and the node that can serve announces last.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,15 +32,18 @@ pub(super) struct Stranded {
 }
 
 impl Stranded {
-    pub(super) fn update(&mut self, own_link: OwnLink, settings: &AddressSettings, now: Time) {
+    /// Returns the addresses that are no longer stranded.
+    pub(super) fn update(&mut self, own_link: OwnLink, settings: &AddressSettings, now: Time) -> BTreeSet<IpAddr> {
         let addresses = match own_link {
             OwnLink::Steady | OwnLink::Unsteady => BTreeSet::new(),
             OwnLink::NoClients => settings.gateways.clone(),
             OwnLink::Stranded => settings.plan.keys().copied().collect(),
         };
+        let recovered = &self.addresses - &addresses;
         if addresses != self.addresses {
             *self = Self { addresses, since: now };
         }
+        recovered
     }
 
     pub(super) fn addresses(&self) -> &BTreeSet<IpAddr> {
