@@ -152,6 +152,8 @@ impl Fault {
 #[derive(Clone, Copy, Debug)]
 struct ActiveFault {
     since: Time,
+    /// Whether a peer has reported it too. In a partition there are no reports, which must not count as a shared fault.
+    was_shared: bool,
     /// Since when some peer does not have it.
     unshared_since: Option<Time>,
     /// Whether this node has handed over because of it.
@@ -168,7 +170,8 @@ impl ActiveFault {
         };
         let unshared_since = *self.unshared_since.get_or_insert(now);
         // A shared fault does not end on all nodes at once. The longer it was shared, the longer this node waits.
-        let shared_for = (unshared_since - self.since).min(SHARED_WAIT_MAX);
+        let shared_for =
+            if self.was_shared { (unshared_since - self.since).min(SHARED_WAIT_MAX) } else { Duration::ZERO };
         self.is_confirmed |= unaffected_at >= unshared_since + dwell + shared_for;
     }
 }
@@ -203,7 +206,13 @@ impl EligibilityRule {
                 continue;
             }
             let unaffected = successors.clone().filter(|peer| fault.is_absent_on(peer, own));
-            let active = active.get_or_insert(ActiveFault { since: now, unshared_since: None, is_confirmed: false });
+            let active = active.get_or_insert(ActiveFault {
+                since: now,
+                was_shared: false,
+                unshared_since: None,
+                is_confirmed: false,
+            });
+            active.was_shared |= peers.iter().any(|peer| peer.reported_at.is_some() && !fault.is_absent_on(peer, own));
             active.observe(fault.dwell(own), unaffected.filter_map(|peer| peer.reported_at).max(), now);
         }
 
