@@ -43,6 +43,18 @@ fn tests_name_what_no_seed_reaches() {
     }
 }
 
+/// Each of these seeds has left a VIP unserved, by a timing that few others hit.
+#[test]
+fn vip_is_served_after_rare_handovers() -> scenarios::Result {
+    let resume_beside_a_cut = 20_091_092;
+    let death_of_an_isolated_announcer = 20_200_770;
+    let restart_of_the_successor = 20_200_914;
+    for seed in [resume_beside_a_cut, death_of_an_isolated_announcer, restart_of_the_successor] {
+        run(seed, Some(Kind::Cluster), InjectedBug::None)?;
+    }
+    Ok(())
+}
+
 /// Number of seeds to try for each bug.
 const MAX_SEEDS: u64 = 400;
 

@@ -277,6 +277,17 @@ fn node_without_router_or_carrier_leaves_unless_all_are() {
     }
 }
 
+#[test]
+fn node_without_router_leaves_as_soon_as_its_peer_reports_again() {
+    let mut site = Site::new(2, &[0, 1, ROUTER], 0);
+    site.nodes[1].is_stalled = true;
+    site.run(2.0);
+    site.nodes[0].is_cut_off = true;
+    assert!(site.run(10.0).is_empty());
+    site.nodes[1].is_stalled = false;
+    assert_eq!(site.run(1.5), [0]);
+}
+
 /// Returns three nodes without a router, with one, and with one that answers no ping.
 fn sites_by_router() -> [Site; 3] {
     let mut unanswered = Site::new(3, &[0, 1, 2, ROUTER], 0);
