@@ -126,7 +126,7 @@ impl AddressHolder {
             foreign_claims: ForeignClaims::default(),
             peer_claims: BTreeMap::new(),
             unserved: BTreeSet::new(),
-            stranded: Stranded::default(),
+            stranded: Stranded::new(now),
             view: None,
             is_in_drill: false,
             outputs: VecDeque::new(),
@@ -338,7 +338,7 @@ impl AddressHolder {
             self.election.note_announcement(vip);
         }
         let lacks_quorum = !self.view.as_ref().is_some_and(has_quorum);
-        if lacks_quorum && self.election.is_probing(vip) && !self.stranded.addresses().contains(&vip) {
+        if lacks_quorum && self.election.is_probing(vip) && self.stranded.may_request(vip, now) {
             self.outputs.push_back(AddressOutput::RequestRelease(vip, sender));
         }
         // Peers with a quorum take a VIP without a request. A source address stays: that peer may be stranded too, and
@@ -349,6 +349,7 @@ impl AddressHolder {
     }
 
     fn release_if_stranded(&mut self, vip: IpAddr, now: Time) {
+        self.stranded.note_peer_frame(vip, &self.settings, now);
         if self.stranded.must_release(vip, now) {
             let actions = self.election.release_to_peer(vip, now);
             self.queue(actions, now);
@@ -436,7 +437,7 @@ mod tests {
             plan: [(VIP, ranks.iter().copied().map(NodeId).collect())].into(),
             sources: BTreeMap::new(),
             floating: BTreeSet::new(),
-            gateways: BTreeSet::new(),
+            nat_sides: Default::default(),
             preempting: BTreeSet::new(),
         }
     }

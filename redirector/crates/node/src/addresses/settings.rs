@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use redirector_config::{Config, Mode};
+use redirector_config::{Advertise, Config, Mode};
 use redirector_policy::vip_plan::{self, HolderPlan};
 use redirector_types::node::NodeId;
 
@@ -11,6 +11,36 @@ use super::announcements::Repetition;
 use super::election::has_quorum;
 use super::floating::floating_vips;
 use super::liveness::ClusterLiveness;
+
+/// The VIPs of a site with mode `nat`, by their side. Both sets are empty unless the sides use different interfaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct NatSides {
+    /// The VIPs through which backends may reply: those without a service.
+    pub(super) gateways: BTreeSet<IpAddr>,
+    /// The VIPs of services, on interfaces without a gateway.
+    pub(super) outside: BTreeSet<IpAddr>,
+}
+
+impl NatSides {
+    fn of(config: &Config) -> Self {
+        if config.pools.iter().all(|pool| pool.mode != Mode::Nat) {
+            return Self::default();
+        }
+        let served: BTreeSet<_> = config.services.iter().map(|service| service.vip).collect();
+        let held = config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp);
+        let held = held.filter(|vip| config.member_with_source(vip.address).is_none());
+        let (mut outside, gateways): (Vec<_>, Vec<_>) = held.partition(|vip| served.contains(&vip.address));
+        let inner_interfaces: BTreeSet<&str> = gateways.iter().map(|vip| vip.interface_on(config)).collect();
+        outside.retain(|vip| !inner_interfaces.contains(vip.interface_on(config)));
+        if outside.is_empty() {
+            return Self::default();
+        }
+        Self {
+            gateways: gateways.iter().map(|vip| vip.address.address()).collect(),
+            outside: outside.iter().map(|vip| vip.address.address()).collect(),
+        }
+    }
+}
 
 /// The addresses that have a holder, by their kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +51,7 @@ pub struct AddressSettings {
     /// The member of each source address.
     pub(super) sources: BTreeMap<IpAddr, NodeId>,
     pub(super) floating: BTreeSet<IpAddr>,
-    /// The VIPs through which backends of mode `nat` may reply: those without a service.
-    pub(super) gateways: BTreeSet<IpAddr>,
+    pub(super) nat_sides: NatSides,
     /// VIPs that the cluster takes although a foreign host answers.
     pub(super) preempting: BTreeSet<IpAddr>,
 }
@@ -36,7 +65,7 @@ impl AddressSettings {
             plan: vip_plan::committed(config, committed),
             sources: sources.collect(),
             floating: floating_vips(config).map(|vip| vip.address.address()).collect(),
-            gateways: gateways(config),
+            nat_sides: NatSides::of(config),
             preempting: config.vips.iter().filter(|vip| vip.preempt).map(|vip| vip.address.address()).collect(),
         }
     }
@@ -55,16 +84,4 @@ impl AddressSettings {
         let of_vips = self.plan.keys().filter(|vip| outranks_lost_member && !self.sources.contains_key(vip));
         repetitions.chain(of_vips.map(|vip| (*vip, Repetition::ContestedVip))).collect()
     }
-}
-
-fn gateways(config: &Config) -> BTreeSet<IpAddr> {
-    if config.pools.iter().all(|pool| pool.mode != Mode::Nat) {
-        return BTreeSet::new();
-    }
-    let mut unused: BTreeSet<IpAddr> = config.vips.iter().map(|vip| vip.address.address()).collect();
-    let of_services = config.services.iter().map(|service| service.vip.address());
-    for address in of_services.chain(config.members.iter().flat_map(|member| member.sources.iter().copied())) {
-        unused.remove(&address);
-    }
-    unused
 }
