@@ -42,6 +42,8 @@ pub struct SyncInput<'a> {
     pub is_headless: bool,
     /// For each peer, a number that changes when it needs a full sync before it is marked alive again.
     pub resyncs: BTreeMap<NodeId, u64>,
+    /// The peers that have applied this node's committed state.
+    pub caught_up: BTreeSet<NodeId>,
     /// The source addresses of source NAT.
     pub snat_sources: SnatSources,
 }

@@ -32,6 +32,8 @@ const BACKOFF: Duration = Duration::from_millis(50);
 const PAUSE_AFTER_REJECTION: Duration = Duration::from_secs(5);
 /// Time for a peer that has returned to install the committed configuration. That may take an election.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
+/// Time for a peer that has applied the committed state to add the removed backends that still have flows.
+const RESTORE_TIME: Duration = Duration::from_secs(2);
 /// Interval between retries of a *missed* flow: one that could not be sent, or that the peer could not store.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Retries of a missed flow: enough to outlast a conflicting handshake on the peer. Then the refresh rounds resend it.
@@ -130,6 +132,8 @@ pub(super) struct Peer {
     pub(super) incarnation: u64,
     /// When that incarnation first responded on this connection.
     returned_at: Time,
+    /// Since when it has reported unknown names although it had the committed state.
+    caught_up_at: Option<Time>,
     /// Value of `ReplicatedFlows::generation` when the full sync started.
     pub(super) generation: u16,
     pub(super) pending: VecDeque<Pending>,
@@ -162,6 +166,7 @@ impl Peer {
             connected: false,
             incarnation: 0,
             returned_at: Time::ZERO,
+            caught_up_at: None,
             generation: 0,
             pending: VecDeque::new(),
             pending_max,
@@ -211,13 +216,17 @@ impl Peer {
         if self.incarnation != incarnation {
             self.incarnation = incarnation;
             self.returned_at = now;
+            self.caught_up_at = None;
         }
     }
 
     /// Repeats the full sync of a peer that has returned with an old configuration. It would otherwise count as in sync,
     /// and serve without the flows of backends that have changed since. Later misses are left to the retries.
-    pub(super) fn handle_unknown_names(&mut self, now: Time) {
-        if now - self.returned_at < CATCH_UP_TIME {
+    pub(super) fn handle_unknown_names(&mut self, has_caught_up: bool, now: Time) {
+        self.caught_up_at = has_caught_up.then(|| self.caught_up_at.unwrap_or(now));
+        // The cluster may have forgotten a backend that idle flows still name. Waiting for it would only delay the peer.
+        let may_learn_names = self.caught_up_at.is_none_or(|at| now - at < RESTORE_TIME);
+        if may_learn_names && now - self.returned_at < CATCH_UP_TIME {
             self.resynchronise();
         }
     }

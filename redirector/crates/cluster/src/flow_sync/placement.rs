@@ -37,6 +37,8 @@ pub struct View {
     pub is_headless: bool,
     /// For each peer, a number that changes when it needs a full sync before it is marked alive again.
     pub resyncs: BTreeMap<NodeId, u64>,
+    /// The peers that have applied this node's committed state. They will learn no further names.
+    pub caught_up: BTreeSet<NodeId>,
     /// The addresses for source NAT. Their members need all flows, also while they have no slots: they get the replies to
     /// their address, and must know which of their ports are in use.
     pub snat_sources: SnatSources,

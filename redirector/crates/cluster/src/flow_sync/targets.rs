@@ -54,6 +54,7 @@ impl SyncTargets {
             is_returning: input.is_returning,
             is_headless: input.is_headless,
             resyncs: input.resyncs,
+            caught_up: input.caught_up,
             snat_sources: input.snat_sources,
         };
         if self.seen.as_ref().is_some_and(|(seen, digest)| *seen == view && *digest == input.digest) {

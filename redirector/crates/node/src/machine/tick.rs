@@ -117,6 +117,7 @@ impl Node {
             is_returning,
             is_headless: liveness.is_headless(),
             resyncs: self.controller.detector().peers().iter().map(|(id, peer)| (*id, peer.resyncs)).collect(),
+            caught_up: self.controller.caught_up_peers(),
             snat_sources: desired.node.snat_sources,
         });
     }

@@ -226,7 +226,7 @@ impl FlowSender {
 
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if response.status == BatchStatus::UnknownNames {
-            peer.handle_unknown_names(now);
+            peer.handle_unknown_names(self.view.caught_up.contains(&from), now);
         }
         if matches!(response.status, BatchStatus::Stored | BatchStatus::UnknownNames) && response.sequence == sequence {
             return self.handle_delivery(from, &flight, response.missed.into_iter().collect(), now);

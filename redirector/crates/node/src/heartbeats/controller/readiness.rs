@@ -15,7 +15,7 @@ use super::{CommittedView, LivenessController, agent_active_at, reported_view};
 use crate::addresses::rejoin::OtherSide;
 use crate::eligibility::LinkGrade;
 use crate::flow_sync::FlowSyncStatus;
-use crate::heartbeats::detector::AGENT_TIMEOUT;
+use crate::heartbeats::detector::{AGENT_TIMEOUT, PeerState};
 use crate::record::Readiness;
 
 /// Time limit for flow sync. After it, a syncing node serves without the missing flows.
@@ -143,6 +143,14 @@ impl LivenessController {
     pub(crate) fn outdated_peers(&self, time: Time) -> impl Iterator<Item = (NodeId, LogIndex)> + '_ {
         let stuck = self.readiness.outdated_peers.iter().filter(move |(_, (_, at))| time - *at >= OUTDATED_TIMEOUT);
         stuck.map(|(&node, &(applied, _))| (node, applied))
+    }
+
+    /// Returns the alive peers, and the syncing ones that have applied this node's committed state. An alive peer lags for a
+    /// moment at each commit, which must not change the result.
+    pub(crate) fn caught_up_peers(&self) -> BTreeSet<NodeId> {
+        let syncing = self.peers_in(&[PeerState::Syncing]);
+        let current = syncing.filter(|peer| !self.readiness.outdated_peers.contains_key(peer));
+        current.chain(self.peers_in(&[PeerState::Alive])).collect()
     }
 
     /// Returns whether the peers that respond serve without this node, which has applied `state`.
