@@ -202,6 +202,15 @@ mod tests {
     }
 
     #[test]
+    fn release_request_names_the_vip_and_goes_only_to_its_holder() {
+        for vip in VIPS {
+            let frame = release_request(vip, OTHER, OWN);
+            assert_eq!(claimed_address(&frame, OWN), Some(vip));
+            assert!(frame.starts_with(&OWN));
+        }
+    }
+
+    #[test]
     fn frames_match_the_rfcs() {
         let [request, reply] = <[Vec<u8>; 2]>::try_from(announcement(VIPS[0], OWN, false)).unwrap();
         let head = "ffffffffffff 020000000001 0806 0001 0800 06 04";
