@@ -15,6 +15,7 @@ const CONNECTIONS_PER_CHANGE: u64 = 200;
 /// New connections per second, while those of a change are opened.
 const RATE: u64 = 20_000;
 /// Most growth in the second half, in MiB. A leak of 1 KiB for each change, or of 5 bytes for each connection, exceeds it.
+/// The allocator's free pages count too, and on a busy host they may still grow then.
 const GROWTH_MAX_MIB: f64 = 2.0;
 
 #[derive(Debug, Serialize)]
