@@ -26,7 +26,9 @@ pub(super) fn join_shared_fault(
         snapshot.problems.retain(|problem| problem.kind != ProblemKind::LinkFaulty);
         snapshot.faulty_links.clear();
     }
-    let is_harmless = snapshots.values().any(|snapshot| snapshot.has_filtered_pings);
+    // A filter explains only a silent upstream. Lost frames hurt the clients in any case.
+    let is_harmless =
+        shared.kind == ProblemKind::RouterUnreachable && snapshots.values().any(|snapshot| snapshot.has_filtered_pings);
     (!is_harmless).then_some(shared)
 }
 
@@ -56,4 +58,20 @@ pub(super) fn blame_faulty_links(
     let cause = "its heartbeats say that its link is faulty: other nodes have its traffic";
     let problem = |node: &String| ClusterProblem::on_node(ProblemKind::LinkFaulty, node, cause, "redirector status");
     effects.extend(faulty.iter().map(problem));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::NodeSnapshot;
+
+    #[test]
+    fn filtered_pings_excuse_a_silent_router_but_no_loss() {
+        for (kind, is_reported) in [(ProblemKind::RouterUnreachable, false), (ProblemKind::NetworkFaulty, true)] {
+            let shared_fault = Some(ClusterProblem::new(kind, "cluster".to_owned(), "cause", "ping"));
+            let snapshot = NodeSnapshot { shared_fault, has_filtered_pings: true, ..NodeSnapshot::default() };
+            let mut snapshots = ["n1", "n2"].map(|name| (name.to_owned(), snapshot.clone())).into();
+            assert_eq!(join_shared_fault(&mut snapshots, |_| false).is_some(), is_reported, "{kind:?}");
+        }
+    }
 }
