@@ -377,15 +377,18 @@ impl VipStateMachine {
         watched.map(|(vip, _)| *vip).collect()
     }
 
-    /// Returns the VIPs whose holders the next view makes this node watch in place of a node that is out.
+    /// Returns the VIPs whose holders the next view makes this node watch in place of another one: that one is out, or
+    /// has stood in while this node suspected the holder.
     ///
     /// A watcher that only suspects the holder does not count. This node will probably suspect it in a moment too, and
     /// would take its VIPs before the election does.
     pub(crate) fn inherited_watches(&self, next: &ClusterLiveness) -> BTreeSet<IpAddr> {
         let Self { me, view, .. } = self;
         let inherited = self.vips.iter().filter(|(_, (ranks, _))| {
+            let has_suspected_holder = holder(view, *me, ranks).is_some_and(|holder| !view.alive.is_alive(holder.0));
+            let is_replaced = |before: NodeId| before != *me && (has_suspected_holder || !next.can_take_over(before));
             watcher(next, *me, ranks) == Some(*me)
-                && watcher(view, *me, ranks).is_some_and(|before| before != *me && !next.can_take_over(before))
+                && watcher(view, *me, ranks).is_some_and(is_replaced)
                 && holder(view, *me, ranks) == holder(next, *me, ranks)
         });
         inherited.map(|(vip, _)| *vip).collect()
