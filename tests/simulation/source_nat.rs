@@ -2,7 +2,7 @@
 
 use redirector_config::Protocol;
 use redirector_ebpf::reason::Reason;
-use simulation::sites::{Flow, Habit, Kind, Outcome, Reply, Segment, Site};
+use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Reply, Segment, Site};
 
 use crate::scenarios::{HOUR, Result, finish, start};
 
@@ -97,6 +97,39 @@ fn connections_survive_the_death_of_each_node_in_turn() -> Result {
         finish(site)?;
     }
     Ok(())
+}
+
+/// Without its agent, a node moves the flows of a failed backend, but their replicas keep that backend and the old port.
+/// The pool change then makes it leave all UDP flows to its peers.
+#[test]
+fn udp_flows_with_outdated_replicas_get_replies_during_headless_forwarding() -> Result {
+    let mut site = start(Kind::Snat, 3, 2, |layout| _ = layout.add_service(0, Protocol::Udp))?;
+    site.wait(120)?;
+    site.connect(TCP, 20, Habit::Busy);
+    let flows: Vec<Flow> = (0..60).map(|_| site.new_flow(UDP)).collect();
+    let exchange_for = |site: &mut Site, seconds| -> Result {
+        for _ in 0..seconds {
+            for &flow in &flows {
+                let outcome = site.exchange(flow, Segment::Ack);
+                assert!(matches!(outcome, Outcome::Reached(_)), "{flow:?}: {outcome:?}");
+            }
+            site.run_for(1)?;
+        }
+        Ok(())
+    };
+    exchange_for(&mut site, 3)?;
+
+    site.set_health(2, Health::Dead);
+    site.run_for(1)?;
+    site.kill_agent(2);
+    exchange_for(&mut site, 1)?;
+    site.set_health(2, Health::Up);
+    site.begin_change(|layout| layout.pools[0].servers.push(3))?;
+    exchange_for(&mut site, 10)?;
+    site.start_node(2);
+    exchange_for(&mut site, 10)?;
+    site.repair_nodes()?;
+    finish(site)
 }
 
 #[test]

@@ -214,22 +214,32 @@ fn reject_unknown_reply<T: Tables>(
     let context = barrier_ref(context);
     let packet = &context.packet;
     // Only backends may cause a quarantine, or any host could block all ports.
-    if context.snat.member != node.id
-        || !has_transport_header(packet)
-        || !tables.lists_client(SNAT_BACKENDS, &packet.tuple.src)
-    {
+    if context.snat.member != node.id || !tables.lists_client(SNAT_BACKENDS, &packet.tuple.src) {
         return Err(Reason::SnatUnknownReply);
     }
-    if packet.tuple.protocol == protocol::UDP {
+    if packet.tuple.protocol == protocol::UDP && has_transport_header(packet) {
         quarantine_port(tables, node, context);
     }
 
-    let context = barrier_ref(context);
-    let is_plain = matches!(context.packet.kind, PacketKind::Unfragmented) && !context.packet.is_rst();
-    if is_plain && may_peer_have_flow(tables, context) == Some(false) {
+    if may_peer_have_flow(tables, barrier_ref(context)) != Some(false) {
+        return forward_while_headless(tables, node, barrier_ref(context)).ok_or(Reason::SnatUnknownReply);
+    }
+    let packet = &barrier_ref(context).packet;
+    if matches!(packet.kind, PacketKind::Unfragmented) && !packet.is_rst() {
         return Ok(Destination::reply(Reply::Reject));
     }
     Err(Reason::SnatUnknownReply)
+}
+
+/// Leaves an unknown UDP reply to a peer, if this node is [headless](crate::pipeline::headless). The peers then serve
+/// its UDP flows by their replicas, which still have the old port if a flow has moved or expired here without an agent.
+/// That port is reserved, so it has no other client.
+#[inline(always)]
+fn forward_while_headless<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
+    if node.is_headless == 0 || context.packet.tuple.protocol != protocol::UDP {
+        return None;
+    }
+    leave_to_peer(tables, node, context)
 }
 
 /// Keeps a UDP port from new flows for as long as its backend sends to it.

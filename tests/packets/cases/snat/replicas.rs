@@ -156,6 +156,24 @@ fn node_without_its_flows_leaves_packets_to_a_peer() {
 }
 
 #[test]
+fn headless_node_leaves_an_unknown_udp_reply_to_the_peer_with_its_replica() {
+    let mut node = Node::new(1);
+    let [replicated, other] = [1, 2].map(|number| node.query(client(number)).unwrap());
+    let flow = node.flow(client(1)).unwrap();
+    assert!(node.ports().add_replica(&flow, node.place(&flow), PEER));
+    node.wait_s(31);
+    assert_eq!(node.reason(udp_between(BACKEND, replicated)), Reason::SnatUnknownReply);
+
+    node.0.desired.node.is_headless = 1;
+    assert_eq!(node.reason(udp_between(BACKEND, replicated)), Reason::ForwardedFinal);
+    assert_eq!(node.reason(udp_between(BACKEND, replicated).final_from(2)), Reason::SnatUnknownReply);
+    assert_eq!(node.reason(udp_between(BACKEND, other)), Reason::IcmpUnreachableSent);
+    for fragment in udp_between(BACKEND, replicated).sized(3_000).fragments(9, 1_200) {
+        assert_eq!(node::send(&node.0, &fragment).verdict.reason, Reason::ForwardedFinal);
+    }
+}
+
+#[test]
 fn node_without_an_agent_leaves_a_client_that_it_cannot_resolve_to_a_peer() {
     for (has_agent, mac, expected) in
         [(true, 0, Reason::Served), (false, 1, Reason::Served), (false, 0, Reason::ForwardedFinal)]
