@@ -369,6 +369,28 @@ fn node_without_a_link_to_the_clients_draws_no_replies() -> Result {
     serve_during(Site::unplug, false)
 }
 
+/// After the death, neither end of the broken link hears a quorum. The third node still hears both.
+#[test]
+fn two_of_four_nodes_keep_their_source_addresses_if_only_the_link_between_them_fails() -> Result {
+    for (one, other) in [(1, 3), (1, 4), (3, 4)] {
+        let mut site = site(4)?;
+        site.wait(120)?;
+        site.connect(TCP, 50, Habit::Busy);
+        site.run_for(1)?;
+        site.kill_node(2);
+        site.settle()?;
+        site.cut_link(one, other);
+        for _ in 0..150 {
+            site.connect(TCP, 5, Habit::Short);
+            site.step()?;
+            assert_eq!([one, other].map(|node| site.source_holder(node)), [Some(one), Some(other)]);
+        }
+        site.repair_nodes()?;
+        finish(site)?;
+    }
+    Ok(())
+}
+
 /// The other side announces all its addresses again after the death, also that of the isolated node.
 #[test]
 fn isolated_node_gets_its_replies_back_after_a_death_on_the_other_side() -> Result {

@@ -77,6 +77,13 @@ impl Site {
         self.world.cut(|from, to| from.0 == node || to.0 == node);
     }
 
+    /// Drops all frames between two nodes. Both still reach the others.
+    pub fn cut_link(&mut self, one: u8, other: u8) {
+        self.note_node_trouble(format_args!("n{one} and n{other} lose each other"));
+        self.allow_node_outage(one);
+        self.world.cut(|from, to| [(one, other), (other, one)].contains(&(from.0, to.0)));
+    }
+
     /// Separates a node from its peers, except for ARP.
     pub fn isolate_by_firewall(&mut self, node: u8) {
         self.isolate(node);

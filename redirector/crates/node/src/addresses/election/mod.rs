@@ -3,8 +3,8 @@
 //!
 //! The committed *plan* ranks the nodes for each VIP; those before this node are *better*. This node holds the VIP if
 //! every better node is *out*: it reports that it holds no VIPs, or a quorum of the members suspects it. This node's
-//! own view is one vote; the views in the peers' heartbeats are the others. Without a quorum in sight, probes for the
-//! VIP must also time out.
+//! own view is one vote; the views in the peers' heartbeats are the others. Without a quorum in sight, all votes must
+//! agree, and probes for the VIP must also time out.
 //!
 //! A node without an agent may still hold VIPs, but its view is frozen, and it can neither take nor announce one:
 //!

@@ -65,12 +65,14 @@ pub(super) fn watcher(view: &ClusterLiveness, me: NodeId, ranks: &[NodeId]) -> O
     able.skip(1).find(|node| !suspects(view, me, *node, holder))
 }
 
-/// Returns whether a majority suspects a node. Without a quorum in sight, the view of node `me` decides.
+/// Returns whether a majority suspects a node. Without a quorum in sight, all members that have a vote must suspect it.
+/// Otherwise the ends of one broken link would take each other's source addresses, although a third node hears both.
 fn has_failed(view: &ClusterLiveness, me: NodeId, node: NodeId) -> bool {
     if has_quorum(view) {
         is_quorum(view, |member| suspects(view, me, member, node))
     } else {
-        !view.alive.is_alive(node.0)
+        let mut peers = view.peers.keys().filter(|peer| view.has_vote(**peer));
+        suspects(view, me, me, node) && peers.all(|peer| suspects(view, me, *peer, node))
     }
 }
 
