@@ -145,8 +145,8 @@ fn packet_cost(results: &Results) -> Option<String> {
 - The times do not include a driver. The stateless packet and the tracked flow leave in an IPIP tunnel.
 - The machine's speed varies, so the stateless packet is measured again in each round. A row shows the round with the
   median ratio.
-- Most of the extra time is spent waiting for memory, so the ratios vary between machines. One commit had 1.4 for a
-  tracked flow on one virtual machine, and 2.7 on another. With a single flow, the ratio is close to 1.
+- The ratios vary between machines. One commit had 1.4 for a tracked flow on one virtual machine, and 2.7 on another.
+  The likely cause is memory latency, since the ratio is close to 1 with a single flow.
 - A flow table starts small, and grows when it fills. A flow that was opened before that needs a second lookup.
 - With DSR, a reply costs nothing.
 "
