@@ -439,8 +439,11 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
+        let is_own =
+            tables.record(context.packet.v6, tuple_index(location.index, way))?.service == context.service_id();
         let entry = FlowEntry(location.bucket.word(way).load());
-        let priority = entry.eviction_priority() + u64::from(entry.is_empty());
+        let priority =
+            if is_replaceable(entry, is_own) { entry.eviction_priority() + u64::from(entry.is_empty()) } else { 0 };
         let candidate = priority << 16 | entry.idle_wrapping(now) << 3 | way as u64;
         best = barrier_var(u64::from(location.tag), if candidate > best { candidate } else { best });
         way = barrier_index(way + 1);
@@ -448,8 +451,7 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
     let way = best as usize & (WAYS - 1);
     let old = FlowEntry(location.bucket.word(way).load());
     let is_own = tables.record(context.packet.v6, tuple_index(location.index, way))?.service == context.service_id();
-    let is_available = old.is_empty() || old.is_handshake_only() || is_own && !old.is_assured();
-    if !is_available || !is_within_insert_limit(tables, tables.node()?, context.service_id()) {
+    if !is_replaceable(old, is_own) || !is_within_insert_limit(tables, tables.node()?, context.service_id()) {
         return None;
     }
     // The clock is read again each time, since the stack has no room to keep its value.
@@ -465,6 +467,12 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
     tables.store_record(packet.v6, tuple_index(location.index, way), &record);
     tables.count(Reason::FlowEvicted);
     Some(())
+}
+
+/// Whether [`replace_handshake`] may take an entry. `is_own`: it belongs to the service of the new flow.
+#[inline(always)]
+fn is_replaceable(entry: FlowEntry, is_own: bool) -> bool {
+    entry.is_empty() || entry.is_handshake_only() || is_own && !entry.is_assured()
 }
 
 #[inline(always)]

@@ -4,7 +4,8 @@
 //!
 //! The entry of such a connection is *redundant*. A connection on another backend is *diverted*. In a full table:
 //! - A diverted connection evicts a redundant one. So does a flow without a hash to fall back on, as with source NAT.
-//! - A redundant connection evicts a diverted one only if that looks forged: it has sent nothing since its handshake.
+//! - A diverted connection that has sent only its handshake may be forged, or idle in a client's pool. It is evicted only
+//!   from a bucket without redundant ones, which a stateless service would have filled too.
 //!
 //! The agent applies the same rules to replicas.
 
@@ -111,16 +112,18 @@ pub fn yields_to_diverted_flow<T: Subprograms>(tables: &T, context: &PacketConte
         return Some(false);
     }
     let entry = FlowEntry(bucket.word(index as usize).load());
-    // Such a victim has sent no request for seconds after its handshake, so it is probably forged.
-    if entry.is_handshake_only() || entry.expired_by_fine_stamp(&tables.node()?.idle, tables.timestamp()) {
+    if entry.expired_by_fine_stamp(&tables.node()?.idle, tables.timestamp()) {
         return Some(false);
     }
     if tables.backend_by_hash(context, index)? == entry.backend() {
         return Some(false);
     }
-    // Without a redundant flow to evict instead, a flood of diverted connections would lock other services out.
     let has_fallback = context.service.as_ref()?.has_hash_fallback(context.packet.tuple.protocol);
-    Some(has_fallback || context.is_new_flow && has_redundant_flow(tables, context, index / WAYS as u32)?)
+    if has_fallback && !entry.is_handshake_only() {
+        return Some(true);
+    }
+    // Without a redundant flow to evict instead, a flood of diverted connections would lock other flows out.
+    Some((has_fallback || context.is_new_flow) && has_redundant_flow(tables, context, index / WAYS as u32)?)
 }
 
 /// Whether the bucket with this index has a redundant flow.

@@ -86,6 +86,9 @@ pub struct LocalStatus {
     /// When a stateful service may last have had connections without an entry, monotonic nanoseconds; 0: never. Only
     /// the drains of the next agent read it.
     pub untracked_at: SharedU64,
+    /// How many evictions and failed inserts `untracked_at` accounts for. From this count, the next agent learns whether
+    /// a flow table has overflowed while none was running.
+    pub known_flow_losses: SharedU64,
     /// When all members with a source address had sent their flows to these maps, monotonic nanoseconds; 0: not yet.
     pub synced_at: SharedU64,
     /// When each of these members was last in sync with this node, in monotonic seconds, by its position.
@@ -413,7 +416,7 @@ impl TimerState {
     }
 }
 
-const _: () = assert!(size_of::<LocalStatus>() == 25 * 8);
+const _: () = assert!(size_of::<LocalStatus>() == 26 * 8);
 const _: () = assert!(size_of::<LinkTx>() == (4 + REMEMBERED) * 8);
 const _: () = assert!(size_of::<LinkRx>() == (17 + REMEMBERED) * 8);
 const _: () = assert!(size_of::<TrackedPeerCell>() == 2 * 8);

@@ -14,7 +14,8 @@ pub struct Binding(pub u32);
 impl Binding {
     /// The flow has no binding.
     pub const NONE: Self = Self(0);
-    /// The flow has no binding, and its client still responds to the agent after its FIN.
+    /// The flow has no binding, and its client still responds to the agent after its FIN. In the record of an empty
+    /// entry: the flow has expired after its FIN, and its client has not been asked.
     pub const HALF_CLOSED: Self = Self(1);
 
     /// End flag: the backend has sent its FIN.
