@@ -83,7 +83,7 @@ impl Shared {
             tables: &self.maps.flows,
             hash_key: self.own.hash_key,
             idle: settings.idle,
-            backend_by_hash: Box::new(|record, v6| self.maps.backend_by_hash(&self.own.hash_key, record, v6)),
+            backend_by_hash: Box::new(self.maps.backend_by_hash(self.own.hash_key)),
         }
     }
 

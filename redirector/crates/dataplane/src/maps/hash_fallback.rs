@@ -1,5 +1,8 @@
 //! Finds the backend of a flow [without its entry](redirector_ebpf::pipeline::hash_fallback) in the kernel's maps.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
+
 use aya::maps::{Array, Map, MapData};
 use redirector_ebpf::flow_hash::{DestinationHash, FlowHash, HashKey};
 use redirector_ebpf::pipeline::maglev;
@@ -9,13 +12,40 @@ use redirector_ebpf::tables::{MaglevEntry, Service};
 
 use super::{Maps, current_table};
 
+/// At most this many Maglev tables stay open, since each takes a file descriptor.
+const OPEN_TABLES_MAX: usize = 64;
+
+/// A service, and the Maglev table that its flows follow without an entry.
+struct Fallback {
+    service: Service,
+    table: Array<MapData, MaglevEntry>,
+    maglev_entries: u32,
+}
+
 impl Maps {
-    /// Returns the backend that a flow would reach without its entry, as XDP finds it. `None` if the flow cannot work
-    /// without one, or a map cannot be read. It takes about ten system calls.
-    pub fn backend_by_hash(&self, key: &HashKey, record: &FlowRecord, v6: bool) -> Option<u16> {
-        let tuple = &record.tuple;
+    /// Returns a function that finds the backend that a flow would reach without its entry, as XDP does. Its result is
+    /// `None` if the flow cannot work without one, or a map cannot be read.
+    ///
+    /// A replica may need 16 lookups to find room in a full table, and opening a service's tables takes about ten system
+    /// calls. So the function keeps them open. Use it for one batch only, since it misses later changes.
+    pub fn backend_by_hash(&self, key: HashKey) -> impl Fn(&FlowRecord, bool) -> Option<u16> {
+        let by_service = RefCell::new(HashMap::new());
+        move |record, v6| {
+            let mut by_service = by_service.borrow_mut();
+            if by_service.len() > OPEN_TABLES_MAX {
+                by_service.clear();
+            }
+            let fallback = by_service.entry(record.service).or_insert_with(|| self.fallback(&key, record, v6));
+            let Fallback { service, table, maglev_entries } =
+                fallback.as_ref().filter(|_| !record.binding.is_bound())?;
+            let hash = maglev::entry_hash(service, &key, &record.tuple, v6, FlowHash::of(&key, &record.tuple, v6));
+            Some(table.get(&hash.maglev_index(*maglev_entries), 0).ok()?.previous_backend())
+        }
+    }
+
+    fn fallback(&self, key: &HashKey, record: &FlowRecord, v6: bool) -> Option<Fallback> {
         let service = self.cached_service(key, record, v6)?;
-        if record.binding.is_bound() || !service.has_hash_fallback(tuple.protocol) {
+        if !service.has_hash_fallback(record.tuple.protocol) {
             return None;
         }
         // A flow without an entry counts as older than any change in progress. So XDP sends it to the previous pool
@@ -26,10 +56,8 @@ impl Maps {
             service.pool
         };
         let pool = self.pools.get(&pool.into(), 0).ok()?;
-        let hash = maglev::entry_hash(&service, key, tuple, v6, FlowHash::of(key, tuple, v6));
         let table = current_table(|| self.pool_tables.get(&pool.table.into(), 0)).ok()?;
-        let table: Array<MapData, MaglevEntry> = Map::Array(table).try_into().ok()?;
-        Some(table.get(&hash.maglev_index(pool.maglev_entries), 0).ok()?.previous_backend())
+        Some(Fallback { service, table: Map::Array(table).try_into().ok()?, maglev_entries: pool.maglev_entries })
     }
 
     fn cached_service(&self, key: &HashKey, FlowRecord { tuple, .. }: &FlowRecord, v6: bool) -> Option<Service> {
