@@ -52,13 +52,17 @@ impl SmallTable {
         if self.vip.is_ipv4() { (address, port).into() } else { (address.to_ipv6_mapped(), port).into() }
     }
 
-    /// Inserts a client's flow with this backend, last refreshed at `at`.
-    /// `may_replace` says whether it may replace the flow's existing entry.
-    fn insert(&self, number: u32, backend: u16, assured: bool, at: u64, may_replace: bool) -> InsertResult {
+    fn record(&self, number: u32, since: u64) -> FlowRecord {
         let src = self.client(number);
         let dst = self.vip;
         let tuple = node::tuple((src.ip(), src.port()), (dst.ip(), dst.port()), protocol::TCP);
-        let record = FlowRecord { tuple, service: 1, since: at, version: 1, binding: Binding::NONE };
+        FlowRecord { tuple, service: 1, since, version: 1, binding: Binding::NONE }
+    }
+
+    /// Inserts a client's flow with this backend, last refreshed at `at`.
+    /// `may_replace` says whether it may replace the flow's existing entry.
+    fn insert(&self, number: u32, backend: u16, assured: bool, at: u64, may_replace: bool) -> InsertResult {
+        let record = self.record(number, at);
         let copy = FlowInsert {
             record: &record,
             v6: self.vip.is_ipv6(),
@@ -136,5 +140,27 @@ fn known_flow_is_updated_in_place() -> Result<()> {
         ensure!(small.insert(1, 2, true, now(), true) == InsertResult::Updated);
         ensure!(small.on(1).is_empty() && small.on(2).len() == 1);
     }
+    Ok(())
+}
+
+/// The diverted connections have sent only their handshakes, which ranks them below all others.
+#[test]
+#[ignore = "needs root"]
+fn diverted_replicas_replace_redundant_connections_and_not_each_other() -> Result<()> {
+    const BY_HASH: u16 = 1;
+    const OTHER: u16 = 2;
+    let small = SmallTable::load(VIPS[0])?;
+    let insert = |number: u32, backend, state, idle_s: u64| {
+        let at = small.now - idle_s * SECOND;
+        let record = FlowRecord { service: 1 + number as u16 % 4, ..small.record(number, at) };
+        let backend_by_hash = &|_: &FlowRecord, _| Some(BY_HASH);
+        let copy = FlowInsert { record: &record, v6: false, idle: &small.idle, now: small.now, backend_by_hash };
+        let entry = |tag| FlowEntry::first(tag, backend, state, false, at).refreshed(state, true, at);
+        small.maps.flows.insert(&small.hash_key, &copy, entry, |_| false);
+    };
+    (0..2_000).for_each(|number| insert(number, BY_HASH, FlowState::Established, 5));
+    (2_000..2_200).for_each(|number| insert(number, OTHER, FlowState::HANDSHAKE_ONLY, 5));
+    (2_200..3_000).for_each(|number| insert(number, BY_HASH, FlowState::Established, 0));
+    ensure!(small.on(OTHER).len() == 200, "{} diverted connections are left", small.on(OTHER).len());
     Ok(())
 }

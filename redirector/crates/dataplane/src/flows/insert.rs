@@ -84,20 +84,27 @@ impl<R: CompactRecord> Table<R> {
         let is_no_better = old.is_handshake_only()
             && (new.is_handshake_only() || !new.is_open())
             && self.record(index * WAYS + way).is_some_and(|record| record.service == service);
-        if is_no_better || is_being_written(old, copy.now) || self.yields_to_diverted_flow(index, way, copy) {
+        if is_no_better || is_being_written(old, copy.now) || self.yields_to_diverted_flow(index, way, new, copy) {
             return Err(NoFreeWay::Full);
         }
         Ok((way, old))
     }
 
     /// As [`hash_fallback::yields_to_diverted_flow`](redirector_ebpf::pipeline::hash_fallback::yields_to_diverted_flow).
-    fn yields_to_diverted_flow(&self, index: usize, way: usize, copy: &FlowInsert<'_>) -> bool {
-        let Some(bucket) = self.shared_bucket(index).filter(|bucket| bucket.overflows()) else { return false };
-        let entry = FlowEntry(bucket.word(way).load());
-        !entry.is_assured()
-            && !entry.expired(copy.idle, copy.now)
-            && self.backend_by_hash(index, way, copy).is_some_and(|backend| backend != entry.backend())
-            && (copy.backend_by_hash)(copy.record, copy.v6).is_some()
+    fn yields_to_diverted_flow(&self, index: usize, way: usize, new: FlowEntry, copy: &FlowInsert<'_>) -> bool {
+        let Some(old) = self.diverted_entry(index, way, copy) else { return false };
+        let Some(fallback) = (copy.backend_by_hash)(copy.record, copy.v6) else { return false };
+        let is_redundant =
+            |(_, way, entry): (_, _, FlowEntry)| self.backend_by_hash(index, way, copy) == Some(entry.backend());
+        // Without a redundant flow to evict instead, a flood of diverted handshakes would keep all replicas out.
+        !old.is_assured() || fallback == new.backend() && self.entries(index..index + 1).any(is_redundant)
+    }
+
+    /// Returns the entry in a way of an overflowing bucket, if its flow is not on the backend that its hash selects.
+    fn diverted_entry(&self, index: usize, way: usize, copy: &FlowInsert<'_>) -> Option<FlowEntry> {
+        let bucket = self.shared_bucket(index).filter(|bucket| bucket.overflows())?;
+        let entry = Some(FlowEntry(bucket.word(way).load())).filter(|entry| !entry.expired(copy.idle, copy.now))?;
+        (self.backend_by_hash(index, way, copy)? != entry.backend()).then_some(entry)
     }
 
     fn backend_by_hash(&self, bucket: usize, way: usize, copy: &FlowInsert<'_>) -> Option<u16> {
@@ -109,8 +116,12 @@ impl<R: CompactRecord> Table<R> {
 
     /// Evicts a flow that works without its entry, for a replica that does not. Returns whether it has evicted one.
     fn make_room(&self, key: &HashKey, new: FlowEntry, copy: &FlowInsert<'_>) -> bool {
-        // A handshake may be forged, and a flood of them would evict all real flows.
-        if new.is_handshake_only() || (copy.backend_by_hash)(copy.record, copy.v6) == Some(new.backend()) {
+        let needs_entry = match (copy.backend_by_hash)(copy.record, copy.v6) {
+            Some(fallback) => fallback != new.backend(),
+            // A handshake may be forged, and a flood of them would evict the flows of all other services.
+            None => !new.is_handshake_only(),
+        };
+        if !needs_entry {
             return false;
         }
         let evict = |index: usize| {
@@ -138,7 +149,10 @@ impl<R: CompactRecord> Table<R> {
                 Some(flow) => (flow.place.1, flow.entry, flow.entry.ambiguous(), InsertResult::Updated),
                 None => {
                     let ambiguous = self.mark_ambiguous(bucket, tag);
+                    let is_diverted = |way| self.diverted_entry(bucket, way, copy).is_some();
                     match self.find_free_way(bucket, new, copy) {
+                        // A diverted connection would break, so a redundant one goes first.
+                        Ok((way, _)) if is_diverted(way) && self.make_room(key, new, copy) => continue,
                         Ok((way, old)) => (way, old, ambiguous, InsertResult::Inserted),
                         Err(NoFreeWay::Contended) => continue,
                         Err(NoFreeWay::Full) if self.make_room(key, new, copy) => continue,
