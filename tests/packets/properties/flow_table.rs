@@ -1,10 +1,13 @@
 //! The flow table under floods: assured flows stay, and new flows still get in.
 
+use std::collections::BTreeSet;
+
 use fixtures::node::{self, advance_ms};
 use fixtures::packet::{Packet, tcp_between, udp_between};
 use fixtures::random::Random;
 use proptest::prelude::*;
 use redirector_dataplane::flows::is_over;
+use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, MIDSTREAM_MIN_AGE_MS, WAYS};
@@ -247,6 +250,28 @@ fn flow_that_needs_its_entry_evicts_a_redundant_connection_before_a_diverted_one
         assert!(node::send(&tables, &packet.bytes()).context.has_flow_entry);
     }
     assert!(diverted.iter().all(|packet| node::send(&tables, &packet.bytes()).context.backend == current));
+}
+
+/// A stateless service would have room for them: its table has no other connections.
+#[test]
+fn diverted_connections_without_a_request_keep_their_entries_in_a_full_table() {
+    let mut tables = with_buckets(64);
+    let [current, previous] = ["l2/c", "l2/a"].map(|name| node::backend(&tables, name));
+    let mut random = Random::new(17);
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(current, previous, true));
+    let idle: Vec<Packet> = (0..50).map(|_| flow(&mut random, false)).collect();
+    assert!(idle.iter().all(|packet| connect(&tables, packet) == [current; 2]));
+
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(previous, previous, false));
+    for _ in 0..10 {
+        advance_ms(&tables, 60_000);
+        for packet in (0..500).map(|_| flow(&mut random, false)) {
+            connect(&tables, &packet);
+            node::send(&tables, &packet.bytes());
+        }
+        FlowScan::run(ScanTask::new(&tables.desired, BTreeSet::new(), Vec::new()), &tables, &tables.flows).unwrap();
+    }
+    assert!(idle.iter().all(|packet| node::send(&tables, &packet.bytes()).context.backend == current));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, REQUEST_DELAY_S};
 
 /// Timeouts begin to shrink when assured flows fill this much of the table, in per cent.
-const PRESSURE_BEGINS: u32 = 60;
+pub const PRESSURE_BEGINS: u32 = 60;
 
 /// The same threshold for closed flows, which give up their entries first.
 const CLOSED_PRESSURE_BEGINS: u32 = 30;

@@ -160,19 +160,19 @@ impl FlowTables {
 
     /// Estimates the part of the fuller table that the selected entries of each service take, by its id. With the spare
     /// buckets, their sum may reach 1.5.
-    pub fn usage_by_service(&self, is_counted: impl Fn(FlowEntry) -> bool) -> BTreeMap<u16, f64> {
+    pub fn usage_by_service(&self, is_counted: impl FnMut(&Flow) -> bool) -> BTreeMap<u16, f64> {
         self.sample_usage(1 << 15, is_counted)
     }
 
     /// Returns whether closed flows take so much of a table that it may fill up between two slow scans.
     pub fn has_many_closed_flows(&self) -> bool {
         const MANY: f64 = 0.15;
-        self.sample_usage(1 << 11, FlowEntry::is_closed).values().sum::<f64>() >= MANY
+        self.sample_usage(1 << 11, |flow| flow.entry.is_closed()).values().sum::<f64>() >= MANY
     }
 
-    fn sample_usage(&self, entries: usize, is_counted: impl Fn(FlowEntry) -> bool) -> BTreeMap<u16, f64> {
-        let v4 = self.v4.usage(entries, &is_counted);
-        let v6 = self.v6.usage(entries, &is_counted);
+    fn sample_usage(&self, entries: usize, mut is_counted: impl FnMut(&Flow) -> bool) -> BTreeMap<u16, f64> {
+        let v4 = self.v4.usage(entries, &mut is_counted);
+        let v6 = self.v6.usage(entries, &mut is_counted);
         if v6.values().sum::<f64>() > v4.values().sum() { v6 } else { v4 }
     }
 

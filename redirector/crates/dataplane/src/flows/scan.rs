@@ -14,7 +14,7 @@ use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service};
 use redirector_policy::backend::catalog::{AdminState, BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::overlay::Overlay;
-use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry, fill_by_service, longest_timeouts};
+use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry, PRESSURE_BEGINS, fill_by_service, longest_timeouts};
 use redirector_policy::maglev::idle_entries::ScannedEntry;
 use redirector_tables::committed::ClusterTables;
 use redirector_tables::desired::DesiredTables;
@@ -87,8 +87,7 @@ impl ScanTask {
         Self { alive, ..self }
     }
 
-    /// Records which backends and timeouts have changed since the `last` scan. Flows with source NAT must follow these
-    /// changes.
+    /// Records which backends and timeouts have changed since the `last` scan.
     #[must_use]
     pub fn following(self, last: &Self) -> Self {
         let snat_target = |registry: &Registry, id: &u16| {
@@ -133,8 +132,11 @@ impl ScanTask {
     /// Returns whether the end of a flow must reach a peer first. That peer would send the flow back as open, and it would
     /// count for hours.
     fn waits_for_peer(&self, flow: &Flow) -> bool {
-        let service = ServiceId(flow.record.service);
-        self.has_unsynced_peer && self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled)
+        self.has_unsynced_peer && self.is_scheduled(flow)
+    }
+
+    fn is_scheduled(&self, flow: &Flow) -> bool {
+        self.catalog.services.get(&ServiceId(flow.record.service)).is_some_and(|service| service.is_scheduled)
     }
 
     /// Returns whether an operator waits for the connections of a backend to end.
@@ -143,15 +145,36 @@ impl ScanTask {
             && self.overlay.state(backend).keeps_connections()
     }
 
+    /// Returns whether such a drain needs this scan's count for a backend.
+    fn awaits(&self, backend: u16) -> bool {
+        self.draining.contains(&backend) && self.is_draining(BackendId(backend))
+    }
+
     /// Returns whether a flow's backend is in mode `snat`. A connection from before that mode has no binding, and is lost.
     fn has_source_nat(&self, flow: &Flow) -> bool {
-        let path = self.registry.first_path(flow.entry.backend());
-        flow.record.binding.is_bound() || path.is_some_and(|path| path.kind == kind::SNAT)
+        flow.record.binding.is_bound() || self.is_snat_backend(flow.entry.backend())
+    }
+
+    fn is_snat_backend(&self, backend: u16) -> bool {
+        self.registry.first_path(backend).is_some_and(|path| path.kind == kind::SNAT)
     }
 
     /// Returns whether a flow's client has sent a FIN, and this node would not see the backend's.
     fn may_be_half_closed(&self, flow: &Flow) -> bool {
         has_sent_fin(flow.entry) && !self.has_source_nat(flow)
+    }
+
+    /// Returns the backend that a flow would reach without its entry.
+    fn backend_by_hash(&self, flow: &Flow, tables: &mut MaglevTables, maps: &impl ClusterTables) -> Option<u16> {
+        let service = ServiceId(flow.record.service);
+        let pool = match self.overlay.pool_overrides.get(&service) {
+            Some(pool_override) => PoolId(pool_override.previous_pool),
+            None => self.catalog.services.get(&service)?.pool,
+        };
+        // Any pool may have redispatched flows. There may be thousands of pools, so Maglev tables are read on demand.
+        let read = || maps.maglev_entries(&maps.pool(pool.0)?);
+        tables.entry(pool).or_insert_with(|| read().unwrap_or_default());
+        Some(self.maglev_entry(flow, pool, tables)?.previous_backend())
     }
 
     /// Returns whether a flow needs its entry: to reach its backend, or to be counted by a drain.
@@ -165,17 +188,7 @@ impl ScanTask {
             return EntryNeed::Redundant;
         }
         let backend = BackendId(flow.entry.backend());
-        let pool_of_untracked = match self.overlay.pool_overrides.get(&service) {
-            Some(pool_override) => Some(PoolId(pool_override.previous_pool)),
-            None => self.catalog.services.get(&service).map(|service| service.pool),
-        };
-        // Any pool may have redispatched flows. There may be thousands of pools, so Maglev tables are read on demand.
-        if let Some(pool) = pool_of_untracked {
-            let read = || maps.maglev_entries(&maps.pool(pool.0)?);
-            tables.entry(pool).or_insert_with(|| read().unwrap_or_default());
-        }
-        let fallback = pool_of_untracked.and_then(|pool| self.maglev_entry(flow, pool, tables));
-        let is_displaced = fallback.is_some_and(|entry| entry.previous_backend() != backend.0);
+        let is_displaced = self.backend_by_hash(flow, tables, maps).is_some_and(|fallback| fallback != backend.0);
         // A backend on a peer looks dead in a partition, while that peer still serves its connections.
         let is_on_peer = self.catalog.backends.get(&backend).is_some_and(|backend| backend.location == Location::Peer);
         let may_be_open = is_on_peer || self.overlay.state(backend).keeps_connections();
@@ -195,8 +208,7 @@ impl ScanTask {
     /// Counts a flow of a migrating pool, a service with a pool override, or a draining backend.
     fn count(&self, flow: &Flow, is_open: bool, tables: &MaglevTables, result: &mut ScanResult) {
         let backend = flow.entry.backend();
-        let service = ServiceId(flow.record.service);
-        if self.catalog.services.get(&service).is_some_and(|service| service.is_scheduled) {
+        if self.is_scheduled(flow) {
             self.count_scheduled(flow, result);
         } else {
             self.count_hashed(flow, tables, result);
@@ -259,6 +271,34 @@ impl ScanTask {
 /// The Maglev tables of the pools whose flows may be elsewhere than the table says.
 type MaglevTables = HashMap<PoolId, Vec<MaglevEntry>>;
 
+/// The values of [`FlowExpiry::fill_percent`], by service.
+struct Fills {
+    all: BTreeMap<u16, u32>,
+    /// The same without redundant entries, which a stateless service would not have. It applies to the entries that are
+    /// needed, so they last as long as with such a service.
+    needed: BTreeMap<u16, u32>,
+}
+
+impl Fills {
+    fn sample(task: &ScanTask, maps: &impl ClusterTables, flows: &FlowTables) -> Self {
+        let all = fill_by_service(flows.usage_by_service(|flow| flow.entry.is_assured()));
+        let mut tables = MaglevTables::new();
+        let mut is_needed =
+            |flow: &Flow| task.is_scheduled(flow) || task.need(flow, &mut tables, maps) != EntryNeed::Redundant;
+        let needed = if all.values().any(|fill| *fill > PRESSURE_BEGINS) {
+            fill_by_service(flows.usage_by_service(|flow| flow.entry.is_assured() && is_needed(flow)))
+        } else {
+            BTreeMap::new()
+        };
+        Self { all, needed }
+    }
+
+    fn of(&self, flow: &Flow, need: EntryNeed) -> u32 {
+        let fills = if need == EntryNeed::Redundant { &self.all } else { &self.needed };
+        fills.get(&flow.record.service).copied().unwrap_or(0)
+    }
+}
+
 /// A scan in progress.
 pub struct FlowScan {
     task: ScanTask,
@@ -268,8 +308,7 @@ pub struct FlowScan {
     tables: MaglevTables,
     /// The timeouts of the service with most flows, which are the shortest.
     expiry: FlowExpiry,
-    /// [`FlowExpiry::fill_percent`] by service.
-    fills: BTreeMap<u16, u32>,
+    fills: Fills,
     idle: IdleConnections,
     /// By backend, whether the scan counts its flows.
     is_counted: Vec<bool>,
@@ -285,14 +324,14 @@ impl FlowScan {
     /// Starts a scan. Fails if a pool or its Maglev table cannot be read.
     pub(crate) fn start(task: ScanTask, maps: &impl ClusterTables, flows: &FlowTables) -> Result<Self, MapsError> {
         let backend_ids = usize::from(u16::MAX) + 1;
-        let fills = fill_by_service(flows.usage_by_service(FlowEntry::is_assured));
+        let fills = Fills::sample(&task, maps, flows);
         let mut scan = Self {
             part: 0,
             layouts: flows.layouts(),
             tables: MaglevTables::new(),
             expiry: FlowExpiry {
                 timeouts: task.node.idle,
-                fill_percent: fills.values().copied().max().unwrap_or(0),
+                fill_percent: fills.all.values().copied().max().unwrap_or(0),
                 is_replicated: task.is_replicated,
             },
             fills,
@@ -448,7 +487,7 @@ fn has_sent_fin(entry: FlowEntry) -> bool {
 struct FlowRules<'a> {
     task: &'a ScanTask,
     expiry: &'a FlowExpiry,
-    fills: &'a BTreeMap<u16, u32>,
+    fills: &'a Fills,
     idle: &'a IdleConnections,
     snat: SnatExpiry<'a>,
     tables: RefCell<&'a mut MaglevTables>,
@@ -475,10 +514,9 @@ impl FlowRules<'_> {
 
     /// Returns whether a flow is a TCP connection that a drain waits for, unless its client has closed it or vanished.
     fn holds_up_drain(&self, flow: &Flow) -> bool {
-        let backend = flow.entry.backend();
         let may_be_open =
             self.task.may_be_half_closed(flow) || matches!(flow.state(), FlowState::Established | FlowState::Midstream);
-        may_be_open && self.task.draining.contains(&backend) && self.task.is_draining(BackendId(backend))
+        may_be_open && self.task.awaits(flow.entry.backend())
     }
 
     /// Returns why the client of a flow must be asked whether it still has the connection.
@@ -552,8 +590,8 @@ impl FlowRules<'_> {
             Some(flow) if self.snat.is_answered(flow) => true,
             _ if task.overlay.drained.contains(&BackendId(entry.backend())) => true,
             Some(flow) if self.may_expire_early(entry) => {
-                let fill_percent = self.fills.get(&flow.record.service).copied().unwrap_or(0);
                 let need = task.need(flow, &mut self.tables.borrow_mut(), maps);
+                let fill_percent = self.fills.of(flow, need);
                 let is_over = entry.idle(time) > FlowExpiry { fill_percent, ..*self.expiry }.idle_limit_s(entry, need);
                 let is_open = !entry.is_closed() && !entry.expired(&task.node.idle, time);
                 self.has_dropped_open_flow.update(|before| before || (is_open && is_over));

@@ -155,13 +155,15 @@ impl<R: CompactRecord> Table<R> {
     }
 
     /// Estimates each service's share of the capacity, from a sample of about this many `entries`.
-    pub(super) fn usage(&self, entries: usize, is_counted: &impl Fn(FlowEntry) -> bool) -> BTreeMap<u16, f64> {
+    pub(super) fn usage(&self, entries: usize, is_counted: &mut impl FnMut(&Flow) -> bool) -> BTreeMap<u16, f64> {
         let [main, spare] = part_of(self.layout().newest(), 0, self.capacity().div_ceil(entries).max(1));
         let capacity = (main.len() * WAYS) as f64;
-        let counted = self.entries(main).chain(self.entries(spare)).filter(|&(.., entry)| is_counted(entry));
+        let sample = self.entries(main).chain(self.entries(spare)).filter_map(|(bucket, way, entry)| {
+            Some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record: self.record(bucket * WAYS + way)? })
+        });
         let mut usage = BTreeMap::new();
-        for record in counted.filter_map(|(bucket, way, _)| self.record(bucket * WAYS + way)) {
-            *usage.entry(record.service).or_default() += 1.0 / capacity;
+        for flow in sample.filter(is_counted) {
+            *usage.entry(flow.record.service).or_default() += 1.0 / capacity;
         }
         usage
     }

@@ -26,7 +26,8 @@ impl HostDiagnosis<'_> {
         let desired = self.desired;
         let now = clock::now();
         let flows = &self.maps.flows;
-        let usage = flows.usage_by_service(|entry| entry.is_assured() && !entry.expired(&desired.node.idle, now));
+        let usage =
+            flows.usage_by_service(|flow| flow.entry.is_assured() && !flow.entry.expired(&desired.node.idle, now));
         let (service, percent) = largest_of_full_table(&usage)?;
         let name = desired.registry.name(kind::SERVICE, service.into())?;
         Some(format!("service {name} fills {percent} % of its flow table"))
