@@ -149,15 +149,23 @@ fn respond_and_close(connections: Vec<Connection>) -> Result<()> {
 
 #[test]
 fn drain_ends_with_the_response_to_a_half_closed_request() -> Result<()> {
-    let site = Site::start("halfclosed", &["l2", "gue", "nat", "snat"], "hash")?;
+    let mut site = Site::start("halfclosed", &["l2", "gue", "nat", "snat"], "hash")?;
+    site.cluster.config.more += "[flow_timeouts]\ntcp_close = '5s'\n";
+    site.cluster.apply()?;
     site.open_and_close()?;
-    let waiting = site.open_half_closed()?;
+    let mut waiting = site.open_half_closed()?;
+    let snat = site.targets[3];
+    wait_until("the flows expire", || Ok(site.flows()?.iter().all(|flow| flow.destination == snat)))?;
+    restart_all_agents(&site.cluster)?;
+
+    site.open_and_close()?;
+    waiting.append(&mut site.open_half_closed()?);
     site.drain("0s")?;
     for connection in &waiting {
         let client = connection.client.local_addr()?;
         wait_at_most(TIMEOUT, "only the half-closed connections count", || {
             let is_shown = site.flows()?.iter().any(|flow| flow.source == client && flow.state == "half-closed");
-            Ok(site.has_flows_left(1)? && is_shown)
+            Ok(site.has_flows_left(2)? && is_shown)
         })?;
     }
     respond_and_close(waiting)?;

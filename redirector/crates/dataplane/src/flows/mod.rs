@@ -7,6 +7,7 @@ mod counts;
 mod expiry;
 mod growth;
 pub mod growth_watch;
+mod half_closed;
 mod idle;
 pub mod inquiry;
 mod insert;

@@ -52,6 +52,8 @@ pub struct ScanTask {
     has_new_timeouts: bool,
     /// Backends whose flows are counted.
     draining: BTreeSet<u16>,
+    /// Whether a drain has begun since the last scan, or may have other flows on this node because a slot has moved.
+    has_new_drain: bool,
     /// Whether this node serves the flows of each slot.
     serves: Vec<bool>,
     /// Whether each slot has a previous owner. That node serves the packets that it receives, so this one misses them.
@@ -72,6 +74,7 @@ impl ScanTask {
             catalog: desired.catalog.clone(),
             overlay: desired.overlay.clone(),
             removed: desired.removed_backends().map(|(id, _)| id).collect(),
+            has_new_drain: true,
             draining,
             moved: BTreeSet::new(),
             has_new_timeouts: false,
@@ -87,7 +90,7 @@ impl ScanTask {
         Self { alive, ..self }
     }
 
-    /// Records which backends and timeouts have changed since the `last` scan.
+    /// Records which backends, timeouts and drains have changed since the `last` scan.
     #[must_use]
     pub fn following(self, last: &Self) -> Self {
         let snat_target = |registry: &Registry, id: &u16| {
@@ -96,9 +99,11 @@ impl ScanTask {
         };
         let has_moved =
             |id: &u16| snat_target(&last.registry, id).is_some_and(|old| Some(old) != snat_target(&self.registry, id));
+        let is_new_drain = |backend: &u16| self.awaits(*backend) && !last.awaits(*backend);
         Self {
             moved: self.registry.backends.keys().copied().filter(has_moved).collect(),
             has_new_timeouts: self.node.idle != last.node.idle,
+            has_new_drain: self.serves != last.serves || self.draining.iter().any(is_new_drain),
             ..self
         }
     }
@@ -392,6 +397,19 @@ impl FlowScan {
         self.task.overlay.drained.retain(|backend| !is_active(*backend));
     }
 
+    /// Restores the expired flows that a new drain may have to wait for.
+    fn restore_half_closed(&mut self, maps: &impl ClusterTables, flows: &FlowTables, time: u64) {
+        let Self { task, tables, result, .. } = self;
+        if !task.has_new_drain || !task.draining.iter().any(|backend| task.awaits(*backend)) {
+            return;
+        }
+        let has_room = flows.restore_half_closed(&task.node, time, |flow| {
+            let backend = task.backend_by_hash(flow, tables, maps)?;
+            (task.awaits(backend) && !task.is_snat_backend(backend) && task.serves(flow)).then_some(backend)
+        });
+        result.is_incomplete |= !has_room;
+    }
+
     /// Scans the next part: deletes flows that have expired or whose backend is drained, and looks at the others.
     /// Returns the result after the last part.
     pub(crate) fn step(
@@ -403,6 +421,7 @@ impl FlowScan {
     ) -> Option<ScanResult> {
         if self.part == 0 {
             inquiries.begin_scan(self.task.alive);
+            self.restore_half_closed(maps, flows, time);
         }
         let Self { task, part, layouts, tables, expiry, fills, idle, is_counted, is_used, result } = self;
         let ScanTask { node, registry, overlay, alive, moved, .. } = &*task;
@@ -595,6 +614,9 @@ impl FlowRules<'_> {
                 let is_over = entry.idle(time) > FlowExpiry { fill_percent, ..*self.expiry }.idle_limit_s(entry, need);
                 let is_open = !entry.is_closed() && !entry.expired(&task.node.idle, time);
                 self.has_dropped_open_flow.update(|before| before || (is_open && is_over));
+                if is_over && need == EntryNeed::Redundant && task.may_be_half_closed(flow) {
+                    self.snat.flows.mark_half_closed(flow, time);
+                }
                 is_over
             }
             _ => {
