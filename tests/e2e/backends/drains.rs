@@ -5,13 +5,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Topology, vip4};
+use lab::testbed::{Config, Topology, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, LongReport};
 use redirector::api::view::Drain;
 use redirector_ebpf::reason::Reason;
 
+use crate::harness::agents::restart_all_agents;
 use crate::harness::backends::wait_for_entries;
 use crate::harness::clients::{ensure_calls_move, ensure_reset_on, open_busy, start_calls, wait_for_lines};
+use crate::harness::traffic::Idle;
 use crate::harness::views::{values_of, wait_for_event};
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
@@ -87,6 +89,21 @@ fn flows_of_draining_backend_are_counted_and_end_at_timeout() -> Result<()> {
     wait_for_entries(&cluster, &["b1", "b2", "b3"])?;
     flows_are_counted_and_end_at_the_timeout(&mut cluster)?;
     flows_end_when_their_backend_is_out_or_on_down_changes(&mut cluster)
+}
+
+#[test]
+fn drain_knows_of_a_table_that_overflowed_without_an_agent() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("overflow") };
+    let cluster = Cluster::up(&topology, Config { flows4: Some(1_024), ..Config::standard(&topology) })?;
+    let drain = ["drain", "stateful4/b1", "--wait", "1m"];
+    restart_all_agents(&cluster)?;
+    cluster.ensure_prints("n1", &drain, "is drained")?;
+    cluster.run_ok("n1", &["undrain", "stateful4/b1"])?;
+
+    cluster.lab.process("n1-agent")?.kill()?;
+    drop(Idle::open(&cluster, &[(vip4(2), HTTP_PORT).into()], 2_000)?);
+    cluster.lab.start_agents()?;
+    cluster.ensure_fails("n1", &drain, "idle connections that no node tracks")
 }
 
 fn flows_are_counted_and_end_at_the_timeout(cluster: &mut Cluster) -> Result<()> {

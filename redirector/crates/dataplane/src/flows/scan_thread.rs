@@ -15,6 +15,7 @@ use redirector_ebpf::tables::BackendState;
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::FlowCounts;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_tables::scan_result::ScanResult;
 
 use super::inquiry::Inquiries;
@@ -106,7 +107,7 @@ impl FlowScanner {
 
 /// Scans until the agent has dropped the shared state.
 fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
-    let mut losses = Losses::read(maps);
+    let mut losses = None;
     let mut claims_aged_at = Instant::now();
     let mut last_task = None;
     let mut inquiries = Inquiries::default();
@@ -136,7 +137,8 @@ fn run(maps: &Arc<Maps>, shared: &Weak<Mutex<Shared>>, last: &LastScan) {
                 if let Some(result) = &result {
                     last.set(Scanned { maps: maps.clone(), flows: Arc::new(result.kept.clone()) });
                 }
-                let is_incomplete = losses.update(maps) || result.as_ref().is_some_and(|result| result.is_incomplete);
+                let has_losses = Losses::update(&mut losses, maps);
+                let is_incomplete = has_losses || result.as_ref().is_some_and(|result| result.is_incomplete);
                 if let Some(shared) = shared.upgrade() {
                     shared.lock().result = result.map(|result| ScanResult { is_incomplete, ..result });
                 }
@@ -174,6 +176,7 @@ fn scan(
 }
 
 /// Counters of flows that the tables have not kept.
+#[derive(Clone, Copy)]
 struct Losses {
     unrecorded: u64,
     evicted: u64,
@@ -186,12 +189,23 @@ impl Losses {
         Self { unrecorded, evicted: count(Reason::FlowEvicted) }
     }
 
-    /// Returns whether a scan since the last call may have missed a flow. A bucket evicts its oldest flow first, so
-    /// evictions count only in a flood: more of them than there are buckets.
-    fn update(&mut self, maps: &Maps) -> bool {
-        let before = std::mem::replace(self, Self::read(maps));
+    fn total(&self) -> u64 {
+        self.unrecorded + self.evicted
+    }
+
+    /// Updates the counters of the `last` scan. Returns whether a scan since then may have missed a flow.
+    ///
+    /// A bucket evicts its oldest flow first, so evictions count only in a flood: more of them than there are buckets.
+    /// Before an agent's first scan, each one counts: nothing has deleted closed flows, so they may have displaced idle ones.
+    fn update(last: &mut Option<Self>, maps: &Maps) -> bool {
+        let known = &maps.liveness.local_status().known_flow_losses;
+        let present = Self::read(maps);
+        let Some(before) = last.replace(present) else { return present.total() != known.load() };
+        // Only the previous result has certainly reached the drains, so the next agent must find newer losses again.
+        known.store(before.total());
+
         let (v4, v6) = maps.flows.capacity();
         let smallest = [v4, v6].into_iter().filter(|capacity| *capacity > 0).min().unwrap_or(0);
-        self.unrecorded > before.unrecorded || self.evicted > before.evicted + (smallest / WAYS) as u64
+        present.unrecorded > before.unrecorded || present.evicted > before.evicted + (smallest / WAYS) as u64
     }
 }
