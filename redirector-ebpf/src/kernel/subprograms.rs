@@ -13,6 +13,7 @@ use redirector_ebpf::pipeline::{
     mark, neighbour, passive_check, path, redispatch, reroute, service, slow_path, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
+use redirector_ebpf::tables::eviction::Evictable;
 use redirector_ebpf::tables::passive_check::{SampleKey, SampleTarget};
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{ForwardedBy, Service, Tables, XdpInterface};
@@ -120,10 +121,11 @@ extern "C" fn replace_handshake(backend: u32) -> u32 {
 /// Makes room for the current SYN. Not inlined, since it needs stack.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn evict_redundant_flow(is_spare: u32) -> u32 {
+extern "C" fn evict_redundant_flow(is_spare: u32, only_handshakes: u32) -> u32 {
     let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
     let bucket = if is_spare == 0 { BucketKind::Main } else { BucketKind::Spare };
-    hash_fallback::evict_redundant_flow(&MapTables::new(&NO_PACKET), context, bucket).is_some().into()
+    let evictable = if only_handshakes == 0 { Evictable::Any } else { Evictable::Handshakes };
+    hash_fallback::evict_redundant_flow(&MapTables::new(&NO_PACKET), context, bucket, evictable).is_some().into()
 }
 
 /// Checks whether the current packet's flow may evict this entry. Not inlined, since it is rarely needed.
@@ -382,8 +384,8 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn evict_redundant_flow(&self, _: &PacketContext, bucket: BucketKind) -> bool {
-        evict_redundant_flow((bucket == BucketKind::Spare).into()) != 0
+    fn evict_redundant_flow(&self, _: &PacketContext, bucket: BucketKind, evictable: Evictable) -> bool {
+        evict_redundant_flow((bucket == BucketKind::Spare).into(), (evictable == Evictable::Handshakes).into()) != 0
     }
 
     #[inline(always)]

@@ -19,6 +19,7 @@ use super::destination::Destination;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
+use crate::tables::eviction::Evictable;
 use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
 use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables, eviction};
@@ -58,8 +59,12 @@ impl FlowLocation<'_> {
 
     /// Runs [`eviction::evict_redundant`] on its bucket. `backend_by_hash` gets the index of a record.
     #[inline(always)]
-    pub(super) fn evict_redundant(&self, backend_by_hash: impl Fn(u32) -> Option<u16>) -> Option<usize> {
-        eviction::evict_redundant(self.bucket, |way| backend_by_hash(tuple_index(self.index, way)))
+    pub(super) fn evict_redundant(
+        &self,
+        evictable: Evictable,
+        backend_by_hash: impl Fn(u32) -> Option<u16>,
+    ) -> Option<usize> {
+        eviction::evict_redundant(self.bucket, evictable, |way| backend_by_hash(tuple_index(self.index, way)))
     }
 
     /// Marks the flow's entry as [ambiguous](FlowEntry::ambiguous), if it has one.

@@ -18,6 +18,7 @@ use super::{flow, maglev};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::packet::{PacketKind, protocol};
 use crate::reason::Reason;
+use crate::tables::eviction::Evictable;
 use crate::tables::flow::{FlowEntry, FlowRecord, WAYS};
 use crate::tables::service::{option, tracking};
 use crate::tables::{BackendState, Path, Service, Tables, service_cache};
@@ -50,7 +51,7 @@ pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &Packet
     let current = lookup.maglev_entry.backend();
     let previous = lookup.maglev_entry.previous_backend();
     let has_fallback = context.service.is_none_or(|service| service.has_hash_fallback(context.packet.tuple.protocol));
-    if !has_fallback && make_room(tables, context) {
+    if !has_fallback && make_room(tables, context, Evictable::Any) {
         tables.replace_handshake(context, current);
         return current;
     }
@@ -58,9 +59,10 @@ pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &Packet
         return current;
     }
     let state = || tables.backend(previous).map(|backend| BackendState::from_number(backend.state));
-    // An active backend is as good as the new one. Forcing entries would let forged handshakes evict real flows.
+    // An active backend is as good as the new one. Forcing entries would let forged handshakes evict established flows.
     if state() == Some(BackendState::Active) {
-        return previous;
+        let has_entry = make_room(tables, context, Evictable::Handshakes) && tables.replace_handshake(context, current);
+        return if has_entry { current } else { previous };
     }
     let stays = !force_entry(tables, context, current) && state().is_some_and(BackendState::keeps_connections);
     if stays { previous } else { current }
@@ -73,19 +75,25 @@ pub(super) fn force_entry<T: Subprograms>(tables: &T, context: &PacketContext, b
     if !context.packet.is_syn() {
         return false;
     }
-    make_room(tables, context);
+    make_room(tables, context, Evictable::Any);
     tables.replace_handshake(context, backend)
 }
 
 /// Evicts a redundant flow from either bucket of the packet's flow. Returns whether it did.
 #[inline(always)]
-fn make_room<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
-    tables.evict_redundant_flow(context, BucketKind::Main) || tables.evict_redundant_flow(context, BucketKind::Spare)
+fn make_room<T: Subprograms>(tables: &T, context: &PacketContext, evictable: Evictable) -> bool {
+    tables.evict_redundant_flow(context, BucketKind::Main, evictable)
+        || tables.evict_redundant_flow(context, BucketKind::Spare, evictable)
 }
 
 /// Evicts a redundant flow from one bucket of the packet's flow, if both are full. `None` if it has evicted nothing.
 #[inline(always)]
-pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext, bucket: BucketKind) -> Option<()> {
+pub fn evict_redundant_flow<T: Subprograms>(
+    tables: &T,
+    context: &PacketContext,
+    bucket: BucketKind,
+    evictable: Evictable,
+) -> Option<()> {
     let opens_no_flow = matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment);
     if opens_no_flow || !flow::locate_newest(tables, &context.packet, context.hash, BucketKind::Main)?.overflows() {
         return None;
@@ -95,7 +103,7 @@ pub fn evict_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext,
         return None;
     }
     let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;
-    location.evict_redundant(|index| tables.backend_by_hash(context, index))?;
+    location.evict_redundant(evictable, |index| tables.backend_by_hash(context, index))?;
     // From this counter, drains and migrations learn that an open connection has no entry.
     tables.count(Reason::FlowBucketFull);
     Some(())

@@ -5,6 +5,7 @@ use super::context::PacketContext;
 use super::flow::BucketKind;
 use crate::packet::{Frame, Packet};
 use crate::reason::Verdict;
+use crate::tables::eviction::Evictable;
 use crate::tables::passive_check::{SampleKey, SampleTarget};
 use crate::tables::{ForwardedBy, Service, Tables, XdpInterface};
 
@@ -64,7 +65,7 @@ pub trait Subprograms: Tables {
     /// [`renew_record`](super::flow::renew_record).
     fn renew_record(&self, context: &PacketContext);
     /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
-    fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool;
+    fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind, evictable: Evictable) -> bool;
     /// [`yields_to_diverted_flow`](super::hash_fallback::yields_to_diverted_flow).
     fn yields_to_diverted_flow(&self, context: &PacketContext, index: u32) -> bool;
     /// [`backend_by_hash`](super::hash_fallback::backend_by_hash) for the record at `index` in the packet's flow table.

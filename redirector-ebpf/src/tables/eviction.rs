@@ -59,11 +59,35 @@ impl Victim {
     }
 }
 
+/// The redundant flows that a new flow may evict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evictable {
+    /// All of them.
+    Any,
+    /// Those that have not got beyond their handshake.
+    Handshakes,
+}
+
+impl Evictable {
+    /// The lowest [priority](FlowEntry::eviction_priority) of these flows.
+    #[inline(always)]
+    const fn min_priority(self) -> u64 {
+        match self {
+            Self::Any => 0,
+            Self::Handshakes => 1,
+        }
+    }
+}
+
 /// Evicts a [redundant](crate::pipeline::hash_fallback) flow, an established one last, and returns its way.
 /// `backend_by_hash` returns the backend that the flow in a way would reach without its entry.
 #[inline(always)]
-pub fn evict_redundant(bucket: &Bucket, backend_by_hash: impl Fn(usize) -> Option<u16>) -> Option<usize> {
-    // Priority and victim of the best candidate are one number, so that one comparison is enough.
+pub fn evict_redundant(
+    bucket: &Bucket,
+    evictable: Evictable,
+    backend_by_hash: impl Fn(usize) -> Option<u16>,
+) -> Option<usize> {
+    // The best candidate's priority plus 1 and its victim are one number, so that one comparison is enough. 0: none.
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
@@ -75,7 +99,8 @@ pub fn evict_redundant(bucket: &Bucket, backend_by_hash: impl Fn(usize) -> Optio
         }
         way = barrier_index(way + 1);
     }
-    let (way, entry) = if best == 0 { None } else { Victim(best as u32).confirm(bucket) }?;
+    let is_evictable = (best >> u32::BITS) > evictable.min_priority();
+    let (way, entry) = if is_evictable { Victim(best as u32).confirm(bucket) } else { None }?;
     bucket.word(way).compare_exchange(entry.0, 0).then_some(way)
 }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
-use redirector_ebpf::tables::eviction::{self, Eviction, FlowTable, Victim};
+use redirector_ebpf::tables::eviction::{self, Evictable, Eviction, FlowTable, Victim};
 use redirector_ebpf::tables::flow::{Bucket, FlowEntry, FlowRecord, WAYS};
 use redirector_tables::flows::Flow;
 
@@ -126,7 +126,7 @@ impl<R: CompactRecord> Table<R> {
         }
         let evict = |index: usize| {
             let bucket = self.shared_bucket(index).filter(|bucket| bucket.overflows())?;
-            let way = eviction::evict_redundant(bucket, |way| self.backend_by_hash(index, way, copy))?;
+            let way = eviction::evict_redundant(bucket, Evictable::Any, |way| self.backend_by_hash(index, way, copy))?;
             self.recount(index * WAYS + way);
             Some(())
         };

@@ -9,6 +9,7 @@ use redirector_ebpf::pipeline::{
     slow_path, snat, transmit_packet,
 };
 use redirector_ebpf::reason::Verdict;
+use redirector_ebpf::tables::eviction::Evictable;
 use redirector_ebpf::tables::passive_check::{SampleKey, SampleTarget};
 use redirector_ebpf::tables::{ForwardedBy, Service, Tables as _, XdpInterface};
 
@@ -100,8 +101,8 @@ impl Subprograms for MemoryTables {
         flow::renew_record(self, context);
     }
 
-    fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind) -> bool {
-        hash_fallback::evict_redundant_flow(self, context, bucket).is_some()
+    fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind, evictable: Evictable) -> bool {
+        hash_fallback::evict_redundant_flow(self, context, bucket, evictable).is_some()
     }
 
     fn yields_to_diverted_flow(&self, context: &PacketContext, index: u32) -> bool {
