@@ -93,7 +93,6 @@ fn full_flow_table_denies_no_flow_of_another_service() -> Result {
 #[test]
 fn forged_handshakes_make_room_for_real_connections() -> Result {
     let mut site = stateful_tier(2, 3)?;
-    site.change(|layout| layout.pools[0].servers.push(4))?;
     site.connect(0, 200, Habit::Idle);
     site.forge_handshakes(0, 200);
     site.wait(HOUR)?;
@@ -105,6 +104,25 @@ fn forged_handshakes_make_room_for_real_connections() -> Result {
     site.forge_handshakes(0, 10_000);
     site.run_for(70)?;
     assert!((3700..3710).contains(&site.tracked_flows()), "{} flows", site.tracked_flows());
+    finish(site)
+}
+
+/// Those on the new backend need their entries, like the idle connections of a client's pool.
+#[test]
+fn diverted_handshakes_expire_early_only_if_they_fill_the_table() -> Result {
+    let mut site = start(Kind::Tier, 1, 1, |layout| {
+        layout.flows = 1024;
+        layout.services[0].is_stateful = true;
+    })?;
+    site.change(|layout| layout.pools[0].servers.push(2))?;
+    site.connect(0, 900, Habit::Idle);
+    site.forge_handshakes(0, 100);
+    site.wait(600)?;
+    assert!((920..980).contains(&site.tracked_flows()), "{} flows", site.tracked_flows());
+
+    site.forge_handshakes(0, 5000);
+    site.wait(600)?;
+    assert!(site.tracked_flows() < 1300, "{} flows", site.tracked_flows());
     finish(site)
 }
 
