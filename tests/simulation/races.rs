@@ -1,6 +1,6 @@
 //! Single cases in which packets, replicas, scans and changes come in an unlucky order. Each also runs all invariants.
 
-use redirector_config::Protocol;
+use redirector_config::{Protocol, Scheduler};
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::node::NodeId;
 use simulation::network::LinkLoss;
@@ -230,6 +230,23 @@ fn node_with_a_repaired_link_knows_the_next_connections_from_reused_ports() -> R
     assert!(reopen(&mut site, &flows).contains(&4));
     site.repair_link()?;
     finish(site)
+}
+
+/// A service that has lost its scheduler keeps using the slot of its VIP, which may return before those of its flows.
+#[test]
+fn node_with_a_repaired_link_knows_the_connections_of_a_service_that_had_a_scheduler() -> Result {
+    for node in [1, 2] {
+        let mut site = start(Kind::Tier, 2, 3, |layout| layout.services[0].scheduler = Scheduler::RoundRobin)?;
+        site.connect(0, 100, Habit::Idle);
+        site.change(|layout| layout.services[0].scheduler = Scheduler::Hash)?;
+        site.run_with_lossy_link(LinkLoss::both_ways(NodeId(node), 50), 2)?;
+        let flows = close_all(&mut site);
+        site.run_for(4)?;
+        reopen(&mut site, &flows);
+        site.repair_link()?;
+        finish(site)?;
+    }
+    Ok(())
 }
 
 #[test]

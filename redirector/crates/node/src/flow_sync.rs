@@ -50,19 +50,20 @@ pub struct SyncInput<'a> {
 
 /// Returns the services whose flows must be replicated beyond the *ranks* of their slots, which are the owner and its
 /// successors. These services have a scheduler, a pool override or a migrating pool. In a cluster so small that every
-/// node has a rank, only a scheduler counts.
+/// node has a rank, only those count whose flows use the slot of their VIP: they have a scheduler, or have just lost it.
 pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTables) -> BTreeSet<u16> {
     let CommittedView::Applied(state) = committed else { return BTreeSet::new() };
+    let mut services = desired.scheduled.clone();
+    services.extend(desired.overlay.scheduled.iter().map(|id| id.0));
     if desired.peers.len() < RANKS {
         // A node that returns may own the slot of a VIP before it has a rank in the slots of that VIP's flows.
-        return desired.scheduled.iter().copied().collect();
+        return services;
     }
     let migrating = state.pools.iter().filter(|(_, pool)| pool.phase() != MigrationPhase::Settled);
     let pools: BTreeSet<u32> = migrating.filter_map(|(name, _)| desired.registry.id(kind::POOL, name)).collect();
     let on_migrating_pools = desired.service_pools.iter().filter(|(_, pool)| pools.contains(&u32::from(**pool)));
 
-    let mut services: BTreeSet<u16> = on_migrating_pools.map(|(service, _)| *service).collect();
-    services.extend(desired.scheduled.iter().copied());
+    services.extend(on_migrating_pools.map(|(service, _)| *service));
     services.extend(desired.overlay.pool_overrides.keys().map(|id| id.0));
     services
 }
