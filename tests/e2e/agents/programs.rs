@@ -26,6 +26,7 @@ fn programs_load_once_and_a_rejected_one_fails_only_its_change() -> Result<()> {
     rejected_program_fails_the_change(&cluster)?;
     node_that_cannot_catch_up_takes_no_traffic(&cluster)?;
     another_object_replaces_all_programs(&cluster)?;
+    rebooted_node_loads_the_program_of_a_former_scheduler(&cluster)?;
 
     for node in cluster.lab.nodes() {
         let programs = pinned_programs(&cluster, &node)?;
@@ -77,4 +78,15 @@ fn another_object_replaces_all_programs(cluster: &Cluster) -> Result<()> {
     let attached = cluster.program("n2")?;
     ensure!(after.values().any(|id| Some(*id) == attached), "an old program is still attached");
     cluster.lab.wait_until_healthy()
+}
+
+/// A service stays scheduled for a while after it has lost its scheduler, which the configuration does not show.
+fn rebooted_node_loads_the_program_of_a_former_scheduler(cluster: &Cluster) -> Result<()> {
+    cluster.run_ok("n1", &["set", "service", "stateful4", "scheduler=hash"])?;
+    cluster.lab.kill("n2")?;
+    cluster.lab.heal()?;
+    cluster.lab.wait_until_healthy()?;
+    let programs = pinned_programs(cluster, "n2")?;
+    ensure!(programs.keys().any(|pin| pin.ends_with("redirector_schedule")), "n2 has only {programs:?}");
+    Ok(())
 }

@@ -21,7 +21,7 @@ use redirector_dataplane::maps::{Maps, install, overlay};
 use redirector_dataplane::network::routes::{RouteWatch, Routed};
 use redirector_dataplane::network::{next_hops, routes};
 use redirector_dataplane::program::filter_watch::FilterWatch;
-use redirector_dataplane::program::loader::{Loader, Timer};
+use redirector_dataplane::program::loader::{self, Loader, Timer};
 use redirector_dataplane::program::local_clients_watch::LocalClientsWatch;
 use redirector_dataplane::program::log::BpfLog;
 use redirector_dataplane::program::reattach::Attachments;
@@ -53,6 +53,8 @@ pub(crate) struct DataPlane {
     pub(crate) desired: DesiredTables,
     /// Whether this process has loaded it. If not, it has adopted one that was forwarding.
     pub(crate) is_new: bool,
+    /// The shared programs that are known to be loaded.
+    programs: ProgramSet,
     /// Whether the last change was written only in part.
     is_incomplete: bool,
     /// Whether the last write of the overlay (the runtime state of backends) has failed.
@@ -191,7 +193,7 @@ impl DataPlane {
         let claim = attach::claim(&directory, &wanted)?;
         let is_new = !attach::is_attached(&directory)?;
         // Flows of an earlier configuration may still need programs that this one does not.
-        let installed = ProgramSet::installed(&directory);
+        let shared = ProgramSet::installed(&directory) | ProgramSet::needed_by(&desired);
         if is_new && had_maps {
             load::remove_program_array(&directory)?;
             opened = load::open(load::OBJECT, &directory, config)?;
@@ -211,7 +213,7 @@ impl DataPlane {
             programs.push((interface.name.clone(), loader.fast_path(number.into())?));
         }
         let timer = loader.timer()?;
-        loader.install(installed | ProgramSet::needed_by(&desired))?;
+        loader.install(shared)?;
         loader.unpin_outdated()?;
 
         reconciler::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
@@ -236,6 +238,7 @@ impl DataPlane {
             maps,
             desired,
             is_new,
+            programs: shared,
             is_incomplete: false,
             is_overlay_incomplete: false,
             checked: Mutex::default(),
@@ -293,7 +296,7 @@ impl DataPlane {
 
     /// Returns the programs that must be loaded before the maps get these tables.
     pub(crate) fn new_programs(&self, next: &DesiredTables) -> NewPrograms {
-        let programs = ProgramSet::needed_by(next) - ProgramSet::needed_by(&self.desired);
+        let programs = ProgramSet::needed_by(next) - self.programs;
         NewPrograms { programs, directory: self.directory.clone(), mode: self.mode() }
     }
 
@@ -353,6 +356,7 @@ impl DataPlane {
     ) -> Result<(), ApplyError> {
         // A committed change has loaded them already. But a new address or route can also bring a service into the tables.
         self.new_programs(&desired).load().await?;
+        self.programs |= ProgramSet::needed_by(&desired);
         self.routes.lower_peer_mtus(&mut desired);
         next_hops::write_new_macs(&mut self.maps, &desired, &self.desired.neighbours).await;
         let is_used: HashSet<&NextHop> = desired.neighbours.values().collect();
@@ -390,11 +394,10 @@ impl DataPlane {
 
     /// Writes the overlay's changes since `before`. After a failed write, writes the whole overlay again.
     pub(crate) fn write_overlay(&mut self, before: Option<&Overlay>) {
-        let result = match before {
-            _ if self.is_overlay_incomplete => overlay::write_all(&mut self.maps, &self.desired),
-            Some(before) => overlay::write_changes(&mut self.maps, &self.desired, before),
-            None => return,
-        };
+        if before.is_none() && !self.is_overlay_incomplete {
+            return;
+        }
+        let result = self.try_write_overlay(before.filter(|_| !self.is_overlay_incomplete));
         self.is_overlay_incomplete = result.is_err();
         if let Some(before) = before {
             self.resets.start(&self.directory, &self.desired, before);
@@ -402,6 +405,22 @@ impl DataPlane {
         if let Err(error) = result {
             tracing::error!("cannot write the states of backends, will retry: {}", with_causes(&error));
         }
+    }
+
+    /// Writes the changes since `before`, or else the whole overlay.
+    fn try_write_overlay(&mut self, before: Option<&Overlay>) -> Result<(), ApplyError> {
+        // The overlay keeps a service scheduled for a while after it has lost its scheduler. A node that has booted since
+        // lacks that program, and would drop the service's SYNs. This blocks the agent, but at most once per boot.
+        let missing = ProgramSet::needed_by(&self.desired) - self.programs;
+        if !missing.is_empty() {
+            loader::add(&self.directory, self.mode(), missing).map_err(Box::new)?;
+            self.programs |= missing;
+        }
+        match before {
+            Some(before) => overlay::write_changes(&mut self.maps, &self.desired, before)?,
+            None => overlay::write_all(&mut self.maps, &self.desired)?,
+        }
+        Ok(())
     }
 
     /// Writes the host filter again if the kernel has lost it.

@@ -9,7 +9,7 @@ use redirector_dataplane::program::shared::ProgramSet;
 
 use crate::error::ApplyError;
 
-/// The shared programs that new tables need, and the present ones do not.
+/// The shared programs that new tables need, and that may not be loaded yet.
 #[must_use]
 pub(crate) struct NewPrograms {
     pub(super) programs: ProgramSet,
