@@ -180,6 +180,28 @@ fn drain_waits_for_the_clients_that_respond_and_for_no_others() -> Result {
     Ok(())
 }
 
+#[test]
+fn drain_does_not_inherit_the_result_of_the_previous_one() -> Result {
+    for pause_s in 0..4 {
+        let mut site = start(Kind::Tier, 3, 2, |layout| layout.services[0].is_stateful = true)?;
+        site.change(|layout| layout.pools[0].draining = [1].into())?;
+        site.run_for(20)?;
+        assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+
+        site.begin_change(|layout| layout.pools[0].draining.clear())?;
+        site.run_for(pause_s)?;
+        site.begin_change(|layout| layout.pools[0].draining = [1].into())?;
+        // The backend may have got connections meanwhile, and only a new scan can rule that out.
+        for second in 0..5 {
+            assert_ne!(site.phase(0, 1), Some(BackendPhase::Drained), "pause of {pause_s} s, after {second} s");
+            site.run_for(1)?;
+        }
+        site.run_for(20)?;
+        assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+    }
+    Ok(())
+}
+
 /// Each slot has four owners, so the fifth node needs extra replicas.
 #[test]
 fn isolated_node_of_five_knows_the_connections_of_changed_services() -> Result {

@@ -179,6 +179,11 @@ impl Drain {
         }
     }
 
+    /// Returns whether a scan at this time can count the backend's flows.
+    fn is_countable(&self, at: Time) -> bool {
+        !self.is_over && self.switched_at.is_some_and(|switched_at| at >= switched_at + COUNTED_AFTER)
+    }
+
     /// Adds up the flows on all nodes. `local_flows` is the count of this node.
     fn count(&mut self, local_flows: Option<u64>, input: &DrainInput<'_>, now: Time) {
         self.local_flows = if self.is_over { Some(0) } else { local_flows };
@@ -324,7 +329,9 @@ impl BackendDrains {
             drain.configure(id, backend, input, now);
             drain.own_untracked_until = self.untracked_until(id, &drain, input).filter(|until| now < *until);
             let had_flows = drain.empty_since.is_none();
-            drain.count(self.scan.served.get(&id).copied(), input, now);
+            // An older scan may have the count of the backend's previous drain.
+            let local_flows = self.scan.served.get(&id).copied().filter(|_| drain.is_countable(self.scanned_at));
+            drain.count(local_flows, input, now);
             if had_flows && is_count_outdated {
                 drain.empty_since = None;
             }
@@ -343,6 +350,12 @@ impl BackendDrains {
             self.all.insert(id, drain);
         }
         events
+    }
+
+    /// Forgets the drains of backends that are active again. It must see each configuration: a backend that is undrained
+    /// and drained between two steps would otherwise still count as drained, although it has got new flows.
+    pub fn forget_undrained(&mut self, catalog: &Catalog) {
+        self.all.retain(|id, _| catalog.backends.get(id).is_some_and(|backend| !backend.admin.is_active()));
     }
 
     /// Updates `stateless_at`. It forgets a pool that is removed, or whose new mode has ended its connections.
@@ -412,9 +425,7 @@ impl BackendDrains {
 
     /// Returns the backends whose flows the next scan must count.
     pub fn countable(&self, now: Time) -> impl Iterator<Item = BackendId> {
-        self.all
-            .iter()
-            .filter_map(move |(id, drain)| (!drain.is_over && now - drain.switched_at? >= COUNTED_AFTER).then_some(*id))
+        self.all.iter().filter(move |(_, drain)| drain.is_countable(now)).map(|(id, _)| *id)
     }
 
     /// Returns for how long this node expects untracked connections on each backend, for its peers.
