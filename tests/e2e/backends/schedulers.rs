@@ -129,9 +129,11 @@ fn orderly_stop_refuses_no_client(cluster: &Cluster) -> Result<()> {
 
 /// With DSR, no node sees the resets of a backend.
 fn connections_that_a_backend_has_reset_stop_counting(cluster: &Cluster) -> Result<()> {
-    cluster.run_ok("n1", &["set", "backend", "l2/b1", "max_connections=2"])?;
+    // Nodes ask clients promptly only while a backend is nearly full. Of two dead connections, they might miss the second.
+    cluster.run_ok("n1", &["set", "backend", "l2/b1", "max_connections=1"])?;
     cluster.run_ok("n1", &["set", "backend", "l2/b2", "max_connections=2"])?;
-    let mut connections = open(cluster, (vip4(1), NGINX_PORT).into(), 8)?;
+    let mut connections = open(cluster, (vip4(1), NGINX_PORT).into(), 7)?;
+    ensure_spread(cluster, "l2", &connections, [1, 2, 2, 2])?;
 
     // A server that dies with unread data resets its connections.
     let nginx = cluster.lab.process("b1-nginx")?;
