@@ -410,7 +410,7 @@ impl DataPlane {
     /// Writes the changes since `before`, or else the whole overlay.
     fn try_write_overlay(&mut self, before: Option<&Overlay>) -> Result<(), ApplyError> {
         // The overlay keeps a service scheduled for a while after it has lost its scheduler. A node that has booted since
-        // lacks that program, and would drop the service's SYNs. This blocks the agent, but at most once per boot.
+        // lacks that program, and would drop the service's SYNs. Loading blocks the agent, but is needed once per boot.
         let missing = ProgramSet::needed_by(&self.desired) - self.programs;
         if !missing.is_empty() {
             loader::add(&self.directory, self.mode(), missing).map_err(Box::new)?;

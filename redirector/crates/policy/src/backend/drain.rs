@@ -352,8 +352,8 @@ impl BackendDrains {
         events
     }
 
-    /// Forgets the drains of backends that are active again. It must see each configuration: a backend that is undrained
-    /// and drained between two steps would otherwise still count as drained, although it has got new flows.
+    /// Forgets the drains of backends that are active again. Call it for each new configuration. Otherwise a backend that is
+    /// undrained and drained between two steps would still count as drained, although it has new flows.
     pub fn forget_undrained(&mut self, catalog: &Catalog) {
         self.all.retain(|id, _| catalog.backends.get(id).is_some_and(|backend| !backend.admin.is_active()));
     }
