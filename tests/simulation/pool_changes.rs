@@ -2,7 +2,7 @@
 
 use redirector_config::Protocol;
 use redirector_policy::backend::record::BackendPhase;
-use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Segment, Site};
+use simulation::sites::{Flow, Habit, Health, Kind, Outcome, Pool, Segment, Site};
 
 use crate::scenarios::{Result, finish, servers_of, start};
 
@@ -181,23 +181,34 @@ fn drain_waits_for_the_clients_that_respond_and_for_no_others() -> Result {
 }
 
 #[test]
-fn drain_does_not_inherit_the_result_of_the_previous_one() -> Result {
-    for pause_s in 0..4 {
-        let mut site = start(Kind::Tier, 3, 2, |layout| layout.services[0].is_stateful = true)?;
-        site.change(|layout| layout.pools[0].draining = [1].into())?;
-        site.run_for(20)?;
-        assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+fn drain_does_not_inherit_the_result_of_the_previous_state() -> Result {
+    let undrain: fn(&mut Pool) = |pool| pool.draining.clear();
+    let take_out: fn(&mut Pool) = |pool| pool.takes_out = true;
+    for (name, interrupt) in [("active", undrain), ("out", take_out)] {
+        for pause_s in 0..4 {
+            let mut site = start(Kind::Tier, 3, 2, |layout| {
+                layout.services[0].is_stateful = true;
+                layout.pools[0].settings = "health.drain_timeout = '1h'";
+            })?;
+            site.change(|layout| layout.pools[0].draining = [1].into())?;
+            site.run_for(20)?;
+            assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
 
-        site.begin_change(|layout| layout.pools[0].draining.clear())?;
-        site.run_for(pause_s)?;
-        site.begin_change(|layout| layout.pools[0].draining = [1].into())?;
-        // The backend may have got connections meanwhile, and only a new scan can rule that out.
-        for second in 0..5 {
-            assert_ne!(site.phase(0, 1), Some(BackendPhase::Drained), "pause of {pause_s} s, after {second} s");
-            site.run_for(1)?;
+            site.begin_change(|layout| interrupt(&mut layout.pools[0]))?;
+            site.run_for(pause_s)?;
+            site.begin_change(|layout| {
+                layout.pools[0].draining = [1].into();
+                layout.pools[0].takes_out = false;
+            })?;
+            // The backend may have connections, and only a new scan can rule that out.
+            for second in 0..5 {
+                let phase = site.phase(0, 1);
+                assert_eq!(phase, Some(BackendPhase::Draining), "{name} for {pause_s} s, after {second} s");
+                site.run_for(1)?;
+            }
+            site.run_for(20)?;
+            assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
         }
-        site.run_for(20)?;
-        assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
     }
     Ok(())
 }

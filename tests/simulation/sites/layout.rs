@@ -91,6 +91,8 @@ pub struct Pool {
     pub name: String,
     pub servers: Vec<ServerId>,
     pub draining: BTreeSet<ServerId>,
+    /// Whether the `draining` servers have the state `out`.
+    pub takes_out: bool,
     /// Index of its backup.
     pub backup: Option<usize>,
     /// The port of its backends, which all its services share. `None`: the port of each service.
@@ -330,7 +332,11 @@ impl Layout {
         text.extend((self.has_probes && !pool.settings.contains("probe =")).then_some(PROBE));
         text.extend(pool.backup.map(|backup| format!("backup = '{}'\n", self.pools[backup].name)));
         for server in &pool.servers {
-            let state = if pool.draining.contains(server) { "draining" } else { "active" };
+            let state = match (pool.draining.contains(server), pool.takes_out) {
+                (false, _) => "active",
+                (true, false) => "draining",
+                (true, true) => "out",
+            };
             let address = self.server_address(*server);
             text += &format!("[[pool.backend]]\nname = 'b{server}'\naddress = '{address}'\nstate = '{state}'\n");
             text.extend(pool.max_connections.map(|limit| format!("max_connections = {limit}\n")));

@@ -36,7 +36,7 @@ use cluster::Guarantees;
 pub use episodes::run;
 use fabrics::Fabrics;
 use fixtures::random::Random;
-pub use layout::{Kind, Layout, ServerId};
+pub use layout::{Kind, Layout, Pool, ServerId};
 use promises::{Exemption, outage};
 use redirector_config::Protocol;
 use redirector_ebpf::reason::Reason;

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use redirector_config::{BackendState, Config, ConfigVersion, FlowTimeoutsConfig, PoolConfig, PoolHealthConfig};
+use redirector_config::{Config, ConfigVersion, FlowTimeoutsConfig, PoolHealthConfig};
 use redirector_policy::planner::{PlannerTimeouts, PoolTimers};
 use redirector_policy::slots::Ranks;
 use redirector_policy::state::{
@@ -71,24 +71,12 @@ fn pool_timers(config: &Config) -> PoolTimers {
         panics: config.pools.iter().map(|pool| (pool.name.clone(), pool.health.panic_threshold)).collect(),
         slow_starts: per_pool(config, |health| Some(health.slow_start).filter(|time| !time.is_zero())),
         drains: per_pool(config, |health| health.drain_timeout),
-        out: config
-            .pools
-            .iter()
-            .map(|pool| (pool.name.clone(), backends_out(pool)))
-            .filter(|(_, out)| !out.is_empty())
-            .collect(),
     }
 }
 
 /// Returns one time setting of each pool that has it.
 fn per_pool(config: &Config, time: fn(&PoolHealthConfig) -> Option<Duration>) -> BTreeMap<String, Duration> {
     config.pools.iter().filter_map(|pool| Some((pool.name.clone(), time(&pool.health)?))).collect()
-}
-
-/// Returns the backends that are configured out.
-fn backends_out(pool: &PoolConfig) -> BTreeSet<String> {
-    let out = pool.backends.iter().filter(|backend| backend.state == BackendState::Out);
-    out.map(|backend| backend.name.clone()).collect()
 }
 
 /// Returns the Raft configuration of this node. The seed must differ with each start.

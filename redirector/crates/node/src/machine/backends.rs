@@ -38,7 +38,7 @@ impl Node {
         next.node.shed_level = self.shedder.level_of_load().max(next.node.min_shed_level);
         next.inherit_overlay(current, now);
         self.backends.step(next, committed, now);
-        self.backends.drains.forget_undrained(&next.catalog);
+        self.backends.drains.forget_outdated(&next.catalog);
         if current.backends.keys().ne(next.backends.keys()) {
             self.audit.forget();
         }

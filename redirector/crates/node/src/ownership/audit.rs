@@ -81,7 +81,6 @@ pub enum Finding {
 struct Expected {
     pool: Arc<Pool>,
     target: DesiredPool,
-    drained: Vec<String>,
     maglev_entries: Vec<MaglevEntry>,
 }
 
@@ -194,9 +193,7 @@ impl Audit {
         self.expected.retain(|id, _| desired.pools.contains_key(id));
         let changed = reconciler.maglev_entries(state, desired, |name, id| {
             self.expected.get(&id).is_none_or(|known| {
-                Some(&known.pool) != state.pools.get(name)
-                    || Some(&known.target) != desired.pools.get(&id)
-                    || !known.drained.iter().eq(state.drained(name))
+                Some(&known.pool) != state.pools.get(name) || Some(&known.target) != desired.pools.get(&id)
             })
         });
         let ids = changed.keys().copied().collect();
@@ -205,8 +202,7 @@ impl Audit {
             if let (Some(pool), Some(target)) = (state.pools.get(name), desired.pools.get(&id)) {
                 let pool = pool.clone();
                 let target = target.clone();
-                let drained = state.drained(name).cloned().collect();
-                self.expected.insert(id, Expected { pool, target, drained, maglev_entries });
+                self.expected.insert(id, Expected { pool, target, maglev_entries });
             }
         }
         ids

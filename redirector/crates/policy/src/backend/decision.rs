@@ -8,6 +8,7 @@ use redirector_config::{DownAction, Mode};
 use redirector_ebpf::tables::BackendState;
 
 use super::catalog::{AdminState, BackendId, BackendSpec, Catalog, PoolId, PoolRules, PoolSpec};
+use super::drain;
 use super::findings::{Failure, Findings, RESET_AFTER};
 use super::input::PolicyInput;
 use super::pool_verdict::{Backend, PoolDecision, evaluate};
@@ -92,7 +93,6 @@ impl Decision {
         }
 
         let needs_roles = committed.one_active.is_some() || view.state.awaits_role(&pool.name);
-        let timed_out: BTreeSet<&String> = view.state.drained(&pool.name).collect();
         for (id, backend) in input.catalog.backends_of(view.id) {
             let name = &backend.name.backend;
             if committed.down.contains(name) {
@@ -113,7 +113,7 @@ impl Decision {
                 view.rotation(name, &down_backends)
             };
             let action = if backend.admin == AdminState::Out { DownAction::Reset } else { pool.rules.on_drain_timeout };
-            let eviction = (timed_out.contains(name) && action != DownAction::Keep).then_some(action);
+            let eviction = (drain::is_over(backend, view.state) && action != DownAction::Keep).then_some(action);
             let mut record = BackendRecord { rotation, pool_mode, eviction, ..record_in(pool, id, backend, findings) };
             record.is_only_path_lost = !is_local
                 && !pool.rules.has_one_active

@@ -4,6 +4,7 @@
 //! is stateless or its entry was lost. A drain then also waits for the pool's migration time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::iter;
 use std::time::Duration;
 
 use redirector_config::{DownAction, Mode};
@@ -130,6 +131,14 @@ pub struct DrainInput<'a> {
     pub peer_untracked_for: &'a dyn Fn(NodeId, &BackendName) -> Option<Duration>,
 }
 
+/// Returns whether a backend's time to drain is over, and no Maglev entry uses it for new flows. A backend that is
+/// configured out has no such time.
+pub(super) fn is_over(backend: &BackendSpec, state: &ClusterState) -> bool {
+    let BackendName { pool, backend: name } = &backend.name;
+    let has_timed_out = backend.admin == AdminState::Out || state.drain_parts(pool, name) >= DRAIN_PARTS;
+    has_timed_out && state.pools.get(pool).is_some_and(|pool| pool.unreferenced(iter::once(name)).next().is_some())
+}
+
 impl Drain {
     fn new(backend: &BackendSpec, now: Time) -> Self {
         Self {
@@ -167,13 +176,13 @@ impl Drain {
             _ => self.timeout = None,
         }
 
-        let BackendName { pool, backend } = &backend.name;
-        let parts = input.state.drains.get(pool).and_then(|parts| parts.get(backend)).copied().unwrap_or(0);
+        let BackendName { pool, backend: name } = &backend.name;
+        let parts = input.state.drain_parts(pool, name);
         if parts != self.parts {
             self.parts = parts;
             self.parts_since = now;
         }
-        self.is_over = input.state.drained(pool).any(|name| name == backend);
+        self.is_over = is_over(backend, input.state);
         if input.state.pools.get(pool).is_none_or(|pool| pool.phase() != MigrationPhase::Announced) {
             self.switched_at.get_or_insert(now);
         }
@@ -352,10 +361,14 @@ impl BackendDrains {
         events
     }
 
-    /// Forgets the drains of backends that are active again. Call it for each new configuration. Otherwise a backend that is
-    /// undrained and drained between two steps would still count as drained, although it has new flows.
-    pub fn forget_undrained(&mut self, catalog: &Catalog) {
-        self.all.retain(|id, _| catalog.backends.get(id).is_some_and(|backend| !backend.admin.is_active()));
+    /// Forgets the drains of backends whose configured state has changed. Call it for each new configuration. Otherwise a
+    /// new drain would report the result of the previous state until the next step, although connections are open.
+    pub fn forget_outdated(&mut self, catalog: &Catalog) {
+        self.all.retain(|id, drain| {
+            // The removal of a backend only continues its drain.
+            let continues = [drain.admin, AdminState::Removed];
+            catalog.backends.get(id).is_some_and(|backend| continues.contains(&backend.admin))
+        });
     }
 
     /// Updates `stateless_at`. It forgets a pool that is removed, or whose new mode has ended its connections.

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use redirector_config::configured_name;
 use redirector_types::time::Time;
 
 use super::{Planner, PlannerInput};
@@ -77,10 +76,10 @@ impl Planner {
         None
     }
 
-    /// Plans the progress of drain timeouts, in [`DRAIN_PARTS`] parts. A backend configured as out times out at once.
+    /// Plans the progress of drain timeouts, in [`DRAIN_PARTS`] parts.
     pub(super) fn drain_progress(&mut self, input: &PlannerInput<'_>, now: Time) -> Option<Command> {
         let state = input.state;
-        if state.drains.is_empty() && input.times.drains.is_empty() && input.times.out.is_empty() {
+        if state.drains.is_empty() && input.times.drains.is_empty() {
             self.drained_since.clear();
             return None;
         }
@@ -89,17 +88,14 @@ impl Planner {
         });
 
         for (name, pool) in &state.pools {
-            let out = input.times.out.get(name);
             let timeout = input.times.drains.get(name).copied();
-            if out.is_none() && timeout.is_none() && !state.drains.contains_key(name) {
+            if timeout.is_none() && !state.drains.contains_key(name) {
                 continue;
             }
             let before = state.drains.get(name).cloned().unwrap_or_default();
             let mut parts: BTreeMap<String, u8> = BTreeMap::new();
             for backend in pool.configured.0.keys() {
-                if out.is_some_and(|names| names.contains(configured_name(backend))) {
-                    parts.insert(backend.clone(), DRAIN_PARTS);
-                } else if let Some(duration) = timeout
+                if let Some(duration) = timeout
                     && pool.drains(backend)
                 {
                     let committed = before.get(backend).copied().unwrap_or(0);

@@ -209,8 +209,6 @@ pub struct PoolTimers {
     pub slow_starts: BTreeMap<String, Duration>,
     /// Drain timeout by pool. Backends of other pools keep their flows until these end.
     pub drains: BTreeMap<String, Duration>,
-    /// The backends that are configured out, by pool. Their drain times out at once.
-    pub out: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// Plans the leader's own proposals.

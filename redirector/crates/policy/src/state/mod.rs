@@ -300,11 +300,9 @@ impl ClusterState {
         self.members.get(&id).is_some_and(|member| !member.is_witness())
     }
 
-    /// Returns the backends of a pool whose drain has timed out, and that no Maglev entry uses for new flows.
-    pub fn drained(&self, pool: &str) -> impl Iterator<Item = &String> {
-        let over = self.drains.get(pool).into_iter().flatten().filter(|(_, parts)| **parts >= DRAIN_PARTS);
-        let pool = self.pools.get(pool);
-        pool.into_iter().flat_map(move |pool| pool.unreferenced(over.clone().map(|(backend, _)| backend)))
+    /// Returns how many of [`DRAIN_PARTS`] of a backend's drain timeout have passed.
+    pub(crate) fn drain_parts(&self, pool: &str, backend: &str) -> u8 {
+        self.drains.get(pool).and_then(|parts| parts.get(backend)).copied().unwrap_or(0)
     }
 
     /// Returns whether no slot lists a node in its ranks.

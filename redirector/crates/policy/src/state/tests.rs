@@ -333,15 +333,11 @@ fn drain_time_restarts_with_each_drain() {
     assert_eq!(early, CommandError::Outdated, "the backend is not draining");
     state.configure_web(&[("a", 2), ("bb", 0)]);
     let version = state.config.version;
-    let drained = |state: &ClusterState| state.drained("web").cloned().collect::<Vec<_>>();
     state.commit(&set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
-    assert!(drained(&state).is_empty(), "entries still name it");
-    state.migrate(MigrationStep::Switch).unwrap();
-    assert_eq!(drained(&state), ["bb"]);
     state.configure_web(&[("a", 3), ("bb", 0)]);
-    assert_eq!(drained(&state), ["bb"], "another change does not restart its drain time");
+    assert_eq!(state.drain_parts("web", "bb"), DRAIN_PARTS, "another change does not restart its drain time");
     state.configure_web(&[("a", 3), ("bb", 1)]);
-    assert!(state.drains.is_empty() && drained(&state).is_empty());
+    assert!(state.drains.is_empty());
     state.configure_web(&[("a", 3), ("bb", 0)]);
     let late = state.reject(&set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
     assert_eq!(late, CommandError::Outdated, "the command belongs to the drain before");

@@ -243,9 +243,7 @@ fn drain_time_survives_a_change_of_leader() {
     world.planner = Planner::new(PlannerTimeouts::default());
     assert_eq!(drain_for(&mut world, 2_100), Some(9), "a new leader counts at most one part twice");
     assert_eq!(drain_for(&mut world, 13_900), Some(15));
-    assert_eq!(world.state.drained("web").count(), 0);
     assert_eq!(drain_for(&mut world, 2_000), Some(DRAIN_PARTS));
-    assert_eq!(world.state.drained("web").collect::<Vec<_>>(), ["one"]);
     assert_eq!(drain_for(&mut world, 10_000), Some(DRAIN_PARTS), "the drain time is over");
     world.set_backends("c", [("one", 1), ("two", 1)]);
     assert_eq!(drain_for(&mut world, 500), None);
@@ -253,8 +251,6 @@ fn drain_time_survives_a_change_of_leader() {
     assert_eq!(drain_for(&mut world, 2_200), Some(1), "a new drain has its full time");
     world.times.drains.clear();
     assert_eq!(drain_for(&mut world, 500), None, "no drain timeout any more");
-    world.times.out = for_web(BTreeSet::from(["one".to_owned()]));
-    assert_eq!(drain_for(&mut world, 500), Some(DRAIN_PARTS), "it is out, without time to drain");
 }
 
 #[test]
