@@ -1,7 +1,7 @@
 //! Services, their ports and their traffic.
 
 use redirector_agent::request::ServicesStatus;
-use redirector_config::{Prefix, Scheduler};
+use redirector_config::{PortRange, Prefix, Scheduler};
 use redirector_dataplane::maps::{Maps, read};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
@@ -145,7 +145,7 @@ pub(crate) fn join_ports<T: PartialEq>(entries: &mut Vec<(T, Ports)>) {
 }
 
 fn range_text((first, last): Ports) -> String {
-    if first == last { first.to_string() } else { format!("{first}-{last}") }
+    PortRange { first, last }.to_string()
 }
 
 fn scheduler(service: &MapService) -> Scheduler {
