@@ -60,7 +60,7 @@ extern "C" fn write_line(index: u32) -> u32 {
     let Some((packets, detail)) = take_due(index) else { return 0 };
     let is = |kind: ErrorKind| index == kind as u32;
     if is(ErrorKind::ProgramMissing) {
-        error!("slow path is missing in PROGRAMS: restart the agent packets={}", packets);
+        error!("a program is missing in PROGRAMS: restart the agent packets={}", packets);
     } else if is(ErrorKind::SlotTableMissing) {
         error!("slot table is missing in SLOTS packets={}", packets);
     } else if is(ErrorKind::MaglevTableMissing) {

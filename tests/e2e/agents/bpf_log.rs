@@ -57,12 +57,12 @@ fn missing_program_is_logged_with_a_rate_limit_by_each_agent(cluster: &Cluster) 
         send(cluster, UNUSED_PORT, Reason::TablesMissing)?;
         let dropped = cluster.count("n1", Reason::TablesMissing)?;
         wait_until("the log has all dropped packets", || {
-            Ok(logged(cluster, "slow path is missing")?.iter().sum::<u64>() >= dropped)
+            Ok(logged(cluster, "program is missing")?.iter().sum::<u64>() >= dropped)
         })?;
         cluster.restart_agent("n1")?;
         send(cluster, ECHO_PORT, Reason::Served)?;
     }
-    let lines = logged(cluster, "slow path is missing")?;
+    let lines = logged(cluster, "program is missing")?;
     ensure!(lines.len() as u64 <= 1 + started.elapsed().as_secs() / INTERVAL_S, "too many lines: {lines:?}");
     ensure!(lines.iter().sum::<u64>() <= cluster.count("n1", Reason::TablesMissing)?, "repeated lines: {lines:?}");
     Ok(())
