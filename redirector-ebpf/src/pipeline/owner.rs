@@ -48,7 +48,7 @@ pub enum Cause {
     AfterHeadless,
     /// This node cannot reach the flow's backend.
     NoPath {
-        /// Whether this packet has made the flow's entry, or that entry is a midstream pickup.
+        /// Whether this packet has made the flow's entry, or that entry is a midstream pickup or a single datagram.
         has_new_entry: bool,
         /// Whether the sender may have forwarded an unknown flow here, although this node is not the previous owner.
         may_be_asked: bool,
@@ -174,10 +174,11 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
         Cause::Headless if is_from_client => forward(owners.other_owner(0)),
         Cause::Headless => forward_final(owners.next_owner(sender)),
 
-        // A peer has returned the packet, since it is headless or has no path either.
-        Cause::NoPath { .. } if is_final && owner == me => Serve,
-        // The flow is new to both nodes, and the owner that has sent it here may be able to reach its backend.
-        Cause::NoPath { has_new_entry: true, may_be_asked } if is_final && (may_be_asked || slot.previous == me) => {
+        // The flow is new to both nodes, and the owner that has sent it here may be able to reach its backend. If this
+        // node is still the owner in its own table, the sender may have installed the slot's move a moment earlier.
+        Cause::NoPath { has_new_entry: true, may_be_asked }
+            if is_final && (may_be_asked || slot.previous == me || owner == me) =>
+        {
             forward_final(sender)
         }
         Cause::NoSourceAddress { has_new_entry: true, .. } if is_final && slot.previous == me => forward_final(sender),
@@ -234,9 +235,9 @@ mod tests {
             (NO_SOURCE_ADDRESS, 4, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
             (NO_PATH, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
             (NO_PATH, 4, [ForwardFinal(1), ForwardFinal(1), Serve]),
-            (NO_PATH_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
+            (NO_PATH_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
+            (NO_PATH_FOR_NEW_ENTRY, 3, [ForwardFinal(1), ForwardFinal(1), Serve]),
             (NO_PATH_FOR_NEW_ENTRY, 4, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
-            (ASKED_FOR_NEW_ENTRY, 1, [ForwardFinal(2), ForwardFinal(3), Serve]),
             (ASKED_FOR_NEW_ENTRY, 3, [ForwardFinal(1), ForwardFinal(1), ForwardFinal(2)]),
             (Cause::Paused, 1, [ForwardFinal(2), ForwardFinal(3), ForwardFinal(2)]),
             (Cause::Headless, 1, [Forward(2), ForwardFinal(2), ForwardFinal(2)]),

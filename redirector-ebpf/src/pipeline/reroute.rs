@@ -5,13 +5,14 @@
 //! cannot loop. The same holds for a backend that this node has [paused](BackendState::Paused).
 //!
 //! A final packet is rerouted in one case: the owner has sent it here as part of an unknown flow, and this node has
-//! only just recorded that flow, or has paused its backend. The packet returns to the owner. That cannot loop either,
+//! not confirmed that flow, or has paused its backend. The packet returns to the owner. That cannot loop either,
 //! since a node returns each flow once.
 
 use super::context::PacketContext;
 use super::flow;
 use super::owner::{Cause, Owners, choose_node, first_alive};
 use super::subprograms::Subprograms;
+use crate::packet::protocol;
 use crate::tables::flow::FlowEntry;
 use crate::tables::path::{REPLICA_DELAY_NS, alive, kind};
 use crate::tables::{BackendState, ForwardedBy, Tables};
@@ -79,10 +80,21 @@ fn find<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<u8> {
     if is_paused {
         return choose_node(Cause::Paused, &owners, forwarded_by).target();
     }
-    let is_pickup = !context.is_new_flow && FlowEntry(context.entry_before).needs_minimum_age();
-    let has_new_entry = context.has_new_entry || is_pickup;
+    let has_new_entry = context.has_new_entry || is_unconfirmed(context);
     // An owner that was headless forwards unknown connections to the next owner, hence `may_be_asked`.
     choose_node(Cause::NoPath { has_new_entry, may_be_asked: !context.is_new_flow }, &owners, forwarded_by).target()
+}
+
+/// Whether the packet's flow is a midstream pickup, or has had only one datagram. Such an entry has no replica, so the
+/// owner would keep sending the flow here.
+#[inline(always)]
+fn is_unconfirmed(context: &PacketContext) -> bool {
+    let entry = FlowEntry(context.entry_before);
+    if context.packet.tuple.protocol == protocol::TCP {
+        !context.is_new_flow && entry.needs_minimum_age()
+    } else {
+        context.has_flow_entry && !entry.is_assured()
+    }
 }
 
 /// Whether the packet could reach the other node before its flow's replica does. That node would then choose another

@@ -214,7 +214,7 @@ fn node_without_a_path_forwards_to_another_owner() {
         ("from a client", [1, 2, 3, 0], client, (reroute, 2)),
         ("not back to the sender", [1, 2, 3, 0], peer, (reroute, 3)),
         ("only the sender is left", [1, 2, 0, 0], peer, (reroute, 2)),
-        ("final already", [1, 2, 3, 0], |packet| packet.final_from(2), (Reason::Served, 1)),
+        ("final already", [2, 1, 3, 0], |packet| packet.final_from(2), (Reason::Served, 1)),
         ("no other node", [1, 0, 0, 0], client, (Reason::Served, 1)),
     ] {
         let mut tables = owner_without(&ALL);
@@ -225,15 +225,28 @@ fn node_without_a_path_forwards_to_another_owner() {
     }
 }
 
+/// Node 2 has installed the move of the slot from node 1, which may still have its table from before.
 #[test]
-fn previous_owner_without_a_path_returns_an_unknown_flow_once() {
-    let mut tables = owner_without(&ALL);
-    node::set_ranks(&mut tables, [2, 3, 1, 0]);
-    tables.desired.slots.iter_mut().for_each(|slot| slot.previous = 1);
-    let packet = sip_of(&tables, "l2/a", 0).final_from(2).bytes();
-    for expected in [(Reason::ForwardedFinal, 2), (Reason::Served, 1)] {
-        let done = send(&tables, &packet);
-        assert_eq!((done.verdict.reason, done.context.owner), expected);
+fn previous_owner_without_a_path_returns_an_unreplicated_flow_once() {
+    for (ranks, previous) in [([2, 3, 1, 0], 1), ([1, 2, 3, 0], 0), ([1, 2, 3, 0], 2)] {
+        for has_served_a_datagram in [false, true] {
+            let mut tables = owner_without(&[]);
+            let datagram = sip_of(&tables, "l2/a", 0);
+            if has_served_a_datagram {
+                served(&tables, "first datagram", &datagram, &[Reason::FlowInserted]);
+            }
+            ALL.iter().for_each(|name| take_down(&mut tables, name));
+            node::set_ranks(&mut tables, ranks);
+            for slot in &mut tables.desired.slots {
+                slot.previous = previous;
+                slot.version = 8;
+            }
+            let label = format!("{ranks:?}, previous {previous}, known: {has_served_a_datagram}");
+            for expected in [(Reason::ForwardedFinal, 2), (Reason::Served, 1)] {
+                let done = send(&tables, &datagram.clone().final_from(2).bytes());
+                assert_eq!((done.verdict.reason, done.context.owner), expected, "{label}");
+            }
+        }
     }
 }
 

@@ -22,8 +22,8 @@ use crate::SECOND;
 use crate::data_plane::Done;
 use crate::host::Host;
 
-/// A packet is forwarded twice at most. A reroute and headless forwarding may each return it once more.
-const NODES_ON_ROUTE_MAX: usize = 5;
+/// A packet is forwarded twice at most. A node without a path may return it once, and a headless node each time.
+const NODES_ON_ROUTE_MAX: usize = 6;
 
 /// What a client does after it has connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
