@@ -14,6 +14,10 @@ use super::shared_probe::SharedProbe;
 /// If a host or its only server fails, its services fail within this time of each other.
 const FAILURE_SPREAD: Duration = Duration::from_millis(300);
 
+/// After an outage of a host or its path, its services respond again within this time of each other. The host resolves
+/// this node's address for each IP version separately, and retries that once a second (RFC 4861, section 10).
+const RECOVERY_SPREAD: Duration = Duration::from_millis(1300);
+
 /// The results of a path's ports, each with its service's id. Empty for a path without L4 checks.
 #[derive(Debug)]
 pub struct ServiceResults<P>(pub Vec<(u16, Arc<P>)>);
@@ -70,9 +74,11 @@ impl<P: SharedProbe> ServiceResults<P> {
             let is_sure = match port.failure.as_ref().map(|failure| failure.verdict) {
                 // The whole host may have been unreachable. So the port must time out once more while the others
                 // respond.
-                Some(verdict) if verdict.is_timeout() => {
-                    healthy_since.is_some_and(|since| port.since.max(since) + FAILURE_SPREAD <= port.failed_at)
-                }
+                Some(verdict) if verdict.is_timeout() => healthy_since.is_some_and(|since| {
+                    let sure_at =
+                        if port.since < since { since + RECOVERY_SPREAD } else { port.since + FAILURE_SPREAD };
+                    sure_at <= port.failed_at
+                }),
                 _ => port.since + FAILURE_SPREAD <= now,
             };
             closed.extend(is_sure.then_some(*service));
@@ -118,5 +124,54 @@ impl<P: SharedProbe> ServiceResults<P> {
             failure.verdict = BackendVerdict::NotReady(ServerState::Unhealthy);
         }
         Some(failure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::{Deref, Range};
+    use std::sync::Mutex;
+
+    use redirector_config::L4CheckTiming;
+
+    use super::*;
+    use crate::path_health::host_check::new_machine;
+    use crate::path_health::rise_fall::ProbeStateMachine;
+
+    impl SharedProbe for Mutex<ProbeStateMachine> {
+        fn machine(&self) -> impl Deref<Target = ProbeStateMachine> {
+            self.lock().unwrap()
+        }
+
+        fn update(&self, change: impl FnOnce(&mut ProbeStateMachine)) {
+            change(&mut self.lock().unwrap());
+        }
+
+        fn check_result(&self) -> CheckResult {
+            self.machine().check_result
+        }
+    }
+
+    /// Checks two services, which time out in these ranges of milliseconds. Returns whether either was ever closed.
+    fn closes_a_service(outages: [Range<u64>; 2]) -> bool {
+        let port = || Arc::new(Mutex::new(new_machine(L4CheckTiming::DEFAULT, Time::ZERO)));
+        let results = ServiceResults(vec![(1, port()), (2, port())]);
+        (0..10_000).step_by(100).any(|ms| {
+            let now = Time::from_millis(ms);
+            for ((_, port), outage) in results.0.iter().zip(&outages) {
+                let timeout = CheckFailure::new(BackendVerdict::Down, "no response".to_owned());
+                port.update(|machine| {
+                    machine.record_result(now, if outage.contains(&ms) { Err(timeout) } else { Ok(None) })
+                });
+            }
+            !results.closed(now).is_empty()
+        })
+    }
+
+    #[test]
+    fn service_that_recovers_a_second_after_the_others_is_not_closed() {
+        assert!(!closes_a_service([1_000..5_000, 1_000..6_000]));
+        assert!(closes_a_service([1_000..5_000, 1_000..7_000]));
+        assert!(closes_a_service([0..0, 1_000..2_000]));
     }
 }
