@@ -128,6 +128,19 @@ fn dead_backend_gets_no_flows_while_the_only_peer_has_a_lossy_link() -> Result {
 }
 
 #[test]
+fn panic_mode_avoids_a_dead_backend_while_the_only_peer_has_a_lossy_link() -> Result {
+    let mut site = start(Kind::Tier, 2, 3, |layout| layout.pools[0].settings = "health.panic_threshold = 50")?;
+    site.set_health(2, Health::FailsProbe);
+    site.set_health(3, Health::FailsProbe);
+    site.settle()?;
+    site.run_with_lossy_link(LinkLoss::both_ways(NodeId(2), 50), 1)?;
+    site.set_health(1, Health::Dead);
+    (0..11).try_for_each(|_| site.step())?;
+    assert!(!is_used(&mut site, 1));
+    Ok(())
+}
+
+#[test]
 fn vip_moves_once_if_its_holder_loses_half_of_its_frames() -> Result {
     let mut flaps = Vec::new();
     for (nodes, node) in [(2, 1), (2, 2), (3, 1), (3, 2), (3, 3)] {

@@ -244,13 +244,21 @@ fn choose(catalog: &Catalog, decision: &Decision, own: PoolId, closed: BTreeSet<
         is_bypassed || in_rotation(catalog, decision, own).iter().all(|member| closed.contains(&BackendId(member.id)));
     let backup = catalog.pools[&own].backup.filter(|_| needs_backup);
     let pool = backup.unwrap_or(own);
-    let (avoided, mut substitutes): (Vec<_>, Vec<_>) =
-        in_rotation(catalog, decision, pool).into_iter().partition(|member| closed.contains(&BackendId(member.id)));
+    let mut substitutes = in_rotation(catalog, decision, pool);
+    substitutes.retain(|member| !closed.contains(&BackendId(member.id)));
     if substitutes.is_empty() {
         // The service is closed on all backends, so avoiding any of them would not help.
         return NewFlowTarget { is_on_backup: backup.is_some(), ..NewFlowTarget::default() };
     }
-    if avoided.is_empty() && !decision.frozen_pools.contains(&pool) {
+    // In panic mode, a backend that only this node cannot reach is written as draining, but keeps its Maglev entries.
+    let is_in_table = |id: &BackendId| {
+        let record = &decision.records[id];
+        record.admin.is_active()
+            && matches!(record.packet_state(), BackendState::Active | BackendState::Draining)
+            && !matches!(record.rotation, Rotation::Out | Rotation::Joining)
+    };
+    let avoids_any = catalog.pools[&pool].backends.iter().any(|id| closed.contains(id) && is_in_table(id));
+    if !avoids_any && !decision.frozen_pools.contains(&pool) {
         substitutes.clear();
     }
     NewFlowTarget { is_on_backup: backup.is_some(), closed, substitutes }
