@@ -42,6 +42,8 @@ pub struct CheckedPath<P> {
     pub services: ServiceResults<P>,
     /// The services that fail while the path is used, or while others pass their L4 checks.
     pub closed: BTreeSet<u16>,
+    /// As `closed`, but kept while the whole path fails.
+    pub(super) closed_by_checks: BTreeSet<u16>,
     /// The results of its probe.
     pub probed: Option<Arc<P>>,
     /// Its backend and interface, for log lines.
@@ -70,6 +72,7 @@ impl<P: SharedProbe> CheckedPath<P> {
             siblings: Default::default(),
             services: ServiceResults::default(),
             closed: BTreeSet::new(),
+            closed_by_checks: BTreeSet::new(),
             probed: None,
             name,
             tracking,

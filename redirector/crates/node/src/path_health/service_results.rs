@@ -65,13 +65,15 @@ impl<P: SharedProbe> ServiceResults<P> {
     }
 
     /// Returns the services that fail while the host works. Leaves out a service that may only be the first to fail, or
-    /// the last to recover, in an outage of the whole host.
-    pub fn closed(&self, now: Time) -> BTreeSet<u16> {
+    /// the last to recover, in an outage of the whole host. `before` is the previous result.
+    pub fn closed(&self, before: &BTreeSet<u16>, now: Time) -> BTreeSet<u16> {
         let healthy_since = self.with_result(CheckResult::Healthy).map(|(_, other)| other.machine().since).min();
         let mut closed = BTreeSet::new();
         for (service, port) in self.with_result(CheckResult::Unhealthy) {
             let port = port.machine();
             let is_sure = match port.failure.as_ref().map(|failure| failure.verdict) {
+                // An outage of the host must not reopen a port that its firewall drops.
+                _ if before.contains(service) => true,
                 // The whole host may have been unreachable. So the port must time out once more while the others
                 // respond.
                 Some(verdict) if verdict.is_timeout() => healthy_since.is_some_and(|since| {
@@ -152,11 +154,13 @@ mod tests {
         }
     }
 
-    /// Checks two services, which time out in these ranges of milliseconds. Returns whether either was ever closed.
-    fn closes_a_service(outages: [Range<u64>; 2]) -> bool {
+    /// Checks two services, which time out in these ranges of milliseconds. Returns the times at which either is closed.
+    fn closed_at(outages: [Range<u64>; 2]) -> Vec<u64> {
         let port = || Arc::new(Mutex::new(new_machine(L4CheckTiming::DEFAULT, Time::ZERO)));
         let results = ServiceResults(vec![(1, port()), (2, port())]);
-        (0..10_000).step_by(100).any(|ms| {
+        let mut closed = BTreeSet::new();
+        let mut times = Vec::new();
+        for ms in (0..10_000).step_by(100) {
             let now = Time::from_millis(ms);
             for ((_, port), outage) in results.0.iter().zip(&outages) {
                 let timeout = CheckFailure::new(BackendVerdict::Down, "no response".to_owned());
@@ -164,14 +168,21 @@ mod tests {
                     machine.record_result(now, if outage.contains(&ms) { Err(timeout) } else { Ok(None) })
                 });
             }
-            !results.closed(now).is_empty()
-        })
+            closed = results.closed(&closed, now);
+            times.extend((!closed.is_empty()).then_some(ms));
+        }
+        times
     }
 
     #[test]
     fn service_that_recovers_a_second_after_the_others_is_not_closed() {
-        assert!(!closes_a_service([1_000..5_000, 1_000..6_000]));
-        assert!(closes_a_service([1_000..5_000, 1_000..7_000]));
-        assert!(closes_a_service([0..0, 1_000..2_000]));
+        assert!(closed_at([1_000..5_000, 1_000..6_000]).is_empty());
+        assert!(!closed_at([1_000..5_000, 1_000..7_000]).is_empty());
+        assert!(!closed_at([0..0, 1_000..2_000]).is_empty());
+    }
+
+    #[test]
+    fn closed_service_stays_closed_through_an_outage_of_its_host() {
+        assert_eq!(closed_at([3_000..5_000, 1_000..8_000]), closed_at([0..0, 1_000..8_000]));
     }
 }

@@ -1,5 +1,6 @@
 //! Checks of a host under virtual time, and packets of both IP versions.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ impl Simulation {
     }
 
     fn closed(&self) -> Vec<u16> {
-        self.results.closed(self.now).into_iter().collect()
+        self.results.closed(&BTreeSet::new(), self.now).into_iter().collect()
     }
 
     /// Runs for this time, or until the result is `until`. `response` gives the host's responses to a request.

@@ -175,7 +175,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
         let Some(path) = self.paths.get(&id) else { return false };
         // Another thread updates the results. Read them first, so that a concurrent change is seen at the next step.
         let results = path.results();
-        let mut closed = path.services.closed(now);
+        let mut closed = path.services.closed(&path.closed_by_checks, now);
         let mut seen = self.observation(path, now);
         // If a service fails on this path only, the backend's next path serves.
         let is_fully_healthy = |other: &CheckedPath<P>| other.is_verified() && !other.services.has_failure();
@@ -185,6 +185,7 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
 
         let Some(path) = self.paths.get_mut(&id) else { return false };
         path.seen_results = results;
+        path.closed_by_checks.clone_from(&closed);
         let severity = path.severity(&seen, now);
         let has_changed_severity = severity != path.seen_severity;
         path.seen_severity = severity;
