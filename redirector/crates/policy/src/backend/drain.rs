@@ -133,7 +133,7 @@ pub struct DrainInput<'a> {
 
 /// Returns whether a backend's time to drain is over, and no Maglev entry uses it for new flows. A backend that is
 /// configured out has no such time.
-pub(super) fn is_over(backend: &BackendSpec, state: &ClusterState) -> bool {
+pub(crate) fn is_over(backend: &BackendSpec, state: &ClusterState) -> bool {
     let BackendName { pool, backend: name } = &backend.name;
     let has_timed_out = backend.admin == AdminState::Out || state.drain_parts(pool, name) >= DRAIN_PARTS;
     has_timed_out && state.pools.get(pool).is_some_and(|pool| pool.unreferenced(iter::once(name)).next().is_some())

@@ -3,6 +3,8 @@ use redirector_config::ConfigVersion;
 use redirector_types::node::NodeId;
 
 use super::*;
+use crate::backend::catalog::{AdminState, BackendName, BackendSpec, Location, Server};
+use crate::backend::drain;
 use crate::slots::target;
 
 const SLOTS: u32 = 64;
@@ -334,6 +336,16 @@ fn drain_time_restarts_with_each_drain() {
     state.configure_web(&[("a", 2), ("bb", 0)]);
     let version = state.config.version;
     state.commit(&set_drain_progress(version, &[("bb", DRAIN_PARTS)]));
+    let backend = BackendSpec {
+        name: BackendName { pool: "web".to_owned(), backend: "bb".to_owned() },
+        pool: None,
+        admin: AdminState::Draining,
+        location: Location::Direct,
+        server: Server::default(),
+    };
+    assert!(!drain::is_over(&backend, &state), "Maglev entries still name it");
+    state.migrate(MigrationStep::Switch).unwrap();
+    assert!(drain::is_over(&backend, &state));
     state.configure_web(&[("a", 3), ("bb", 0)]);
     assert_eq!(state.drain_parts("web", "bb"), DRAIN_PARTS, "another change does not restart its drain time");
     state.configure_web(&[("a", 3), ("bb", 1)]);
