@@ -269,6 +269,9 @@ impl AddressHolder {
         }
         // This node may not hear that a peer serves, as with a send-only link, and would keep drawing its clients away.
         self.announcements.unrepeated.clone_from(self.stranded.addresses());
+        if view.own_link == OwnLink::Stranded {
+            self.announcements.unrepeated.extend(&self.settings.floating);
+        }
         self.floating.handle_view(&view, now);
         let inherited = self.election.inherited_watches(&view);
         if !inherited.is_empty() {
@@ -451,6 +454,25 @@ mod tests {
         AddressInput::View(view)
     }
 
+    /// Runs for five seconds, in which a peer claims the VIP at `claims_ms`. Returns when this node last announced it.
+    fn last_announcement_ms(holder: &mut AddressHolder, claims_ms: &[u64]) -> u64 {
+        let mut announced_at_ms = 0;
+        for ms in 0..5000 {
+            let now = START + Duration::from_millis(ms);
+            if claims_ms.contains(&ms) {
+                holder.handle(AddressInput::Claim(PEER_CLAIM), now);
+            }
+            if holder.poll_timeout().is_some_and(|due| due <= now) {
+                holder.handle(AddressInput::Timeout, now);
+            }
+            while holder.poll_output().is_some() {}
+            if !holder.poll_announcements(now).is_empty() {
+                announced_at_ms = ms;
+            }
+        }
+        announced_at_ms
+    }
+
     #[test]
     fn restarted_agent_keeps_its_vips_if_the_committed_plan_differs_from_the_configured_one() {
         for configured in [[1, 2, 3], [2, 1, 3]] {
@@ -462,23 +484,27 @@ mod tests {
     }
 
     #[test]
+    fn stranded_node_does_not_repeat_the_announcements_of_a_floating_vip() {
+        for (own_link, repeats) in [(OwnLink::Steady, true), (OwnLink::Stranded, false)] {
+            let settings = AddressSettings { plan: BTreeMap::new(), floating: [VIP].into(), ..settings(&[]) };
+            let mut holder = AddressHolder::new(settings, &BTreeSet::new(), START);
+            let group = FloatingGroup { vips: vec![VIP], nodes: vec![NodeId(1)], preempt: false };
+            let view = ClusterLiveness { eligibility: Eligibility::Ready, own_link, ..ClusterLiveness::default() };
+            holder.handle(AddressInput::FloatingGroups(vec![group], None), START);
+            holder.handle(AddressInput::HostEligibility(VIP, HostEligibility::Eligible), START);
+            holder.handle(AddressInput::View(view), START);
+            let announced_at_ms = last_announcement_ms(&mut holder, &[]);
+            assert_eq!(holder.held(), [VIP]);
+            assert_eq!(announced_at_ms > 1000, repeats, "{own_link:?}: last announced after {announced_at_ms} ms");
+        }
+    }
+
+    #[test]
     fn temporary_holder_has_the_last_word_after_a_lost_member_stops_claiming_its_source_address() {
         let settings = AddressSettings { sources: [(VIP, NodeId(2))].into(), ..settings(&[1, 3]) };
         let mut holder = AddressHolder::new(settings, &[VIP].into(), START);
         holder.handle(all_alive(), START);
-        let mut announced_at_ms = 0;
-        for ms in 0..5000 {
-            let now = START + Duration::from_millis(ms);
-            if [0, 300].contains(&ms) {
-                holder.handle(AddressInput::Claim(PEER_CLAIM), now);
-            }
-            if holder.poll_timeout().is_some_and(|due| due <= now) {
-                holder.handle(AddressInput::Timeout, now);
-            }
-            if !holder.poll_announcements(now).is_empty() {
-                announced_at_ms = ms;
-            }
-        }
+        let announced_at_ms = last_announcement_ms(&mut holder, &[0, 300]);
         assert!((301..=1200).contains(&announced_at_ms), "last announced after {announced_at_ms} ms");
     }
 }
