@@ -49,7 +49,7 @@ pub enum Cause {
     /// This node cannot reach the flow's backend.
     NoPath {
         /// Whether this packet has made the flow's entry, or that entry is a midstream pickup or a single datagram.
-        has_new_entry: bool,
+        lacks_replica: bool,
         /// Whether the sender may have forwarded an unknown flow here, although this node is not the previous owner.
         may_be_asked: bool,
     },
@@ -176,7 +176,7 @@ pub fn choose_node(cause: Cause, owners: &Owners<'_>, forwarded_by: ForwardedBy)
 
         // The flow is new to both nodes, and the owner that has sent it here may be able to reach its backend. If this
         // node is still the owner in its own table, the sender may have installed the slot's move a moment earlier.
-        Cause::NoPath { has_new_entry: true, may_be_asked }
+        Cause::NoPath { lacks_replica: true, may_be_asked }
             if is_final && (may_be_asked || slot.previous == me || owner == me) =>
         {
             forward_final(sender)
@@ -203,9 +203,9 @@ mod tests {
     use super::*;
 
     const NO_SOURCE_ADDRESS: Cause = Cause::NoSourceAddress { has_new_entry: true, last_resort: 0 };
-    const NO_PATH: Cause = Cause::NoPath { has_new_entry: false, may_be_asked: false };
-    const NO_PATH_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, may_be_asked: false };
-    const ASKED_FOR_NEW_ENTRY: Cause = Cause::NoPath { has_new_entry: true, may_be_asked: true };
+    const NO_PATH: Cause = Cause::NoPath { lacks_replica: false, may_be_asked: false };
+    const NO_PATH_FOR_NEW_ENTRY: Cause = Cause::NoPath { lacks_replica: true, may_be_asked: false };
+    const ASKED_FOR_NEW_ENTRY: Cause = Cause::NoPath { lacks_replica: true, may_be_asked: true };
 
     /// Returns the decisions of node `me` for a client's packet, and for a forwarded and a final one from node 2. The
     /// slot lists the nodes 1 to 3, and its previous owner is node 4.

@@ -80,9 +80,9 @@ fn find<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<u8> {
     if is_paused {
         return choose_node(Cause::Paused, &owners, forwarded_by).target();
     }
-    let has_new_entry = context.has_new_entry || is_unconfirmed(context);
+    let lacks_replica = context.has_new_entry || is_unconfirmed(context);
     // An owner that was headless forwards unknown connections to the next owner, hence `may_be_asked`.
-    choose_node(Cause::NoPath { has_new_entry, may_be_asked: !context.is_new_flow }, &owners, forwarded_by).target()
+    choose_node(Cause::NoPath { lacks_replica, may_be_asked: !context.is_new_flow }, &owners, forwarded_by).target()
 }
 
 /// Whether the packet's flow is a midstream pickup, or has had only one datagram. Such an entry has no replica, so the
