@@ -36,6 +36,10 @@ const PAUSES_S: [u64; 6] = [2, 2, 4, 4, 8, 8];
 /// The pause after these. It outlasts Linux's TIME_WAIT, which may ignore resets (RFC 1337) and restart at each tickle.
 const LONG_PAUSE_S: u64 = 75;
 
+/// A stateful firewall forgets a connection this many seconds after a reset, and then drops its tickles. Linux's is
+/// `nf_conntrack_tcp_timeout_close`.
+const FIREWALL_CLOSE_S: u64 = 10;
+
 /// After this many responses, a socket is not in TIME_WAIT, even if one reset was lost.
 const CONFIRMING_RESPONSES: u8 = 3;
 
@@ -165,6 +169,8 @@ pub struct Inquiries {
     all: HashMap<(bool, u32), Inquiry>,
     /// The live nodes of the last scan.
     alive: NodeSet,
+    /// See [`Self::is_urgent`]. In monotonic seconds.
+    urgent_until_s: u64,
 }
 
 impl Inquiries {
@@ -176,6 +182,12 @@ impl Inquiries {
         }
         self.all.retain(|_, inquiry| std::mem::take(&mut inquiry.is_current));
         self.all.shrink_to(2 * self.all.len());
+    }
+
+    /// Returns whether scans must be fast, because a client that was just tickled may be in TIME_WAIT. Its backend then
+    /// resets it, and its firewall passes the next tickle only for [`FIREWALL_CLOSE_S`]. Two slow scans take longer.
+    pub(super) fn is_urgent(&self, now: Timestamp) -> bool {
+        now.seconds < self.urgent_until_s
     }
 
     /// Returns whether a flow's client has been asked.
@@ -199,6 +211,9 @@ impl Inquiries {
             inquiry.asked_at_s = now.seconds;
             inquiry.scans_since_asked = 0;
             inquiry.unanswered = inquiry.unanswered.saturating_add(1);
+            if flow.entry.is_closed() && !inquiry.is_confirmed {
+                self.urgent_until_s = now.seconds + FIREWALL_CLOSE_S;
+            }
         }
         if known.is_some() || inquiry.unanswered > 0 {
             self.all.insert(key, inquiry);

@@ -24,7 +24,8 @@ use crate::maps::Maps;
 
 /// Pause between two parts of a scan. A whole scan takes 5 s.
 const PAUSE: Duration = Duration::from_millis(40);
-/// The pause while a short migration runs, a backend drains, or closed flows fill the table. A whole scan takes 1 s.
+/// The pause while a short migration runs, a backend drains, closed flows fill the table, or a client must soon be tickled
+/// again. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
 
 /// Pauses accumulate up to this length while the parts take little time, so that an idle agent seldom wakes up.
@@ -163,7 +164,7 @@ fn scan(
         if let Some(result) = scan.step(maps, &maps.flows, inquiries, now()) {
             return Ok(Some(result));
         }
-        let is_urgent = shared.lock().is_urgent;
+        let is_urgent = shared.lock().is_urgent || inquiries.is_urgent(now().into());
         drop(shared);
         pause += PAUSE;
         if is_urgent || pause >= LONGEST_PAUSE || woke_at.elapsed() >= LONGEST_BURST {
