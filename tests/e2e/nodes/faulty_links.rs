@@ -141,6 +141,21 @@ fn lossy_node_leaves_although_its_agent_gets_little_cpu_time(
     ensure_leaves(cluster, node, clients, || lose_frames(cluster, node, 20))
 }
 
+/// No heartbeat passes that link, and ARP has no payload.
+#[test]
+fn node_leaves_if_its_link_to_the_clients_corrupts_payloads() -> Result<()> {
+    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test("corrupt") };
+    let cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
+    let lab = &cluster.lab;
+    lab.join_nodes_by_fabric_a()?;
+    lab.apply_profiles(&[HostProfile::StrictRpFilter], &[])?;
+    start(&cluster)?;
+
+    let clients = Clients { vip: web(1).ip(), targets: &[web(1)] };
+    let node = wait_for_holder(&cluster, clients.vip)?;
+    ensure_leaves(&cluster, &node, clients, || Fault::new(FaultKind::Corrupt, &node).with(20).inject(lab).map(drop))
+}
+
 /// Starts two nodes without a router. Clients are on eth0, and the backends and their [`GATEWAY`] on eth1.
 fn start_nat_site(name: &str, has_heartbeats_on_eth1: bool) -> Result<Cluster> {
     let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test(name) };

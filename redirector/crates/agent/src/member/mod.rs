@@ -350,7 +350,7 @@ impl Cluster {
     pub(super) fn known_hosts(&self) -> KnownHosts {
         let reports = self.peer_versions.last_known();
         KnownHosts {
-            peers: reports.values().flat_map(|peer| &peer.addresses).copied().collect(),
+            peers: reports.iter().flat_map(|(id, peer)| peer.addresses.iter().map(|address| (*address, *id))).collect(),
             clients: reports.values().flat_map(|peer| &peer.clients).copied().collect(),
             unreachable: self.node.links().unreachable_targets().collect(),
         }

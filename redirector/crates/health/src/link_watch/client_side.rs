@@ -4,12 +4,13 @@
 //! there. If those pings fail, two nodes cannot tell which of them has the fault. Each node then reports its most
 //! recent clients, and both nodes ping all of these.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector_base::netlink;
 use redirector_config::{Config, Prefix};
 use redirector_node::eligibility::meter::{Role, Target};
+use redirector_types::node::NodeId;
 
 /// Most addresses of peers that get pings on an interface.
 const PEERS_MAX: usize = 3;
@@ -19,7 +20,7 @@ const CLIENTS_MAX: usize = 4;
 /// The hosts that a node knows about.
 pub struct KnownHosts {
     /// The addresses of its peers, on all their interfaces.
-    pub peers: BTreeSet<IpAddr>,
+    pub peers: BTreeMap<IpAddr, NodeId>,
     /// The clients that its peers report.
     pub clients: BTreeSet<IpAddr>,
     /// The targets that have stopped answering its pings.
@@ -47,9 +48,9 @@ impl ClientSide {
                 continue;
             }
 
-            let peers: BTreeSet<IpAddr> = known.peers.iter().copied().filter(is_on_link).take(PEERS_MAX).collect();
+            let peers: BTreeSet<IpAddr> = known.peers.keys().copied().filter(is_on_link).take(PEERS_MAX).collect();
             if !peers.is_empty() && peers.is_subset(&known.unreachable) {
-                let clients = latest_neighbours().await.filter(|host| !known.peers.contains(host));
+                let clients = latest_neighbours().await.filter(|host| !known.peers.contains_key(host));
                 side.clients.extend(clients.filter(is_on_link).take(CLIENTS_MAX));
             }
             let clients = side.clients.union(&known.clients).copied().filter(is_on_link).take(2 * CLIENTS_MAX);
@@ -70,7 +71,7 @@ fn client_interfaces(config: &Config) -> BTreeSet<&str> {
 }
 
 /// Excludes VIPs, which may move to this node, and link-local addresses, which do not identify an interface.
-fn can_ping(host: IpAddr, config: &Config) -> bool {
+pub(super) fn can_ping(host: IpAddr, config: &Config) -> bool {
     let is_link_local = matches!(host, IpAddr::V6(host) if host.is_unicast_link_local());
     !is_link_local && config.vips.iter().all(|vip| !vip.address.contains(host))
 }

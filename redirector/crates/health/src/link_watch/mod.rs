@@ -3,6 +3,7 @@
 //! From the results, [`redirector_node::eligibility`] decides whether this node hands its traffic over to a peer.
 
 mod client_side;
+mod echo_peers;
 mod host_faults;
 mod pinger;
 mod routes;
@@ -11,20 +12,25 @@ pub use self::client_side::KnownHosts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use redirector_base::netlink::{self, Neighbour};
 use redirector_config::{Advertise, Config, Prefix};
 use redirector_node::Node;
 use redirector_node::eligibility::links::Ping;
-use redirector_node::eligibility::meter::Target;
+use redirector_node::eligibility::meter::{Role, Target};
 use redirector_status::local::HostFault;
 use redirector_tables::desired::DesiredTables;
+use redirector_types::node::NodeId;
 
 use self::client_side::ClientSide;
 use self::host_faults::HostFaults;
 use self::pinger::Pinger;
 use self::routes::Upstreams;
 use crate::host::interfaces::InterfaceStates;
+
+/// How long a reply shows that an upstream does not filter ICMP. It gets such a ping every second.
+const ICMP_REPLY_LIFETIME: Duration = Duration::from_secs(3);
 
 /// The measurements of this node's links.
 #[derive(Default)]
@@ -33,6 +39,12 @@ pub struct LinkWatch {
     pinger: Option<Pinger>,
     upstreams: Upstreams,
     client_side: ClientSide,
+    /// The addresses of the peers, on all their interfaces.
+    peers: BTreeMap<IpAddr, NodeId>,
+    /// Those that get [echoes to reveal corruption](echo_peers).
+    echo_peers: Vec<Target>,
+    /// The hosts that have recently answered a ping with a payload, and when.
+    icmp_replies: BTreeMap<IpAddr, Instant>,
     /// The subnets of this host, each with its interface.
     subnets: Vec<(String, Prefix)>,
     host_faults: HostFaults,
@@ -51,11 +63,13 @@ impl LinkWatch {
         desired: &DesiredTables,
         links: Option<&InterfaceStates>,
     ) {
+        if let Some(links) = links {
+            self.subnets.clone_from(&links.subnets);
+        }
         if let Err(error) = self.choose_targets(node, config, desired).await {
             tracing::warn!("cannot measure the links, will retry: {error:#}");
         }
         let Some(links) = links else { return };
-        self.subnets.clone_from(&links.subnets);
         self.host_faults.check_addresses(config, links);
 
         // Floating VIPs are left out. Each of their groups fails over on its own carriers, because moving the other
@@ -75,7 +89,9 @@ impl LinkWatch {
         if self.upstreams.targets.is_empty() {
             self.client_side = ClientSide::look_up(config, &self.subnets, known).await;
         }
+        let peers_before = std::mem::replace(&mut self.peers, known.peers.clone());
         self.client_side != before
+            || self.peers != peers_before
             || self.upstreams.look_up(config, desired).await.is_ok_and(|upstreams| upstreams != self.upstreams)
     }
 
@@ -95,7 +111,9 @@ impl LinkWatch {
         let upstreams =
             if self.upstreams.targets.is_empty() { &self.client_side.targets } else { &self.upstreams.targets };
         let targets = node.choose_ping_targets(desired, &further, upstreams);
-        let on_link = routes::on_link(&targets, config, desired).await?;
+        self.echo_peers = echo_peers::choose(config, &targets, &self.subnets, &self.peers);
+        let neighbours = targets.iter().filter(|target| !matches!(target.role, Role::Peer(_)));
+        let on_link = routes::on_link(neighbours.chain(&self.echo_peers), config, desired).await?;
 
         let pinger = match &mut self.pinger {
             Some(pinger) => pinger,
@@ -127,6 +145,9 @@ impl LinkWatch {
     /// Returns the replies to pings since the last call, each with its sender.
     pub fn replies(&mut self) -> Vec<(IpAddr, Ping)> {
         let mut replies = self.pinger.as_mut().map(Pinger::replies).unwrap_or_default();
+        let now = Instant::now();
+        self.icmp_replies.retain(|_, at| now - *at < ICMP_REPLY_LIFETIME);
+        self.icmp_replies.extend(replies.iter().filter(|(_, ping)| ping.size.is_some()).map(|(from, _)| (*from, now)));
         // A router whose default route has vanished counts as unreachable: it responds, but clients get no replies.
         replies.retain(|(from, ping)| ping.size.is_some() || !self.lacks_route_by(*from));
         replies
@@ -135,6 +156,14 @@ impl LinkWatch {
     /// Sends pings, and returns those that count as sent.
     pub fn send(&mut self, mut pings: Vec<(Target, Ping)>, desired: &DesiredTables) -> Vec<(Target, Ping)> {
         let Some(pinger) = &mut self.pinger else { return Vec::new() };
+        // A damaged echo replaces ARP with ICMP. An upstream that filters ICMP would then look unreachable.
+        let mut upstreams = self.upstreams.targets.iter().filter(|target| target.role.counts_for_loss());
+        if upstreams.all(|upstream| self.icmp_replies.contains_key(&upstream.address)) {
+            for peer in &self.echo_peers {
+                // No meter counts a reply with this number.
+                pinger.send(peer, desired.host_interfaces.get(&peer.interface), Ping { number: 0, size: None });
+            }
+        }
         pings.retain(|(target, ping)| pinger.send(target, desired.host_interfaces.get(&target.interface), *ping));
         pings
     }

@@ -78,14 +78,14 @@ pub(super) async fn further_hosts(config: &Config) -> Result<Vec<(u32, IpAddr)>,
     Ok(routes.filter_map(|(address, route)| Some((route?.interface, route?.gateway.unwrap_or(*address)))).collect())
 }
 
-/// Returns the on-link targets other than peers, each with its ifindex and this host's source address.
+/// Returns the on-link targets, each with its ifindex and this host's source address.
 pub(super) async fn on_link(
-    targets: &[Target],
+    targets: impl Iterator<Item = &Target>,
     config: &Config,
     desired: &DesiredTables,
 ) -> Result<BTreeMap<IpAddr, (u32, IpAddr)>, netlink::Error> {
     let mut hosts = BTreeMap::new();
-    for target in targets.iter().filter(|target| !matches!(target.role, Role::Peer(_))) {
+    for target in targets {
         let Some(interface) = desired.host_interfaces.get(&target.interface) else { continue };
         let destination = Destination { address: target.address, interface: Some(interface.index) };
         // Never use a VIP as the source: after a failover, such an ARP request would point neighbours back here.

@@ -89,7 +89,7 @@ impl LargeFrameMeter {
     /// Sets the targets. Those that stay keep their results.
     pub fn set_targets(&mut self, targets: &[Target]) {
         self.0.retain(|series| targets.contains(&series.target));
-        for target in targets.iter().filter(|target| !matches!(target.role, Role::Remote | Role::ClientSide)) {
+        for target in targets.iter().filter(|target| target.role.counts_for_loss()) {
             if self.0.iter().all(|series| series.target != *target) {
                 let target = target.clone();
                 self.0.push(PingSeries {

@@ -67,6 +67,11 @@ impl Role {
     pub fn is_upstream(self) -> bool {
         matches!(self, Self::Router | Self::Tracked | Self::Remote)
     }
+
+    /// Returns whether its missing replies show that a link loses frames.
+    pub fn counts_for_loss(self) -> bool {
+        !matches!(self, Self::Remote | Self::ClientSide)
+    }
 }
 
 /// A host that gets pings.
@@ -169,10 +174,6 @@ impl PingSeries {
         self.target.role == Role::Remote
     }
 
-    fn counts_for_loss(&self) -> bool {
-        !matches!(self.target.role, Role::Remote | Role::ClientSide)
-    }
-
     fn is_reached(&self, now: Time) -> bool {
         let lifetime = if self.is_remote() { 2 * REPLY_LIFETIME } else { REPLY_LIFETIME };
         self.answered > 0 && now - self.answered_at < lifetime
@@ -235,7 +236,7 @@ impl<'a> Replying<'a> {
     /// Leaves out a target that has only just joined the others. It has no gaps yet, so a backend that boots would make a
     /// lossy link look clean.
     fn of(all: &'a [PingSeries], now: Time) -> Self {
-        let replying = all.iter().filter(|series| series.is_replying() && series.counts_for_loss());
+        let replying = all.iter().filter(|series| series.is_replying() && series.target.role.counts_for_loss());
         let first = replying.clone().map(|series| series.replies_since).min().unwrap_or(now);
         let settled = replying
             .filter(|series| now - series.replies_since >= CLEAN_AFTER || series.replies_since - first <= CLEAN_AFTER);

@@ -111,6 +111,7 @@ impl Pinger {
         // ARP and ND have no payload, so they can neither test a frame size nor show damage.
         let can_use_neighbour_ping = ping.size.is_none() && self.damaged_at.is_none_or(|at| at.elapsed() > DAMAGE_TIME);
         if can_use_neighbour_ping
+            && !matches!(target.role, Role::Peer(_))
             && let Some(interface) = interface
             && self.neighbours.send(target.address, &target.interface, interface, ping.number).is_some()
         {
@@ -118,7 +119,8 @@ impl Pinger {
         }
         let mut data = self.build_payload(target.address, interface, ping);
         let result = match (target.role, &self.echo) {
-            (Role::Peer(peer), Some(socket)) => {
+            // An ARP request would have the echo's source address, which a strict `rp_filter` rejects in another subnet.
+            (Role::Peer(peer), Some(socket)) if !self.neighbours.is_unresolved(target.address) => {
                 let header = link_echo::header(self.me.0, peer.0);
                 data[..header.len()].copy_from_slice(&header);
                 socket.send_to(&data, (target.address, HEARTBEAT_PORT))

@@ -48,6 +48,11 @@ impl NeighbourPings {
         }
     }
 
+    /// Returns whether this is one of the hosts, and the kernel lacks its MAC address.
+    pub(super) fn is_unresolved(&self, address: IpAddr) -> bool {
+        self.hosts.get(&address).is_some_and(|host| host.mac.is_none())
+    }
+
     /// Sends a request. `None` if the host needs ICMP instead, which also lets the kernel resolve it.
     pub(super) fn send(&mut self, to: IpAddr, name: &str, interface: &HostInterface, number: u64) -> Option<()> {
         let host = self.hosts.get_mut(&to)?;
