@@ -137,7 +137,9 @@ pub(crate) fn cluster_view(
         Voters::new(state, |id| id == me || alive.is_alive(id.0), controller.peers_ahead(maps, Some(state.index)));
     // Raft takes up to 1.7 s to notice that too many agents have stopped. Clients would reach a failed backend meanwhile.
     let stopped = state.voters().filter(|id| alive.is_alive(id.0) && controller.has_stopped_agent(*id)).count();
+    let live_peers = state.members.keys().filter(|id| **id != me && alive.is_alive(id.0)).count();
     ClusterView {
+        has_only_stopped_peers: stopped > 0 && stopped == live_peers,
         has_quorum: can_commit && stopped * 2 < state.voters().count(),
         is_current: state.index.0 >= maps.local_status().applied.load(),
         has_old_tables: reconciler.followed().is_some_and(|followed| followed.index < state.index),

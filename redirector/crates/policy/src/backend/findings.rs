@@ -92,6 +92,8 @@ pub struct ClusterView {
     pub is_current: bool,
     /// Whether its Maglev tables are still those of an earlier state. After an isolation, that lasts for seconds.
     pub has_old_tables: bool,
+    /// Whether it has live peers, and the agents of all of them are stopped.
+    pub has_only_stopped_peers: bool,
     /// What heartbeats say about the other voters. `None` without a committed state.
     pub voters: Option<Voters>,
 }
@@ -130,6 +132,8 @@ pub(super) struct Findings {
     pub(super) is_alone: bool,
     /// Whether this node withholds its votes, since the failures may all be its own fault.
     pub(super) abstains: bool,
+    /// Whether it reaches no backend, and no peer can confirm or refute that.
+    pub(super) has_unverifiable_outage: bool,
     /// Whether this node has just reached a first backend again, and the others may follow.
     pub(super) is_recovering: bool,
     /// Whether the agent has just started. Its failures may then be inherited from the maps, without their verdicts.
@@ -227,6 +231,7 @@ impl CheckHistory {
         let are_left_from_isolation = self.are_left_from_isolation(&failures, now);
         Findings {
             abstains: checks.has_unconfirmed_timeout || are_left_from_isolation,
+            has_unverifiable_outage: checks.is_isolated && cluster.has_only_stopped_peers,
             is_recovering: are_left_from_isolation && has_own_fault && !checks.is_isolated && !checks.has_link_fault,
             failures,
             tolerated,

@@ -157,8 +157,9 @@ fn is_up(
     let backup = input.catalog.pools[&own].backup.filter(|_| overlay.on_backup.contains(&service));
     input.catalog.backends_of(backup.unwrap_or(own)).any(|(id, _)| {
         let record = &decision.records[&id];
-        // Without a committed state no backend is ever taken out, so this node's own checks must count.
-        let has_failed_alone = input.committed.is_none() && record.failure.is_some();
+        // The cluster takes no backend out in these cases, so this node's own checks must count.
+        let has_failed_alone =
+            (input.committed.is_none() || findings.has_unverifiable_outage) && record.failure.is_some();
         record.is_serving() && !has_failed_alone && !findings.is_closed(id, service)
     })
 }

@@ -25,8 +25,11 @@ impl Planner {
         let mut nodes: Vec<NodeId> =
             state.present_nodes().filter(|id| self.report(*id, now).is_some() || !self.is_away(*id)).collect();
 
-        // Nodes behind a dead switch must not outvote one that still reaches the backends.
-        if self.reports_of(&nodes, now).iter().any(|report| !report.abstains) {
+        // Nodes behind a dead switch must not outvote one that still reaches the backends. Nor may they outvote as many
+        // live nodes without an agent: panic mode would stop them from rerouting through these.
+        let without_agent =
+            state.present_nodes().filter(|id| !nodes.contains(id) && !self.suspected_since.contains_key(id));
+        if without_agent.count() >= nodes.len() || self.reports_of(&nodes, now).iter().any(|report| !report.abstains) {
             nodes.retain(|id| self.report(*id, now).is_none_or(|report| !report.abstains));
         }
         nodes

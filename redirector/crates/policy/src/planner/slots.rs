@@ -82,8 +82,11 @@ impl Planner {
     /// node's weight is reduced by its health, unless all nodes are unhealthy.
     pub(super) fn set_target(&mut self, state: &ClusterState, now: Time) {
         let mut weights = state.weights();
+        // Nodes that reach no backend reroute through the other nodes of a slot, so these must keep their slots.
+        let all_abstain = self.evaluators(state, now).is_empty();
         weights.retain(|(id, _)| {
             self.unreachable_since.get(id).is_none_or(|&at| now - at < self.agent_down_timeout(state, *id))
+                || (all_abstain && self.target.weights.iter().any(|(kept, _)| kept == id))
         });
         if weights.is_empty() {
             weights = state.weights();
