@@ -356,9 +356,6 @@ impl GroupStateMachine {
 
     /// Returns true once per drain, when another node could take the group. If none does, this node takes it back.
     fn must_yield(&mut self, situation: Situation<'_>) -> bool {
-        if situation.view.eligibility == Eligibility::Ready {
-            self.has_yielded = false;
-        }
         let view = situation.view;
         let has_successor = situation.others().any(|node| match view.eligibility {
             Eligibility::LastResort => view.can_take_over(node),
@@ -366,6 +363,10 @@ impl GroupStateMachine {
             Eligibility::Lossy => view.peers.contains_key(&node) && !view.ineligible.contains(node.0),
             Eligibility::Ready | Eligibility::Draining | Eligibility::Ineligible => false,
         });
+        // A node that takes the group only because no peer could must yield again when one is back.
+        if view.eligibility == Eligibility::Ready || !(has_successor || self.is_held) {
+            self.has_yielded = false;
+        }
         has_successor && !std::mem::replace(&mut self.has_yielded, true)
     }
 

@@ -55,7 +55,7 @@ impl Segment {
         {
             view.alive.set(id.0, true);
             view.without_agent.set(id.0, node.agent_stopped_at.is_some());
-            view.ineligible.set(id.0, matches!(node.eligibility, Eligibility::LastResort | Eligibility::Lossy));
+            view.ineligible.set(id.0, !matches!(node.eligibility, Eligibility::Ready | Eligibility::Ineligible));
             view.peers.insert(*id, NodeSet::default());
         }
         view
@@ -246,6 +246,17 @@ fn draining_node_yields_once_and_is_the_last_resort() {
     segment.nodes[1].host_eligibility = HostEligibility::Ineligible;
     assert_eq!(segment.run(1000), [1]);
     (0..100).for_each(|_| assert_eq!(segment.run(50), [1]));
+}
+
+#[test]
+fn last_resort_yields_again_when_its_peer_is_back() {
+    let mut segment = Segment::new(2, false);
+    segment.nodes[0].eligibility = Eligibility::LastResort;
+    assert_eq!(segment.run(500), [2]);
+    segment.nodes[1].eligibility = Eligibility::Draining;
+    assert_eq!(segment.run(1000), [1]);
+    segment.nodes[1].eligibility = Eligibility::Ready;
+    assert_eq!(segment.run(1000), [2]);
 }
 
 #[test]
