@@ -162,6 +162,8 @@ impl World {
         let index = self.last_active;
         let other = self.draw_other(index);
         if self.script.once_in(2) {
+            // With leases on both sides of the cut, this group moves, which takes a standby that can be promoted.
+            self.await_ready_standby()?;
             self.hosts[other].claim_other_group();
         }
         let active = self.hosts[index].id;
@@ -181,16 +183,21 @@ impl World {
 
     /// Lets the host of the active instance die in a calm group. Another one must commit within the guide's figure.
     fn kill_active_host(&mut self) -> Result<(), String> {
-        // An application that has failed several times waits before its next start.
+        self.await_ready_standby()?;
+        self.kill_host(self.last_active);
+        self.summary.tally.excuse(Exemption::FAILOVER);
+        self.await_commit(self.now + nanos(outage::SWITCHOVER) + self.hosts[0].lease - DEFAULT_LEASE)
+    }
+
+    /// An application that has failed several times waits up to 30 s before its next start.
+    fn await_ready_standby(&mut self) -> Result<(), String> {
         while !self.has_ready_standby() {
             if self.now >= END {
                 return Err("no standby becomes ready".to_owned());
             }
             self.step()?;
         }
-        self.kill_host(self.last_active);
-        self.summary.tally.excuse(Exemption::FAILOVER);
-        self.await_commit(self.now + nanos(outage::SWITCHOVER) + self.hosts[0].lease - DEFAULT_LEASE)
+        Ok(())
     }
 
     fn has_ready_standby(&self) -> bool {
