@@ -100,6 +100,40 @@ fn nat_gateway_leaves_a_node_that_cannot_reach_a_backend_that_is_not_ready() -> 
 }
 
 #[test]
+fn drained_node_serves_while_no_peer_reaches_a_backend() -> Result {
+    for (kind, nodes) in [(Kind::Tier, 2), (Kind::Tier, 3), (Kind::Nat, 2), (Kind::Snat, 2)] {
+        let mut site = start(kind, nodes, 1, |_| {})?;
+        (2..=nodes).try_for_each(|node| site.drain_node(node))?;
+        site.cut_path(1, 1);
+        site.run_for(4)?;
+        assert_eq!(site.holders(), [1], "{kind:?}");
+        site.run_for(6)?;
+        let moves = site.vip_moves();
+        site.run_for(20)?;
+        assert!(!site.holders().contains(&1) && site.vip_moves() == moves, "{kind:?}");
+        assert_eq!(servers_of(&mut site, 0), [1], "{kind:?}");
+        site.end_node_faults()?;
+        site.settle()?;
+        assert_eq!((site.holders(), servers_of(&mut site, 0)), (vec![1], vec![1]), "{kind:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn node_without_backends_reroutes_through_a_peer_without_an_agent() -> Result {
+    for (cut_off, peer) in [(1, 2), (2, 1)] {
+        let mut site = start(Kind::Tier, 2, 1, |layout| layout.has_witness = true)?;
+        site.kill_agent(peer);
+        site.cut_path(cut_off, 1);
+        site.run_for(60)?;
+        assert_eq!(servers_of(&mut site, 0), [1], "n{cut_off} is cut off");
+        let is_down = site.problems().iter().any(|problem| problem.kind == ProblemKind::ServiceDown);
+        assert!(is_down, "`status` cannot tell this from a dead backend");
+    }
+    Ok(())
+}
+
+#[test]
 fn pool_does_not_fail_open_to_a_host_that_most_nodes_cannot_reach() -> Result {
     let mut site = tier(3, 2)?;
     site.set_health(1, Health::FailsProbe);

@@ -55,6 +55,8 @@ pub struct NodeRecord {
     pub is_removed: bool,
     /// How its health and its links compare with those of its peers.
     pub verdict: Verdict,
+    /// Whether its links are so bad that even a drained peer serves better. It is then no last resort itself.
+    pub has_left_to_drained_peer: bool,
     /// Whether it has long received no committed state, although a peer has.
     pub is_outdated: bool,
 }
@@ -85,7 +87,7 @@ impl NodeRecord {
     }
 
     /// Returns whether its traffic moves to its peers, for either reason.
-    pub(crate) fn hands_over(&self) -> bool {
+    pub fn hands_over(&self) -> bool {
         self.is_leaving() || self.is_impaired()
     }
 
@@ -111,6 +113,8 @@ impl NodeRecord {
             Eligibility::Draining
         } else if self.verdict == Verdict::Lossy {
             Eligibility::Lossy
+        } else if self.has_left_to_drained_peer {
+            Eligibility::Draining
         } else if self.hands_over() {
             Eligibility::LastResort
         } else {

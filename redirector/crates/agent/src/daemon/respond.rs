@@ -125,7 +125,7 @@ pub(super) async fn respond_to_client(agent: &mut Agent, message: Message) {
 
 fn is_draining(agent: &Agent, id: NodeId) -> Result<bool, Rejection> {
     let state = agent.cluster.state().ok_or_else(|| Rejection::from_error(ApplyError::NoCluster))?;
-    Ok(state.members.get(&id).is_some_and(|member| member.draining))
+    Ok(state.is_draining(id))
 }
 
 fn backup(agent: &Agent) -> Result<Backup, Rejection> {
@@ -145,7 +145,7 @@ async fn execute(agent: &mut Agent, operation: Operation, user: &str, reply: Rep
         Operation::Rollback { version, expect, force } => agent.proposer().roll_back(version, expect, force, &by).await,
         Operation::Confirm { expect } => agent.proposer().confirm(expect, &by).await.map(without_warnings),
         Operation::Manage { change } => agent.proposer().manage(change).await.map(proposed),
-        Operation::Drain { unless_last: true, .. } if !agent.cluster.others_serve() => {
+        Operation::Drain { node, unless_last: true } if !agent.cluster.others_serve(node) => {
             let reason = "cannot drain the last node: no other node is alive and serves";
             return send(reply, Err(Rejection::permanent(reason)));
         }

@@ -314,8 +314,8 @@ impl AddressHolder {
         }
 
         // Nor must it start a hold-down on its successor: it would release the VIP before that ends.
-        let is_ready = self.view.as_ref().is_some_and(|view| view.eligibility == Eligibility::Ready);
-        if is_leaving && is_ready && self.election.is_probing(vip) {
+        let is_successor = self.view.as_ref().zip(peer).is_some_and(|(view, peer)| view.replaces(peer));
+        if is_leaving && is_successor && self.election.is_probing(vip) {
             return;
         }
 

@@ -81,6 +81,12 @@ impl ClusterLiveness {
         self.has_vote(peer) && !self.ineligible.contains(peer.0)
     }
 
+    /// Returns whether this node serves in place of an ineligible peer. A last resort replaces only a faulty peer, which
+    /// is not alive. Otherwise two drained nodes would replace each other.
+    pub(crate) fn replaces(&self, peer: NodeId) -> bool {
+        self.eligibility == Eligibility::Ready || (self.should_serve() && !self.alive.is_alive(peer.0))
+    }
+
     /// Returns whether some member is not alive. It may be dead, or on the other side of a partition.
     pub(crate) fn has_lost_member(&self) -> bool {
         self.members.iter().any(|member| !self.alive.is_alive(member.0))

@@ -8,6 +8,8 @@
 //! | has no carrier towards the clients, misses an upstream or all backends, or loses large frames | has a better [`Reach`] |
 //! | has a critical health score | has a higher score, or the same and a lower id |
 //! | loses frames, see [`meter`] | has far fewer *gaps*: runs of lost pings |
+//!
+//! A drained peer counts only while this node can serve no client at all.
 
 mod grade;
 pub mod large_frames;
@@ -39,6 +41,11 @@ const STALL: Duration = Duration::from_millis(200);
 const UPSTREAM_DWELL: Duration = Duration::from_millis(800);
 /// The longest extra wait after a shared fault. A restarted peer has measured the fault again by then.
 const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a node must serve no client before a drained peer counts. That peer lacks the flows, so a handover can break
+/// connections that would survive a shorter outage.
+const DRAINED_DWELL: Duration = Duration::from_secs(5);
+/// A new agent notices within this time that it misses all upstreams or all backends.
+const FIRST_MEASUREMENT: Duration = Duration::from_secs(3);
 /// How long a node stays out after its first fault has ended.
 const HOLD_DOWN: Duration = Duration::from_secs(2);
 /// The longest hold-down, after repeated faults.
@@ -64,7 +71,7 @@ pub struct OwnCondition {
     pub links: LinkReading,
 }
 
-/// What a peer that serves, and does not drain, has last said about itself.
+/// What a peer that serves, or is drained, has last said about itself.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerCondition {
     /// The peer's id.
@@ -75,6 +82,8 @@ pub struct PeerCondition {
     pub links: LinkGrade,
     /// Whether this node considers it alive and in sync.
     pub is_alive: bool,
+    /// Whether an operator has drained it.
+    pub is_drained: bool,
     /// When the peer's agent made this report. `None` if that is longer ago than [`REPORT_LIFETIME`].
     pub reported_at: Option<Time>,
 }
@@ -185,12 +194,19 @@ pub(crate) struct EligibilityRule {
     /// When there last was a peer that could serve instead.
     successor_at: Time,
     stepped_at: Time,
+    started_at: Option<Time>,
+    /// While this node misses all upstreams or all backends: from when drained peers count.
+    counts_drained_from: Option<Time>,
+    has_left_to_drained_peer: bool,
 }
 
 impl EligibilityRule {
     /// Returns whether this node keeps its traffic.
     pub(crate) fn step(&mut self, own: &OwnCondition, peers: &[PeerCondition], now: Time) -> Verdict {
         self.skip_stall(now);
+        let counts_drained = self.counts_drained_peers(own, now);
+        let peers: Vec<PeerCondition> =
+            peers.iter().copied().filter(|peer| counts_drained || !peer.is_drained).collect();
         let successors = peers.iter().filter(|peer| can_take_over(peer, own));
         if successors.clone().next().is_some() {
             self.successor_at = now;
@@ -223,7 +239,9 @@ impl EligibilityRule {
             self.damping.record_failure(now, HOLD_DOWN, HOLD_DOWN_MAX);
         }
 
-        if self.is_confirmed() || self.damping.holds(now) {
+        let is_out = self.is_confirmed() || self.damping.holds(now);
+        self.has_left_to_drained_peer = is_out && successors.clone().any(|peer| peer.is_drained);
+        if is_out {
             // Heavy loss can make all targets but one look unreachable, and the meter then no longer blames this link. The
             // node must still distrust its timeouts, or it would take the VIPs back at each lost heartbeat.
             if own.links.is_losing || own.links.is_heavy { Verdict::Lossy } else { Verdict::LinkFault }
@@ -232,6 +250,20 @@ impl EligibilityRule {
         } else {
             Verdict::Serves
         }
+    }
+
+    /// Returns whether this node is out, and its successor may be a drained peer.
+    pub(crate) fn has_left_to_drained_peer(&self) -> bool {
+        self.has_left_to_drained_peer
+    }
+
+    fn counts_drained_peers(&mut self, own: &OwnCondition, now: Time) -> bool {
+        // A fault that a new agent finds may be old, and a drained peer may be serving already.
+        let is_starting = now - *self.started_at.get_or_insert(now) < FIRST_MEASUREMENT;
+        let from = self.counts_drained_from.unwrap_or(if is_starting { now } else { now + DRAINED_DWELL });
+        self.counts_drained_from = own.links.reach.misses_one_side().then_some(from);
+        // They also count during the hold-down, or a reach that flaps would move the VIPs back and forth.
+        self.has_left_to_drained_peer || self.counts_drained_from.is_some_and(|from| now >= from)
     }
 
     /// Returns whether a peer looks better, so that the next step should follow soon.

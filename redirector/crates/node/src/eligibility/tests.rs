@@ -149,6 +149,7 @@ impl Site {
             health,
             links: LinkGrade::of(grade.byte()),
             is_alive: true,
+            is_drained: false,
             reported_at: Some(now),
         };
         let is_heartbeat_due = now.as_millis() % 100 < 40;

@@ -114,8 +114,7 @@ fn set_pools(
 /// Marks the backends on draining nodes as last resort, so that other backends get the new flows.
 pub(super) fn update_last_resort(state: &mut ClusterState, index: LogIndex) {
     let objects = &state.config.content.objects;
-    let members =
-        objects.members().iter().filter(|member| state.members.get(&member.id).is_some_and(|member| member.draining));
+    let members = objects.members().iter().filter(|member| state.is_draining(member.id));
     let addresses: Vec<IpAddr> = members.map(|member| member.address).collect();
     for config in objects.pools().iter().chain(state.managed.pools()) {
         let backends = state.resolved.backends_of(config);

@@ -295,6 +295,11 @@ impl ClusterState {
         self.is_up(id) && self.members[&id].incarnation == incarnation.into()
     }
 
+    /// Returns whether an operator drains a node, or has drained it.
+    pub fn is_draining(&self, id: NodeId) -> bool {
+        self.members.get(&id).is_some_and(|member| member.draining)
+    }
+
     /// Returns whether a member has a data plane.
     pub fn is_node(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(|member| !member.is_witness())

@@ -42,21 +42,24 @@ impl LivenessController {
                 faulty_peers.insert(node, links);
             }
 
-            let serves = match (status.state, committed) {
-                (state::ACTIVE, _) => true,
+            let (is_up, is_drained) = match committed {
+                CommittedView::Applied(state) => {
+                    (state.is_up_as(node, rx.incarnation.load() as u32), state.is_draining(node))
+                }
+                CommittedView::Unknown | CommittedView::NoConsensus => (false, false),
+            };
+            let could_serve = match status.state {
+                state::ACTIVE => true,
                 // A healthy peer reports `syncing` whenever a node with a lossy link suspects it. Trust the committed
                 // state instead.
-                (state::SYNCING, CommittedView::Applied(state)) => {
-                    state.is_up_as(node, rx.incarnation.load() as u32)
-                        && state.members.get(&node).is_some_and(|member| !member.draining)
-                }
-                _ => false,
+                state::SYNCING => is_up,
+                _ => is_up && is_drained,
             };
-            if serves && self.configured_peers.contains(&node) {
+            if could_serve && self.configured_peers.contains(&node) {
                 let is_active = self.node_status.get(&node).is_some_and(|status| status.state == state::ACTIVE);
                 let is_alive = is_active && alive.is_alive(node.0);
                 let reported_at = is_recent.then_some(reported_at);
-                peers.push(PeerCondition { node, health: status.health, links, is_alive, reported_at });
+                peers.push(PeerCondition { node, health: status.health, links, is_alive, is_drained, reported_at });
             }
         }
 

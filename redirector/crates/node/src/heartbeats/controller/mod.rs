@@ -215,7 +215,7 @@ impl LivenessController {
     }
 
     /// Returns this node's id.
-    pub(crate) fn me(&self) -> NodeId {
+    pub fn me(&self) -> NodeId {
         self.me
     }
 
@@ -388,11 +388,12 @@ impl LivenessController {
         self.record.readiness = self.readiness(maps, delivered, committed, time);
         self.record.is_isolated = self.detector.is_isolated();
         self.record.is_draining = match committed {
-            CommittedView::Applied(state) => state.members.get(&self.me).is_some_and(|member| member.draining),
+            CommittedView::Applied(state) => state.is_draining(self.me),
             CommittedView::Unknown | CommittedView::NoConsensus => false,
         };
         self.record.is_outdated = self.is_outdated(maps, time);
         self.record.verdict = self.compare_with_peers(maps, committed, time);
+        self.record.has_left_to_drained_peer = self.rule.has_left_to_drained_peer();
 
         self.emit_record_events(before);
         // Only peers act on this state, so a single node does not log it.
