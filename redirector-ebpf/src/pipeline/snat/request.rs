@@ -119,7 +119,8 @@ fn opens_flow(packet: &Packet) -> bool {
     has_transport_header(packet) && (packet.is_syn() || packet.tuple.protocol == protocol::UDP)
 }
 
-/// Starts the flow's update. `None` if the flow has no port for its current backend: it is new, moved or expired.
+/// Starts the flow's update. `None` if the flow has no port for its current backend: it is new, moved or expired,
+/// or its client has abandoned the handshake.
 #[inline(always)]
 fn use_binding<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<()> {
     let flow = BoundFlow::read(tables, context).ok()?;
@@ -133,7 +134,9 @@ fn use_binding<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCont
     let binding = context.binding;
     context.snat.place = context.snat.search.places.of(binding.port());
     context.snat.member = binding.member();
-    bound_flow::start_update(tables, barrier_ref(context), binding)
+    bound_flow::start_update(tables, barrier_ref(context), binding)?;
+    let PacketContext { packet, snat, .. } = barrier_ref(context);
+    (!(packet.is_syn() && tcp::replaces_handshake(&snat.update, &snat.segment))).then_some(())
 }
 
 /// A flow that opens again keeps its port, unless that is a peer's: the peer may give it to another client.

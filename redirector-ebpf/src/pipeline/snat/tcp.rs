@@ -32,6 +32,9 @@ const WINDOW: u32 = 1 << 24;
 /// A backend's FIN counts even if it follows up to this many bytes that the node has not seen.
 const FIN_GAP_MAX: i32 = 1 << 15;
 
+/// A SYN and its data take at most this many sequence numbers.
+const SYN_LENGTH_MAX: u32 = 1 << 16;
+
 /// Kind and length of the timestamps option (RFC 7323, section 3.2).
 const TIMESTAMPS: u16 = 0x080a_u16.to_be();
 
@@ -128,6 +131,13 @@ fn is_near(number: u32, other: u32) -> bool {
 #[inline(always)]
 fn later(number: u32, other: u32) -> u32 {
     if is_after(number, other) { number } else { other }
+}
+
+/// Whether a SYN belongs to another connection than the unfinished handshake of its flow. It then needs another source
+/// port: the backend may still wait for that handshake, and would reject the SYN with a challenge ACK.
+#[inline(always)]
+pub(super) fn replaces_handshake(update: &Update, syn: &Segment) -> bool {
+    update.phase.is_handshake() && update.numbers.client.wrapping_sub(syn.seq) > SYN_LENGTH_MAX
 }
 
 /// Follows a segment of the client. `is_assured` is the state of its flow entry.

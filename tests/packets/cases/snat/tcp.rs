@@ -59,6 +59,24 @@ fn new_flow_gets_only_the_response_to_its_own_syn() {
 }
 
 #[test]
+fn syn_after_an_abandoned_handshake_gets_another_port() {
+    for is_answered in [false, true] {
+        let node = Node::new(1);
+        let abandoned = node.source_of(syn(client(1))).unwrap();
+        if is_answered {
+            node.send(syn_ack(abandoned));
+        }
+        assert_eq!(node.source_of(syn(client(1))), Some(abandoned), "a retransmission");
+
+        let next = || numbered(syn(client(1)), CLIENT_NEXT.wrapping_add(1 << 20), 0);
+        let source = node.source_of(next()).unwrap();
+        assert_ne!(source, abandoned);
+        assert_eq!(node.source_of(next()), Some(source));
+        assert_eq!(node.client_of(syn_ack(abandoned)), None);
+    }
+}
+
+#[test]
 fn segment_with_a_wrong_number_passes_and_ends_nothing() {
     let node = Node::new(1);
     let source = node.connect(client(1)).unwrap();
