@@ -2,6 +2,7 @@
 
 use etherparse::icmpv4::DestUnreachableHeader::FragmentationNeeded;
 use etherparse::{Icmpv4Type, Icmpv6Type, Ipv4Header};
+use fixtures::decode::decode;
 use fixtures::node::{self, mac, mac_of};
 use fixtures::packet::{Layer, Packet, tcp, tcp_between, too_big, udp};
 use redirector_ebpf::reason::Reason;
@@ -160,7 +161,18 @@ fn snat_reply_follows_the_route_to_its_client() {
         let expected = udp(vip, client).sized(1_300);
         assert_eq!(site.send(&reply.bytes(), reason), expected.bytes());
         assert_eq!(site.send(&unfinished(&reply), reason), unfinished(&expected));
+        // Decoding verifies the checksum.
+        decode(&site.send(&finished_by_chance(&reply), reason));
     }
+}
+
+/// Returns the frame of a packet of even length, changed at its end so that its unfinished checksum is also correct.
+fn finished_by_chance(packet: &Packet) -> Vec<u8> {
+    let sum = |frame: &[u8]| frame.chunks(2).map(|word| i64::from(word[0]) << 8 | i64::from(word[1])).sum::<i64>();
+    let mut frame = unfinished(packet);
+    frame.truncate(frame.len() - 2);
+    let last_word = (sum(&packet.bytes()) - sum(&frame)).rem_euclid(0xffff) as u16;
+    [frame, last_word.to_be_bytes().to_vec()].concat()
 }
 
 #[test]

@@ -50,13 +50,10 @@ fn try_translate<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut P
         store_volatile(&mut context.translated.dst, path.remote);
         context.translated.dport = path.backend_port(context.packet.tuple.dport);
     }
-    if unfinished::is_unfinished(frame, &barrier_ref(context).packet) {
-        // The kernel still knows that the checksum is unfinished.
-        if context.verdict.reason.action() == XdpAction::Pass {
-            rewrite_tuple(frame, context)?;
-            return unfinished::restart(frame, &context.packet, &context.translated.src, &context.translated.dst);
-        }
-        unfinished::finish(frame, context)?;
+    let is_passed = |context: &PacketContext| context.verdict.reason.action() == XdpAction::Pass;
+    if unfinished::finish_or_defer(frame, barrier_ref(context), is_passed)? {
+        rewrite_tuple(frame, context)?;
+        return unfinished::restart(frame, &context.packet, &context.translated.src, &context.translated.dst);
     }
     rewrite_tuple(frame, context)?;
 

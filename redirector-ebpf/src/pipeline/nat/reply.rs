@@ -128,13 +128,10 @@ fn send<F: Frame, T: Tables>(
     context: &mut PacketContext,
     source: &NatSource,
 ) -> Option<Verdict> {
-    if unfinished::is_unfinished(frame, &context.packet) {
-        if !Route(context.destination).is_direct() {
-            rewrite::packet(frame, &context.packet, Side::Source, &source.vip, source.port)?;
-            unfinished::restart(frame, &context.packet, &source.vip, &context.packet.tuple.dst)?;
-            return Some(leave_to_host(Route(context.destination)));
-        }
-        unfinished::finish(frame, context)?;
+    if unfinished::finish_or_defer(frame, context, |context| !Route(context.destination).is_direct())? {
+        rewrite::packet(frame, &context.packet, Side::Source, &source.vip, source.port)?;
+        unfinished::restart(frame, &context.packet, &source.vip, &context.packet.tuple.dst)?;
+        return Some(leave_to_host(Route(context.destination)));
     }
     rewrite::packet(frame, &barrier_ref(context).packet, Side::Source, &source.vip, source.port)?;
     let PacketContext { packet, destination, .. } = &*barrier_ref(context);
