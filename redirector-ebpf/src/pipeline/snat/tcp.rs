@@ -177,8 +177,12 @@ pub(super) fn track_request(update: &mut Update, segment: &Segment, is_assured: 
 #[inline(always)]
 fn begin_handshake(update: &mut Update, syn: &Segment) {
     let first = syn.seq.wrapping_add(1);
-    // A retransmitted SYN must not undo the backend's SYN-ACK.
-    if update.phase == Phase::SYN_RECEIVED && update.numbers.client == first {
+    let known = update.numbers;
+    // A retransmitted SYN must not undo the backend's SYN-ACK. With TCP Fast Open it lacks the data of the first one, which
+    // the SYN-ACK acknowledges (RFC 7413, section 4.2.2). A reset of that SYN-ACK would deliver the data twice.
+    let is_answered = update.phase == Phase::SYN_RECEIVED && !replaces_handshake(update, syn);
+    let is_shorter = update.phase == Phase::SYN_SENT && known.client == first && is_after(known.backend, syn.end);
+    if is_answered || is_shorter {
         return;
     }
     if !update.phase.is_handshake() {

@@ -77,6 +77,21 @@ fn syn_after_an_abandoned_handshake_gets_another_port() {
 }
 
 #[test]
+fn fast_open_survives_a_retransmitted_syn_without_data() {
+    for is_answered in [false, true] {
+        let node = Node::new(1);
+        let with_data = syn(client(1)).sized(100);
+        let source = node.source_of(with_data).unwrap();
+        let accepted = || numbered(syn_ack(source), BACKEND_NEXT - 1, CLIENT_NEXT + 100);
+        if is_answered {
+            node.send(accepted());
+        }
+        assert_eq!(node.source_of(syn(client(1)).sized(0)), Some(source));
+        assert_eq!(node.client_of(accepted()), Some(client(1)));
+    }
+}
+
+#[test]
 fn segment_with_a_wrong_number_passes_and_ends_nothing() {
     let node = Node::new(1);
     let source = node.connect(client(1)).unwrap();
