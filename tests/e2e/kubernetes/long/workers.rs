@@ -46,6 +46,10 @@ fn flush_udp_rules(site: &Kubernetes, pods: &[Pod]) -> Result<()> {
     apply_all(site, &[service("udp", json!({ "externalTrafficPolicy": "Local", "ports": ports }))])?;
     let target = SocketAddr::new(site.addresses("udp")?[0], ECHO_PORT);
     for Pod { name, worker, .. } in pods {
+        // kube-proxy rewrites this chain when it learns the Service's address, which would undo the fault.
+        retry(|| {
+            site.shell(worker, &format!("iptables --table nat --list-rules KUBE-SERVICES | grep {}/", target.ip()))
+        })?;
         site.shell(worker, "iptables --table nat --flush KUBE-SERVICES")?;
         wait_for_event(site, "service/udp", &format!("a node port of {worker} reaches"))?;
         UdpFlows::open(site, target)?.wait_for(|pod| pod != name)?;
