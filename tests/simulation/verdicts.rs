@@ -112,6 +112,7 @@ fn drained_node_serves_while_no_peer_reaches_a_backend() -> Result {
         site.run_for(20)?;
         assert!(!site.holders().contains(&1) && site.vip_moves() == moves, "{kind:?}");
         assert_eq!(servers_of(&mut site, 0), [1], "{kind:?}");
+        assert!(site.holders().iter().all(|holder| !site.is_drained(*holder)), "{kind:?}");
         site.end_node_faults()?;
         site.settle()?;
         assert_eq!((site.holders(), servers_of(&mut site, 0)), (vec![1], vec![1]), "{kind:?}");

@@ -107,6 +107,7 @@ pub fn commands() -> Vec<Command> {
         Command::RaiseClusterVersion(ClusterVersion(1)),
         Command::SetResolvedBackends { version: ConfigVersion(3), pools: named("web", resolved) },
         Command::MoveVip { vip: [192, 0, 2, 9].into(), node: NodeId(2) },
+        Command::ResumeDrain(NodeId(2)),
     ]
 }
 

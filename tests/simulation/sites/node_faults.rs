@@ -38,9 +38,12 @@ impl Site {
         self.settle()?;
         // It stays the previous owner of its slots for as long as a handshake may take.
         self.wait(55)?;
-        self.advance_until("the node is drained", |site| {
-            site.running_hosts().all(|host| host.seen.members[&NodeId(node)].drained)
-        })
+        self.advance_until("the node is drained", |site| site.is_drained(node))
+    }
+
+    /// Returns whether all running nodes list a node as drained, and so as safe to stop.
+    pub fn is_drained(&self, node: u8) -> bool {
+        self.running_hosts().all(|host| host.seen.members[&NodeId(node)].drained)
     }
 
     /// Lets a node hand its slots over. It is their previous owner for at least 3 s.

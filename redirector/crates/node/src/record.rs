@@ -87,7 +87,7 @@ impl NodeRecord {
     }
 
     /// Returns whether its traffic moves to its peers, for either reason.
-    pub fn hands_over(&self) -> bool {
+    pub(crate) fn hands_over(&self) -> bool {
         self.is_leaving() || self.is_impaired()
     }
 

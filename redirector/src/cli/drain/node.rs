@@ -14,9 +14,8 @@ use crate::cli::output::{duration, print_line};
 use crate::cli::wait::poll_agent;
 
 pub(super) fn drain(agent: &NodeAgent, which: &str, wait: Duration) -> Result<()> {
-    let MemberStatus { node, name, state, .. } = find(agent, which)?;
-    // A node that is drained already may serve as the last resort, and must not be called safe to stop.
-    agent.client().drain(node, DrainOptions { unless_last: state == MemberState::Drained })?;
+    let MemberStatus { node, name, .. } = find(agent, which)?;
+    agent.client().drain(node, DrainOptions { unless_last: false })?;
     println!("moving all traffic off {name}");
     if wait.is_zero() {
         return Ok(());

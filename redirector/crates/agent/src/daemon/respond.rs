@@ -145,7 +145,7 @@ async fn execute(agent: &mut Agent, operation: Operation, user: &str, reply: Rep
         Operation::Rollback { version, expect, force } => agent.proposer().roll_back(version, expect, force, &by).await,
         Operation::Confirm { expect } => agent.proposer().confirm(expect, &by).await.map(without_warnings),
         Operation::Manage { change } => agent.proposer().manage(change).await.map(proposed),
-        Operation::Drain { node, unless_last: true } if !agent.cluster.others_serve(node) => {
+        Operation::Drain { unless_last: true, .. } if !agent.cluster.others_serve() => {
             let reason = "cannot drain the last node: no other node is alive and serves";
             return send(reply, Err(Rejection::permanent(reason)));
         }

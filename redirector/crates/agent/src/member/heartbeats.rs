@@ -161,11 +161,9 @@ impl Cluster {
         self.node.controller().preferred_link_replies(&self.liveness.maps, Time::now())
     }
 
-    /// Returns whether any node but this `excluded` one is alive and serves.
-    pub(crate) fn others_serve(&self, excluded: NodeId) -> bool {
-        let controller = self.node.controller();
-        let own = (controller.record().may_serve() && !controller.record().hands_over()).then(|| controller.me());
-        controller.serving(&self.liveness.maps).map(|(peer, _)| peer).chain(own).any(|node| node != excluded)
+    /// Returns whether a peer is alive and serves.
+    pub(crate) fn others_serve(&self) -> bool {
+        self.node.controller().serving(&self.liveness.maps).next().is_some()
     }
 
     /// Records whether an interface has a carrier.

@@ -9,7 +9,7 @@
 //! | has a critical health score | has a higher score, or the same and a lower id |
 //! | loses frames, see [`meter`] | has far fewer *gaps*: runs of lost pings |
 //!
-//! A drained peer counts only while this node can serve no client at all.
+//! A peer that is draining or drained counts only while this node can serve no client at all.
 
 mod grade;
 pub mod large_frames;
@@ -44,8 +44,6 @@ const SHARED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a node must serve no client before a drained peer counts. That peer lacks the flows, so a handover can break
 /// connections that would survive a shorter outage.
 const DRAINED_DWELL: Duration = Duration::from_secs(5);
-/// A new agent notices within this time that it misses all upstreams or all backends.
-const FIRST_MEASUREMENT: Duration = Duration::from_secs(3);
 /// How long a node stays out after its first fault has ended.
 const HOLD_DOWN: Duration = Duration::from_secs(2);
 /// The longest hold-down, after repeated faults.
@@ -71,7 +69,7 @@ pub struct OwnCondition {
     pub links: LinkReading,
 }
 
-/// What a peer that serves, or is drained, has last said about itself.
+/// What a peer that serves, or drains, has last said about itself.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerCondition {
     /// The peer's id.
@@ -82,7 +80,9 @@ pub struct PeerCondition {
     pub links: LinkGrade,
     /// Whether this node considers it alive and in sync.
     pub is_alive: bool,
-    /// Whether an operator has drained it.
+    /// Whether an operator drains it, or has drained it.
+    pub is_draining: bool,
+    /// Whether that drain is complete. Otherwise it still serves, or serves again as the last resort.
     pub is_drained: bool,
     /// When the peer's agent made this report. `None` if that is longer ago than [`REPORT_LIFETIME`].
     pub reported_at: Option<Time>,
@@ -194,9 +194,8 @@ pub(crate) struct EligibilityRule {
     /// When there last was a peer that could serve instead.
     successor_at: Time,
     stepped_at: Time,
-    started_at: Option<Time>,
-    /// While this node misses all upstreams or all backends: from when drained peers count.
-    counts_drained_from: Option<Time>,
+    /// Since when this node has missed all upstreams or all backends.
+    cut_off_since: Option<Time>,
     has_left_to_drained_peer: bool,
 }
 
@@ -204,9 +203,8 @@ impl EligibilityRule {
     /// Returns whether this node keeps its traffic.
     pub(crate) fn step(&mut self, own: &OwnCondition, peers: &[PeerCondition], now: Time) -> Verdict {
         self.skip_stall(now);
-        let counts_drained = self.counts_drained_peers(own, now);
-        let peers: Vec<PeerCondition> =
-            peers.iter().copied().filter(|peer| counts_drained || !peer.is_drained).collect();
+        self.cut_off_since = own.links.reach.misses_one_side().then(|| self.cut_off_since.unwrap_or(now));
+        let peers: Vec<PeerCondition> = peers.iter().copied().filter(|peer| self.may_use(peer, now)).collect();
         let successors = peers.iter().filter(|peer| can_take_over(peer, own));
         if successors.clone().next().is_some() {
             self.successor_at = now;
@@ -240,7 +238,7 @@ impl EligibilityRule {
         }
 
         let is_out = self.is_confirmed() || self.damping.holds(now);
-        self.has_left_to_drained_peer = is_out && successors.clone().any(|peer| peer.is_drained);
+        self.has_left_to_drained_peer = is_out && successors.clone().any(|peer| peer.is_draining);
         if is_out {
             // Heavy loss can make all targets but one look unreachable, and the meter then no longer blames this link. The
             // node must still distrust its timeouts, or it would take the VIPs back at each lost heartbeat.
@@ -257,13 +255,13 @@ impl EligibilityRule {
         self.has_left_to_drained_peer
     }
 
-    fn counts_drained_peers(&mut self, own: &OwnCondition, now: Time) -> bool {
-        // A fault that a new agent finds may be old, and a drained peer may be serving already.
-        let is_starting = now - *self.started_at.get_or_insert(now) < FIRST_MEASUREMENT;
-        let from = self.counts_drained_from.unwrap_or(if is_starting { now } else { now + DRAINED_DWELL });
-        self.counts_drained_from = own.links.reach.misses_one_side().then_some(from);
-        // They also count during the hold-down, or a reach that flaps would move the VIPs back and forth.
-        self.has_left_to_drained_peer || self.counts_drained_from.is_some_and(|from| now >= from)
+    /// Returns whether a peer's drain lets it be a successor.
+    fn may_use(&self, peer: &PeerCondition, now: Time) -> bool {
+        let dwell = if peer.is_drained { DRAINED_DWELL } else { Duration::ZERO };
+        // It stays one during the hold-down, or a reach that flaps would move the VIPs back and forth.
+        !peer.is_draining
+            || self.has_left_to_drained_peer
+            || self.cut_off_since.is_some_and(|since| now - since >= dwell)
     }
 
     /// Returns whether a peer looks better, so that the next step should follow soon.

@@ -149,6 +149,7 @@ impl Site {
             health,
             links: LinkGrade::of(grade.byte()),
             is_alive: true,
+            is_draining: false,
             is_drained: false,
             reported_at: Some(now),
         };

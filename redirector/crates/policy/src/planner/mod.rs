@@ -10,6 +10,7 @@
 //! | a slot's ranks differ from the target | add the new owners as further ranks; reorder when they have the flows |
 //! | packets have been forwarded to a slot's previous owner for long enough | clear it, unless it has no agent and forwards headless |
 //! | a draining node has owned nothing for long enough, and holds no VIP and no lease | mark it drained |
+//! | a drained node holds a VIP again | mark it draining |
 //! | a majority has found a backend down for a while, or no longer does | take it out of the pool, or put it back |
 //! | half of the nodes have found an added backend healthy | give it its share |
 //! | the active backend of a pool is down on a majority; no node uses it any more | stop the pool; start the next backend |

@@ -60,9 +60,14 @@ impl Planner {
         })
     }
 
-    /// Finds a node that has completed its drain.
+    /// Finds a node that has completed its drain, or a drained one that serves again.
     pub(super) fn draining(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
         for (&id, member) in &state.members {
+            // An upgrade restarts the drained node's agent, which may report before it knows of the drain.
+            let is_drained = member.drained && !state.is_drained_by_rollout(id);
+            if is_drained && self.report(id, now).is_some_and(|report| !report.has_withdrawn) {
+                return Some(Command::ResumeDrain(id));
+            }
             let is_idle =
                 member.draining && !member.drained && state.watched_node() != Some(id) && state.owns_nothing(id);
             track_since(&mut self.idle_since, id, is_idle, now);

@@ -66,6 +66,7 @@ fn change(state: &mut ClusterState, index: LogIndex, command: &Command) -> Resul
         Command::Drain(id) => members::drain(state, *id)?,
         Command::Undrain(id) => members::undrain(state, *id)?,
         Command::CompleteDrain(id) => members::complete_drain(state, index, *id)?,
+        Command::ResumeDrain(id) => members::resume_drain(state, *id)?,
         Command::SetWeights(weights) => members::set_weights(state, weights)?,
         Command::SetNames(names) => state.names.clone_from(names),
         Command::Join { id, disk, address, weight, incarnation } => {

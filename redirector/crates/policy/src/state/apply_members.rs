@@ -90,6 +90,11 @@ pub(super) fn complete_drain(state: &mut ClusterState, index: LogIndex, id: Node
     Ok(())
 }
 
+pub(super) fn resume_drain(state: &mut ClusterState, id: NodeId) -> Result<(), CommandError> {
+    member_mut(state, id)?.drained = false;
+    Ok(())
+}
+
 pub(super) fn set_weights(state: &mut ClusterState, weights: &BTreeMap<NodeId, u32>) -> Result<(), CommandError> {
     if let Some(&id) = weights.keys().find(|id| !state.members.contains_key(id)) {
         return Err(CommandError::Unknown(id));

@@ -66,6 +66,8 @@ pub enum Command {
     Leave(NodeId),
     /// Completes a drain: the node owns nothing, and is no longer the previous owner of any slot.
     CompleteDrain(NodeId),
+    /// Marks a drained node as draining again. It has taken VIPs back as the last resort, so it is not safe to stop.
+    ResumeDrain(NodeId),
     /// Sets the backends, by pool, that get no new flows, since they are down on a majority of the nodes. All other
     /// configured backends of these pools get new flows.
     SetDownBackends(BTreeMap<String, FailedBackends>),

@@ -369,6 +369,7 @@ fn commands() -> impl Strategy<Value = Command> {
         id.clone().prop_map(Command::Drain),
         id.clone().prop_map(Command::Undrain),
         id.clone().prop_map(Command::CompleteDrain),
+        id.clone().prop_map(Command::ResumeDrain),
         (id.clone(), 0u32..9).prop_map(|(id, weight)| Command::SetWeights(BTreeMap::from([(id, weight)]))),
         (0u32..SLOTS + 9, prop::collection::vec(rank, 0..12))
             .prop_map(|(first, ranks)| Command::MoveSlots { first, ranks }),

@@ -42,24 +42,34 @@ impl LivenessController {
                 faulty_peers.insert(node, links);
             }
 
-            let (is_up, is_drained) = match committed {
+            let (is_up, member) = match committed {
                 CommittedView::Applied(state) => {
-                    (state.is_up_as(node, rx.incarnation.load() as u32), state.is_draining(node))
+                    (state.is_up_as(node, rx.incarnation.load() as u32), state.members.get(&node))
                 }
-                CommittedView::Unknown | CommittedView::NoConsensus => (false, false),
+                CommittedView::Unknown | CommittedView::NoConsensus => (false, None),
             };
+            let is_draining = member.is_some_and(|member| member.draining);
+            let is_drained = member.is_some_and(|member| member.drained);
             let could_serve = match status.state {
                 state::ACTIVE => true,
                 // A healthy peer reports `syncing` whenever a node with a lossy link suspects it. Trust the committed
                 // state instead.
                 state::SYNCING => is_up,
-                _ => is_up && is_drained,
+                _ => is_up && is_draining,
             };
             if could_serve && self.configured_peers.contains(&node) {
                 let is_active = self.node_status.get(&node).is_some_and(|status| status.state == state::ACTIVE);
                 let is_alive = is_active && alive.is_alive(node.0);
                 let reported_at = is_recent.then_some(reported_at);
-                peers.push(PeerCondition { node, health: status.health, links, is_alive, is_drained, reported_at });
+                peers.push(PeerCondition {
+                    node,
+                    health: status.health,
+                    links,
+                    is_alive,
+                    is_draining,
+                    is_drained,
+                    reported_at,
+                });
             }
         }
 

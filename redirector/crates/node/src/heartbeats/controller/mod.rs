@@ -215,7 +215,7 @@ impl LivenessController {
     }
 
     /// Returns this node's id.
-    pub fn me(&self) -> NodeId {
+    pub(crate) fn me(&self) -> NodeId {
         self.me
     }
 

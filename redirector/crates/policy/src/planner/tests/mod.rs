@@ -412,6 +412,9 @@ fn node_is_drained_when_it_owns_and_holds_nothing() {
     assert!(world.state.slots.iter().all(|slot| slot.previous != NodeId(3)));
     world.settle();
     assert!(world.pass().is_empty());
+    world.report(3).has_withdrawn = false;
+    assert_eq!(world.pass(), [Command::ResumeDrain(NodeId(3))]);
+    assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Draining, "it is the last resort");
     world.commit(&Command::Undrain(NodeId(3)));
     world.settle();
     assert!(world.is_on_target() && world.state.members[&NodeId(3)].state() == MemberState::Up);
