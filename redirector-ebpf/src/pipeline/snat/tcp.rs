@@ -263,7 +263,9 @@ fn track_handshake_reply(update: &mut Update, segment: &Segment) {
             return;
         }
         if !answers_syn || !segment.has(SYN) {
-            update.action = Action::Reset;
+            // With Fast Open, the response to the SYN's data may arrive although the SYN-ACK was lost.
+            let answers_data = answers_syn && segment.ack != client;
+            update.action = if answers_data { Action::Drop } else { Action::Reset };
             return;
         }
     } else if segment.has(RST) {

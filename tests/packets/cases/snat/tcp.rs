@@ -86,6 +86,7 @@ fn fast_open_survives_a_retransmitted_syn_without_data() {
         if is_answered {
             node.send(accepted());
         }
+        assert!(node.reset_for(numbered(reply(source).sized(10), BACKEND_NEXT, CLIENT_NEXT + 100)).is_none());
         assert_eq!(node.source_of(syn(client(1)).sized(0)), Some(source));
         assert_eq!(node.client_of(accepted()), Some(client(1)));
     }
