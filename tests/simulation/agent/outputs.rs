@@ -234,7 +234,7 @@ impl Agent {
             vips_without_carrier: self.lacks_carrier.then(|| self.config.vips[0].address).into_iter().collect(),
             served_packets: plane.served_packets,
             is_attached: true,
-            has_withdrawn: self.node.record().is_leaving() && plane.tables.memory.held.is_empty(),
+            is_attracting_clients: self.node.record().is_leaving().then_some(!plane.tables.memory.held.is_empty()),
             turn: None,
         }
     }

@@ -189,7 +189,7 @@ impl Agent {
         Measurement {
             result_changes: self.cluster.liveness.paths.result_changes(),
             served_packets: if self.cluster.node.record().is_isolated { self.served_packets() } else { 0 },
-            has_withdrawn: self.cluster.node.record().is_leaving() && !self.may_attract_clients(),
+            is_attracting_clients: self.cluster.node.record().is_leaving().then(|| self.may_attract_clients()),
             turn: self.upgrade.report(),
             ..of_host
         }

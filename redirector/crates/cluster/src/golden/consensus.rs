@@ -188,6 +188,7 @@ fn report_keeps_its_format() {
         ),
         abstains: true,
         has_withdrawn: true,
+        serves_while_draining: true,
         name: "left".to_owned(),
         ca_step: LogIndex(28),
         next_key: Some(KeyHash([29; 32])),

@@ -106,8 +106,8 @@ pub struct Measurement {
     pub served_packets: u64,
     /// Whether XDP is attached to all interfaces.
     pub is_attached: bool,
-    /// Whether the node is leaving, and has neither VIPs nor routes any more.
-    pub has_withdrawn: bool,
+    /// Whether the node still has VIPs or routes. `None` unless it is leaving.
+    pub is_attracting_clients: Option<bool>,
     /// Its progress in a rolling upgrade.
     pub turn: Option<TurnReport>,
 }

@@ -133,7 +133,8 @@ impl Node {
     fn report(&mut self, delivered: Option<&FlowSyncStatus>, is_sending_flows: bool, now: Time) {
         let report = self.backends.policy.complete_report(NodeReport {
             is_sending_flows,
-            has_withdrawn: self.measurement.has_withdrawn,
+            has_withdrawn: self.measurement.is_attracting_clients == Some(false),
+            serves_while_draining: self.measurement.is_attracting_clients == Some(true),
             turn: self.measurement.turn.clone(),
             ..self.reconciler.report(&self.controller, delivered, now)
         });

@@ -63,20 +63,19 @@ impl Planner {
     /// Finds a node that has completed its drain, or a drained one that serves again.
     pub(super) fn draining(&mut self, state: &ClusterState, now: Time) -> Option<Command> {
         for (&id, member) in &state.members {
-            // An upgrade restarts the drained node's agent, which may report before it knows of the drain.
-            let is_drained = member.drained && !state.is_drained_by_rollout(id);
-            if is_drained && self.report(id, now).is_some_and(|report| !report.has_withdrawn) {
+            let report = self.report(id, now);
+            if member.drained && report.is_some_and(|report| report.serves_while_draining) {
                 return Some(Command::ResumeDrain(id));
             }
+            // The withdrawal must last too: a last resort loses its VIPs for a moment when a faulty peer's agent restarts.
+            let has_withdrawn = report.is_some_and(|report| report.has_withdrawn);
             let is_idle =
                 member.draining && !member.drained && state.watched_node() != Some(id) && state.owns_nothing(id);
-            track_since(&mut self.idle_since, id, is_idle, now);
+            track_since(&mut self.idle_since, id, is_idle && has_withdrawn, now);
         }
         self.idle_since.retain(|id, _| state.members.contains_key(id));
         self.idle_since.iter().find_map(|(&id, &since)| {
-            let has_withdrawn = self.report(id, now).is_some_and(|report| report.has_withdrawn);
-            let is_free = has_withdrawn && !state.holds_lease(id);
-            (is_free && now - since >= self.timeouts.draining).then_some(Command::CompleteDrain(id))
+            (!state.holds_lease(id) && now - since >= self.timeouts.draining).then_some(Command::CompleteDrain(id))
         })
     }
 }

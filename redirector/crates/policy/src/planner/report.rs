@@ -50,6 +50,9 @@ pub struct NodeReport {
     pub abstains: bool,
     /// Whether it is draining, and neither holds nor announces a VIP any more.
     pub has_withdrawn: bool,
+    /// Whether it is draining, and still holds or announces one. A new agent reports neither until it knows of the drain.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub serves_while_draining: bool,
     /// The name in its `[node]` table.
     pub name: String,
     /// The cluster versions that it supports.
@@ -171,6 +174,7 @@ impl Default for NodeReport {
             abstains: false,
             is_sending_flows: false,
             has_withdrawn: false,
+            serves_while_draining: false,
             name: String::new(),
             versions: SupportedVersions::OWN,
             ca_step: LogIndex::NONE,

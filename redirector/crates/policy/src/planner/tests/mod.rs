@@ -407,12 +407,15 @@ fn node_is_drained_when_it_owns_and_holds_nothing() {
     assert!(world.state.owns_nothing(NodeId(3)));
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Draining, "it still holds VIPs");
     world.report(3).has_withdrawn = true;
-    assert_eq!(world.pass(), [Command::CompleteDrain(NodeId(3))]);
+    assert!(world.pass().is_empty(), "it may have lost them only for a moment");
+    world.settle();
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Drained);
     assert!(world.state.slots.iter().all(|slot| slot.previous != NodeId(3)));
     world.settle();
     assert!(world.pass().is_empty());
     world.report(3).has_withdrawn = false;
+    assert!(world.pass().is_empty(), "its new agent does not know of the drain yet");
+    world.report(3).serves_while_draining = true;
     assert_eq!(world.pass(), [Command::ResumeDrain(NodeId(3))]);
     assert_eq!(world.state.members[&NodeId(3)].state(), MemberState::Draining, "it is the last resort");
     world.commit(&Command::Undrain(NodeId(3)));
