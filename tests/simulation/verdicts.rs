@@ -101,21 +101,25 @@ fn nat_gateway_leaves_a_node_that_cannot_reach_a_backend_that_is_not_ready() -> 
 
 #[test]
 fn drained_node_serves_while_no_peer_reaches_a_backend() -> Result {
-    for (kind, nodes) in [(Kind::Tier, 2), (Kind::Tier, 3), (Kind::Nat, 2), (Kind::Snat, 2)] {
+    // The first nodes are active, and the others drained.
+    for (kind, nodes, active) in
+        [(Kind::Tier, 2, 1), (Kind::Tier, 3, 1), (Kind::Tier, 3, 2), (Kind::Nat, 2, 1), (Kind::Snat, 2, 1)]
+    {
         let mut site = start(kind, nodes, 1, |_| {})?;
-        (2..=nodes).try_for_each(|node| site.drain_node(node))?;
-        site.cut_path(1, 1);
+        (active + 1..=nodes).try_for_each(|node| site.drain_node(node))?;
+        let before = site.holders();
+        (1..=active).for_each(|node| site.cut_path(node, 1));
         site.run_for(4)?;
-        assert_eq!(site.holders(), [1], "{kind:?}");
+        assert_eq!(site.holders(), before, "{kind:?}");
         site.run_for(6)?;
         let moves = site.vip_moves();
         site.run_for(20)?;
-        assert!(!site.holders().contains(&1) && site.vip_moves() == moves, "{kind:?}");
+        assert!(site.holders().iter().all(|holder| *holder > active) && site.vip_moves() == moves, "{kind:?}");
         assert_eq!(servers_of(&mut site, 0), [1], "{kind:?}");
         assert!(site.holders().iter().all(|holder| !site.is_drained(*holder)), "{kind:?}");
         site.end_node_faults()?;
         site.settle()?;
-        assert_eq!((site.holders(), servers_of(&mut site, 0)), (vec![1], vec![1]), "{kind:?}");
+        assert_eq!((site.holders(), servers_of(&mut site, 0)), (before, vec![1]), "{kind:?}");
     }
     Ok(())
 }

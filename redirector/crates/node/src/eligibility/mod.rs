@@ -163,6 +163,8 @@ struct ActiveFault {
     since: Time,
     /// Whether a peer has reported it too. In a partition there are no reports, which must not count as a shared fault.
     was_shared: bool,
+    /// The same for the draining peers alone.
+    was_shared_with_drained: bool,
     /// Since when some peer does not have it.
     unshared_since: Option<Time>,
     /// Whether this node has handed over because of it.
@@ -171,8 +173,8 @@ struct ActiveFault {
 
 impl ActiveFault {
     /// Confirms the fault as this node's own once a peer has been free of it for `dwell`. `unaffected_at` is the time
-    /// of the newest report of such a peer.
-    fn observe(&mut self, dwell: Duration, unaffected_at: Option<Time>, now: Time) {
+    /// of the newest report of such a peer. `may_be_ending` says that this peer may have had the fault too.
+    fn observe(&mut self, dwell: Duration, unaffected_at: Option<Time>, may_be_ending: bool, now: Time) {
         let Some(unaffected_at) = unaffected_at else {
             self.unshared_since = None;
             return;
@@ -180,7 +182,7 @@ impl ActiveFault {
         let unshared_since = *self.unshared_since.get_or_insert(now);
         // A shared fault does not end on all nodes at once. The longer it was shared, the longer this node waits.
         let shared_for =
-            if self.was_shared { (unshared_since - self.since).min(SHARED_WAIT_MAX) } else { Duration::ZERO };
+            if may_be_ending { (unshared_since - self.since).min(SHARED_WAIT_MAX) } else { Duration::ZERO };
         self.is_confirmed |= unaffected_at >= unshared_since + dwell + shared_for;
     }
 }
@@ -204,8 +206,8 @@ impl EligibilityRule {
     pub(crate) fn step(&mut self, own: &OwnCondition, peers: &[PeerCondition], now: Time) -> Verdict {
         self.skip_stall(now);
         self.cut_off_since = own.links.reach.misses_one_side().then(|| self.cut_off_since.unwrap_or(now));
-        let peers: Vec<PeerCondition> = peers.iter().copied().filter(|peer| self.may_use(peer, now)).collect();
-        let successors = peers.iter().filter(|peer| can_take_over(peer, own));
+        let usable: Vec<PeerCondition> = peers.iter().copied().filter(|peer| self.may_use(peer, now)).collect();
+        let successors = usable.iter().filter(|peer| can_take_over(peer, own));
         if successors.clone().next().is_some() {
             self.successor_at = now;
         }
@@ -223,11 +225,17 @@ impl EligibilityRule {
             let active = active.get_or_insert(ActiveFault {
                 since: now,
                 was_shared: false,
+                was_shared_with_drained: false,
                 unshared_since: None,
                 is_confirmed: false,
             });
-            active.was_shared |= peers.iter().any(|peer| peer.reported_at.is_some() && !fault.is_absent_on(peer, own));
-            active.observe(fault.dwell(own), unaffected.filter_map(|peer| peer.reported_at).max(), now);
+            let is_affected = |peer: &PeerCondition| peer.reported_at.is_some() && !fault.is_absent_on(peer, own);
+            active.was_shared |= usable.iter().any(is_affected);
+            active.was_shared_with_drained |= peers.iter().any(|peer| peer.is_draining && is_affected(peer));
+            // The wait for a drained peer must not count as time for which that peer has shared the fault.
+            let needs_drained = unaffected.clone().all(|peer| peer.is_draining);
+            let may_be_ending = if needs_drained { active.was_shared_with_drained } else { active.was_shared };
+            active.observe(fault.dwell(own), unaffected.filter_map(|peer| peer.reported_at).max(), may_be_ending, now);
         }
 
         self.damping.decay(now);
@@ -243,7 +251,7 @@ impl EligibilityRule {
             // Heavy loss can make all targets but one look unreachable, and the meter then no longer blames this link. The
             // node must still distrust its timeouts, or it would take the VIPs back at each lost heartbeat.
             if own.links.is_losing || own.links.is_heavy { Verdict::Lossy } else { Verdict::LinkFault }
-        } else if own.is_critical && peers.iter().any(|peer| is_healthier(peer, own)) {
+        } else if own.is_critical && usable.iter().any(|peer| is_healthier(peer, own)) {
             Verdict::Unhealthy
         } else {
             Verdict::Serves
