@@ -43,7 +43,22 @@ fn config_change_reaches_all_nodes_and_migrations_end() -> Result<()> {
     for node in cluster.lab.nodes() {
         wait_until(&format!("{node} has no migrating entries"), || Ok(migrating(&cluster, &node, "")? == 0))?;
     }
-    no_change_silently_undoes_another(&mut cluster)
+    no_change_silently_undoes_another(&mut cluster)?;
+    old_value_does_not_overtake_a_change(&cluster)
+}
+
+/// An operator asks for the old value while a change still waits for a paused agent.
+fn old_value_does_not_overtake_a_change(cluster: &Cluster) -> Result<()> {
+    let leader = cluster.lab.leader()?;
+    cluster.lab.pause(if leader == "n3" { "n2" } else { "n3" })?;
+    let set = |weight| ["set", "backend", "stateless4/b1", weight];
+    let mut change = cluster.lab.redirector("n1", &set("weight=77"))?.spawn()?;
+    // Both commands exit with an error, since the paused agent does not apply their versions.
+    let undone = cluster.run("n1", &set("weight=5"));
+    change.wait()?;
+    let output = output_text(&undone?);
+    ensure!(output.contains("weight 77 -> 5"), "{output}");
+    Ok(())
 }
 
 /// Two operators change different flow timeouts at once, on two nodes and with files from before the other's change.

@@ -109,7 +109,13 @@ impl Proposer<'_> {
             self.config.check_not_undone(file)?;
             let unlisted = warnings::unlisted_members(&file.name, &self.config.keep_unlisted(&file.text).unlisted);
             let known = self.config.warning_if_behind(file).into_iter().chain(unlisted).collect();
-            return Ok((Change::Unchanged(version), Warnings { known, ..Warnings::default() }));
+            // The file is up to date only if no pending change is committed. Otherwise a reload needs no quorum.
+            let running = self.cluster.node.reconciler().running_version();
+            let change = match self.cluster.consensus.as_ref().filter(|consensus| consensus.is_proposing()) {
+                Some(consensus) => Change::Asked(Box::new(PendingChange::empty(consensus.running_version(running)))),
+                None => Change::Unchanged(version),
+            };
+            return Ok((change, Warnings { known, ..Warnings::default() }));
         };
         // A node file may mix node-local and shared tables. The node-local ones were checked above.
         let text = redirector_config::text::shared(&edits.text).unwrap_or(edits.text);

@@ -62,7 +62,12 @@ pub(crate) struct PendingChange {
 impl PendingChange {
     /// Creates a change that leaves the configuration as it is, and so needs no checks.
     pub(crate) fn of(proposal: Proposal, change: String) -> Self {
-        Self { proposal, changes: vec![change], losses: Vec::new(), configuration: None, disk: None, programs: None }
+        Self { changes: vec![change], ..Self::empty(proposal) }
+    }
+
+    /// Creates a request that only waits for its proposal.
+    pub(crate) fn empty(proposal: Proposal) -> Self {
+        Self { proposal, changes: Vec::new(), losses: Vec::new(), configuration: None, disk: None, programs: None }
     }
 
     /// Proposes the change, and waits for the decision. For a new configuration, it first checks that the other nodes

@@ -17,7 +17,7 @@ use redirector_node::configuration::confirm::limit_wait;
 use redirector_node::ownership::reconciler::Reconciler;
 use redirector_policy::change::SavedConfig;
 use redirector_policy::raft_status::{RaftStatus, Role};
-use redirector_policy::state::{ClusterState, Command, Content, LogIndex, Origin};
+use redirector_policy::state::{ClusterState, Command, CommandError, Content, LogIndex, Origin};
 use redirector_transport::quic::{Counters, PeerCounters, Transport};
 use redirector_types::node::NodeId;
 use tokio::sync::broadcast::error::TryRecvError;
@@ -48,6 +48,8 @@ pub(crate) struct ConsensusClient {
     state: watch::Receiver<Arc<ClusterState>>,
     incarnation: u64,
     progress: watch::Sender<Progress>,
+    /// Each configuration that this node is proposing holds a receiver.
+    proposing: watch::Sender<()>,
     events: broadcast::Receiver<node::Event>,
 }
 
@@ -73,6 +75,18 @@ pub(crate) struct Proposal {
     progress: watch::Receiver<Progress>,
     /// How long to wait until this node has applied it.
     apply_timeout: Duration,
+    order: Order,
+}
+
+/// Keeps a request that changes nothing from overtaking a change. An operator may have interrupted that change, and now
+/// asks for the old value: "no changes" would then be false a moment later.
+enum Order {
+    /// The proposal is not about the configuration.
+    Any,
+    /// It is a new configuration, and holds a receiver of [`ConsensusClient::proposing`].
+    Change { _proposing: watch::Receiver<()> },
+    /// It changes nothing, and waits until all those receivers are gone.
+    AfterChanges(watch::Sender<()>),
 }
 
 /// Returns the settings with which a node or a witness starts consensus.
@@ -107,7 +121,8 @@ impl ConsensusClient {
         let state = handle.state();
         let events = handle.events();
         let groups = transport.as_ref().map(|transport| Groups::start(transport, handle.clone()));
-        Ok(Self { handle, transport, groups, state, incarnation, progress: watch::Sender::default(), events })
+        let (progress, proposing) = Default::default();
+        Ok(Self { handle, transport, groups, state, incarnation, progress, proposing, events })
     }
 
     /// Returns the events since the last call.
@@ -206,7 +221,7 @@ impl ConsensusClient {
         let apply_timeout = limit_wait(APPLY_TIMEOUT, origin.confirm_within);
         let state = self.state.borrow().clone();
         let proposal = self.proposal(Some(commands::apply(content, origin, expect, &state)));
-        Proposal { apply_timeout, ..proposal }
+        Proposal { apply_timeout, order: Order::Change { _proposing: self.proposing.subscribe() }, ..proposal }
     }
 
     /// Returns the handle of the consensus thread, for tasks that run beside the agent's loop.
@@ -224,16 +239,23 @@ impl ConsensusClient {
         });
     }
 
-    /// Waits for the running configuration, which this node may still be applying.
+    /// Returns whether a configuration that this node has proposed is not applied or rejected yet.
+    pub(crate) fn is_proposing(&self) -> bool {
+        !self.proposing.is_closed()
+    }
+
+    /// Waits for the running configuration, which this node may still be applying. Fails if a configuration that this
+    /// node is proposing replaces it.
     pub(crate) fn running_version(&self, version: ConfigVersion) -> Proposal {
-        Proposal { version, ..self.proposal(None) }
+        Proposal { version, order: Order::AfterChanges(self.proposing.clone()), ..self.proposal(None) }
     }
 
     /// Proposes a command. Without one, it only waits for the running configuration.
     pub(crate) fn proposal(&self, command: Option<Command>) -> Proposal {
         let handle = self.handle.clone();
         let version = ConfigVersion::NONE;
-        Proposal { handle, command, version, progress: self.progress.subscribe(), apply_timeout: APPLY_TIMEOUT }
+        let progress = self.progress.subscribe();
+        Proposal { handle, command, version, progress, apply_timeout: APPLY_TIMEOUT, order: Order::Any }
     }
 
     /// Creates a cluster with this node as its only voter. `sizes` are the sizes of the Maglev tables. Alive `peers`
@@ -301,6 +323,13 @@ impl Proposal {
         mut self,
         is_stuck: impl Future<Output = ()>,
     ) -> Result<(ConfigVersion, Option<Durability>, Option<String>), ProposeError> {
+        if let Order::AfterChanges(proposing) = &self.order {
+            proposing.closed().await;
+            let present = self.progress.borrow().running_version;
+            if present > self.version {
+                return Err(ProposeError::Rejected(CommandError::Version { present, expected: self.version }));
+            }
+        }
         let (version, durable) = match self.command {
             None => (self.version, None),
             Some(command) => {
