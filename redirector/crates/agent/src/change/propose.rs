@@ -109,7 +109,7 @@ impl Proposer<'_> {
             self.config.check_not_undone(file)?;
             let unlisted = warnings::unlisted_members(&file.name, &self.config.keep_unlisted(&file.text).unlisted);
             let known = self.config.warning_if_behind(file).into_iter().chain(unlisted).collect();
-            // The file is up to date only if no pending change is committed. Otherwise a reload needs no quorum.
+            // A pending change may outdate the file, so wait for it. Without one, this reload needs no quorum.
             let running = self.cluster.node.reconciler().running_version();
             let change = match self.cluster.consensus.as_ref().filter(|consensus| consensus.is_proposing()) {
                 Some(consensus) => Change::Asked(Box::new(PendingChange::empty(consensus.running_version(running)))),
