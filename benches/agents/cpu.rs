@@ -46,7 +46,6 @@ struct Measurement {
     disturbance: Disturbance,
 }
 
-/// Measures all profiles.
 pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     // A whole number of intervals, so that scrapes have their true part of the time.
     let time = SCRAPE_INTERVAL * if short { 1 } else { 2 };

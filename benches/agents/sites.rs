@@ -73,7 +73,6 @@ struct Measurement {
     disturbance: Disturbance,
 }
 
-/// Measures all sizes.
 pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     for &(services, backends) in if short { &SIZES[..2] } else { &SIZES[..] } {
         rows.push(&Site::new(1, services, backends)?.measure(if short { 5 } else { 10 })?)?;
@@ -302,7 +301,6 @@ impl Site {
         Ok(report.gap_max_us as f64 / 1_000.0)
     }
 
-    /// Returns Raft's term.
     fn term(&self) -> Result<u64> {
         let nodes: Vec<Value> = self.lab.ask("n1", &["get", "nodes"])?;
         let term = nodes.iter().find_map(|node| node["consensus"]["term"].as_u64());

@@ -17,7 +17,6 @@ const XDP_PASS: u32 = 2;
 pub(crate) struct Cell {
     /// The name, as in `--cell`.
     pub(crate) name: &'static str,
-    /// The service's port.
     pub(crate) port: u16,
     pub(crate) v6: bool,
     /// The number of VLAN tags in the frames. Only the slow path handles two.

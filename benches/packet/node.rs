@@ -49,11 +49,9 @@ impl Drop for Pins {
 
 /// The loaded node. The field order matters: maps close before the pins are removed.
 pub(crate) struct Node {
-    /// Its maps.
     pub(crate) maps: Maps,
     /// The content of the maps.
     pub(crate) desired: DesiredTables,
-    /// Its program.
     pub(crate) ebpf: aya::Ebpf,
     /// The pin directory of its maps.
     pub(crate) directory: PathBuf,

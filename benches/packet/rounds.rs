@@ -15,7 +15,6 @@ use crate::measure::Bench;
 pub(crate) struct Measurement {
     cell: String,
     flows: u64,
-    /// Number of rounds.
     samples: usize,
     ns_median: f64,
     floor_ns_median: f64,

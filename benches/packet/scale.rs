@@ -32,7 +32,6 @@ struct Row {
     measurement: Measurement,
 }
 
-/// Measures all sizes.
 pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
     let rounds = if options.short { 5 } else { 15 };
     let steps = |all: &[u64], few: &[u64]| if options.short { few.to_vec() } else { all.to_vec() };

@@ -1,7 +1,7 @@
 //! The program `redirector`: its command line, and the API with views, metrics and the console.
 //!
 //! All else is in the crates beside this one; `docs/developers/design.md` has the tree.
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 mod advice;
 pub mod api;

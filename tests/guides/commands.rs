@@ -8,7 +8,6 @@ use clap::{Arg, Command, CommandFactory as _};
 /// Words of the shell after which another command starts.
 const SEPARATORS: [&str; 8] = ["|", "||", "&&", "&", ";", "--", "$", "sudo"];
 
-/// Both command lines.
 pub(crate) struct Programs {
     pub(crate) redirector: Command,
     xtask: Command,

@@ -202,7 +202,6 @@ impl Checks {
 }
 
 impl World {
-    /// Checks all invariants.
     pub(super) fn check_invariants(&mut self) {
         for at in 0..self.hosts.len() {
             self.check_state(at);

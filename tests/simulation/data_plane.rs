@@ -125,9 +125,7 @@ impl PeerLivenessTables for Board {
 }
 
 pub struct Plane {
-    /// All other tables.
     pub tables: SimulatedTables,
-    /// The liveness tables.
     pub board: Board,
     /// The maps of path monitoring.
     pub paths: PathTable,

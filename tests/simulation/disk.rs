@@ -31,9 +31,6 @@ impl Committed {
     }
 
     /// Returns the configuration, with the tables that belong to one node from `own`.
-    ///
-    /// # Errors
-    /// Fails if the content is invalid on that node.
     pub fn config(&self, own: &Config) -> Result<Config, Diagnostics> {
         let config = self.content.for_node(own, "committed")?;
         Ok(Config { confirm_within: self.history.present.confirm_within, ..config })
@@ -91,7 +88,6 @@ impl SimulatedDisk {
         }
     }
 
-    /// Erases the disk.
     pub fn lose(&self) {
         self.log.borrow_mut().records.clear();
         let mut rest = self.rest.borrow_mut();

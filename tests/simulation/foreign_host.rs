@@ -8,7 +8,6 @@ use redirector_node::addresses::holder::Claim;
 use crate::nanos;
 use crate::world::World;
 
-/// Its MAC address.
 pub(crate) const FOREIGN_MAC: [u8; 6] = [2, 0xf0, 0, 0, 0, 1];
 
 /// Longest time for which clients send to a foreign host instead of the cluster, after the last disturbance. A holder

@@ -69,12 +69,10 @@ pub struct Summary {
     pub coverage: Coverage,
 }
 
-/// A violated invariant.
 #[derive(Clone)]
 pub struct Failure {
     /// Virtual time of the violation, in ns.
     pub at: u64,
-    /// The violation.
     pub what: String,
     /// The events before it.
     pub events: Vec<String>,

@@ -15,7 +15,6 @@ const IDLE_TIMEOUT: u64 = 5 * SECOND;
 const RETRANSMIT_DELAY: u64 = 40 * MS;
 
 pub enum Content {
-    /// An Ethernet frame.
     Frame(Vec<u8>),
     /// A message between coordinators.
     Message(Vec<u8>),

@@ -100,7 +100,6 @@ impl World {
         }
     }
 
-    /// Ends a run.
     pub(crate) fn finish(self) -> Summary {
         Summary {
             virtual_seconds: self.now / SECOND,

@@ -26,9 +26,6 @@ impl Arch {
     pub const HOST: Self = if cfg!(target_arch = "aarch64") { Self::Arm64 } else { Self::Amd64 };
 
     /// Reads the architecture from the ELF header of a program.
-    ///
-    /// # Errors
-    /// The file cannot be read, or is no program for one of these architectures.
     pub fn of(program: &Path) -> Result<Self> {
         let mut header = [0; 20];
         let read = File::open(program).and_then(|mut file| file.read_exact(&mut header));
@@ -79,9 +76,6 @@ impl Arch {
     }
 
     /// Writes a copy of a program without its symbols.
-    ///
-    /// # Errors
-    /// `strip` is missing or fails.
     pub fn strip(self, program: &Path, copy: &Path) -> Result<()> {
         step::read(Command::new(self.tool("strip")).arg("-o").arg(copy).arg(program)).map(drop)
     }
@@ -97,9 +91,6 @@ impl Arch {
     }
 
     /// Returns the shared libraries of a program and its loader, relative to `sysroot`. A static program has none.
-    ///
-    /// # Errors
-    /// `ldd` or qemu cannot be started.
     pub fn libraries(self, program: &Path, sysroot: &Path) -> Result<Vec<PathBuf>> {
         let mut list = Command::new("ldd");
         if self != Self::HOST {

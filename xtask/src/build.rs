@@ -31,7 +31,6 @@ pub struct Program {
     name: &'static str,
 }
 
-/// The product.
 pub const REDIRECTOR: Program = Program { package: "redirector", name: "redirector" };
 /// The example application for hot standby.
 pub const CALL_SERVER: Program = Program { package: "redirector-client", name: "call-server" };
@@ -39,7 +38,6 @@ pub const CALL_SERVER: Program = Program { package: "redirector-client", name: "
 pub const LAB: Program = Program { package: "lab", name: "lab" };
 /// The controller for Kubernetes. Only [`crate::controller`] can build it.
 pub(crate) const CONTROLLER: Program = Program { package: "redirector-kubernetes", name: "redirector-kubernetes" };
-/// The simulation.
 pub const SIM: Program = Program { package: "simulation", name: "sim" };
 
 impl Profile {
@@ -61,10 +59,6 @@ impl Profile {
         cargo
     }
 
-    /// Builds programs.
-    ///
-    /// # Errors
-    /// If the build fails.
     pub fn build(self, programs: &[Program]) -> Result<Built> {
         let mut cargo = self.cargo(&["build"]);
         for program in programs {
@@ -112,9 +106,6 @@ struct Executable {
 
 impl Built {
     /// Runs a build, and prints its warnings and errors.
-    ///
-    /// # Errors
-    /// If the build fails.
     pub fn by(cargo: &mut Command) -> Result<Self> {
         let mut built = Self::default();
         let mut child = cargo.arg("--message-format=json").stdout(Stdio::piped()).spawn().context("run cargo")?;
@@ -139,17 +130,11 @@ impl Built {
     }
 
     /// Returns the path of a program.
-    ///
-    /// # Errors
-    /// If it was not a target of this build.
     pub fn program(&self, program: Program) -> Result<&Path> {
         self.find(program.name, false)
     }
 
     /// Returns the path of a test or a bench.
-    ///
-    /// # Errors
-    /// If it was not a target of this build.
     pub fn test(&self, name: &str) -> Result<&Path> {
         self.find(name, true)
     }
@@ -172,9 +157,6 @@ impl Executable {
 }
 
 /// Returns the path of one of the BPF objects: the checked-in one, or a new one if the sources have changed.
-///
-/// # Errors
-/// If it must be compiled, and the BPF toolchain is missing or the build fails.
 pub fn bpf_object(object: &str) -> Result<PathBuf> {
     if prebuilt::is_current(step::workspace())? {
         return Ok(prebuilt::path(step::workspace(), object));

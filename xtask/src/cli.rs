@@ -38,10 +38,6 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// This process cannot become root, or an installation, the build or a step of the command fails.
     pub fn run(self) -> Result<()> {
         match self {
             Self::Setup { purpose } => setup::command(purpose),

@@ -14,9 +14,6 @@ use crate::step;
 pub(crate) const MANIFEST: &str = "--manifest-path=redirector/crates/kubernetes/Cargo.toml";
 
 /// Returns the path of the controller: that in `REDIRECTOR_KUBERNETES_BIN`, or of a new build.
-///
-/// # Errors
-/// The build fails.
 pub fn build(profile: Profile, arch: Arch) -> Result<PathBuf> {
     match env::var_os("REDIRECTOR_KUBERNETES_BIN") {
         Some(path) => Ok(path.into()),
@@ -25,9 +22,6 @@ pub fn build(profile: Profile, arch: Arch) -> Result<PathBuf> {
 }
 
 /// Checks its format and lints, and runs its unit tests.
-///
-/// # Errors
-/// One of these fails.
 pub(crate) fn check() -> Result<()> {
     step::run(step::cargo().args(["fmt", "--check", MANIFEST]))?;
     let built = Built::by(cargo(Profile::Dev, Arch::HOST)?.args(["--bins", "--tests"]))?;

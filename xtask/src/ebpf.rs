@@ -43,9 +43,6 @@ pub struct Compiler {
 
 impl Toolchain {
     /// Finds the first compiler with a matching linker.
-    ///
-    /// # Errors
-    /// No usable compiler has a matching `bpf-linker`. The error says how to install them.
     pub fn find() -> Result<Self> {
         let mut why = anyhow!("found no recent Rust toolchain with the source of `core`");
         for compiler in compilers()? {
@@ -60,9 +57,6 @@ impl Toolchain {
 
 /// Returns usable compilers, best first: only the one in [`TOOLCHAIN_ENV`] if set, else rustup's (nightly first), then
 /// the system's.
-///
-/// # Errors
-/// [`TOOLCHAIN_ENV`] names a toolchain that is missing or unusable.
 pub fn compilers() -> Result<Vec<Compiler>> {
     let rustup = rustup_home().join("toolchains");
     if let Some(requested) = env::var_os(TOOLCHAIN_ENV) {
@@ -106,9 +100,6 @@ fn minor(version: &str) -> Option<u32> {
 
 /// Finds a `bpf-linker` that runs and reads bitcode of this LLVM release. One of an older LLVM fails with "Invalid
 /// record".
-///
-/// # Errors
-/// The search path has no such linker. The error says why the last candidate was rejected.
 pub fn linker_for(llvm: u32) -> Result<PathBuf> {
     let mut why = anyhow!("found no bpf-linker");
     for linker in search_path().map(|directory| directory.join("bpf-linker")).filter(|path| path.is_file()) {
@@ -135,9 +126,6 @@ const TRIPLE: &str = "bpfel-unknown-none";
 
 /// Builds an object and returns its path. Uses its own target directory below `target`, which all profiles share: the
 /// cargo that runs the build script holds the lock of `target`. `command` makes the command for a program.
-///
-/// # Errors
-/// cargo cannot be started, or the build fails. The error then contains the compiler's messages.
 pub fn build(
     toolchain: &Toolchain,
     object: &str,
@@ -198,9 +186,6 @@ fn path_remappings(workspace: &Path, compiler: &Compiler) -> Vec<String> {
 }
 
 /// Blocks other builds of the object, so that no build copies a partly written file, or uses a partly installed toolchain.
-///
-/// # Errors
-/// The lock file cannot be created or locked.
 pub fn lock(target: &Path) -> Result<File> {
     fs::create_dir_all(target).with_context(|| format!("create {}", target.display()))?;
     let path = target.join("ebpf.lock");

@@ -24,9 +24,6 @@ pub fn path(workspace: &Path, object: &str) -> PathBuf {
 }
 
 /// Returns whether the checked-in objects were compiled from the present sources.
-///
-/// # Errors
-/// A source cannot be read.
 pub fn is_current(workspace: &Path) -> Result<bool> {
     let sources = hash_sources(workspace)?;
     Ok(Stamp::read(workspace).is_some_and(|stamp| stamp.sources == sources))
@@ -49,9 +46,6 @@ impl Stamp {
     }
 
     /// Replaces the stamp of the checked-in objects.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn write(&self, workspace: &Path) -> Result<()> {
         let Self { sources, toolchain } = self;
         let text = format!(
@@ -66,9 +60,6 @@ impl Stamp {
 
 /// Returns a hash of the crate's files, its locked dependencies and the compiler's flags. It is the same wherever the
 /// workspace is checked out.
-///
-/// # Errors
-/// One of the files cannot be read.
 pub fn hash_sources(workspace: &Path) -> Result<String> {
     let mut hasher = SipHasher13::new();
     let mut add = |text: &str| {

@@ -92,9 +92,6 @@ impl Objects {
     }
 
     /// Compares these objects with the checked-in ones.
-    ///
-    /// # Errors
-    /// The checked-in objects are stale, or differ although the same toolchain has made them.
     pub(crate) fn compare(&self, workspace: &Path) -> Result<Comparison> {
         let recorded = Stamp::read(workspace).filter(|stamp| stamp.sources == self.stamp.sources);
         let recorded = recorded.with_context(|| format!("the checked-in BPF objects are stale: {REFRESH_HINT}"))?;

@@ -12,9 +12,6 @@ use anyhow::{Context as _, Result, ensure};
 use crate::user;
 
 /// Runs a command with its output on the terminal.
-///
-/// # Errors
-/// The command cannot be started, or exits with a status other than 0. The error names the command.
 pub fn run(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("run {}", Line(command)))?;
     ensure!(status.success(), "{} failed: {status}", Line(command));
@@ -22,10 +19,6 @@ pub fn run(command: &mut Command) -> Result<()> {
 }
 
 /// Runs a command and returns its standard output.
-///
-/// # Errors
-/// The command cannot be started, its output is not UTF-8, or it exits with a status other than 0. In the last case,
-/// the error contains its standard error.
 pub fn read(command: &mut Command) -> Result<String> {
     let Output { status, stdout, stderr } = command.output().with_context(|| format!("run {}", Line(command)))?;
     ensure!(status.success(), "{} failed: {status}\n{}", Line(command), String::from_utf8_lossy(&stderr));

@@ -24,9 +24,6 @@ const TOOLCHAIN_ENVS: [&str; 7] =
 const SYSTEM_PATH: &str = ":/usr/local/sbin:/usr/sbin:/sbin";
 
 /// Returns at once for root. Otherwise prints `why`, and replaces this process by the same command under `sudo`.
-///
-/// # Errors
-/// If `sudo` cannot start.
 pub fn become_root(why: &str) -> Result<()> {
     if geteuid().is_root() {
         return Ok(());
@@ -80,9 +77,6 @@ pub fn with_file_rights<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Writes a file as the user.
-///
-/// # Errors
-/// If the user cannot write it.
 pub fn write(file: &Path, text: &str) -> Result<()> {
     with_file_rights(|| fs::write(file, text)).with_context(|| format!("cannot write {}", file.display()))
 }

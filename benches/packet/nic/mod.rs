@@ -79,7 +79,6 @@ struct Row {
     balancer: &'static str,
     workload: Workload,
     peer: &'static str,
-    /// Number of rounds.
     samples: usize,
     ns: f64,
     peer_ns: f64,

@@ -33,7 +33,6 @@ pub enum ClientError {
     /// The agent has rejected the request.
     #[error(transparent)]
     Rejected(#[from] Problem),
-    /// No agent listens.
     #[error("no agent responds at {}: start it with `systemctl start redirector` or `redirector run`", .0.display())]
     NoAgent(PathBuf, #[source] io::Error),
     /// The user may not connect.
@@ -79,10 +78,6 @@ impl Client {
     }
 
     /// Reads a path, such as `/v1/version`.
-    ///
-    /// # Errors
-    /// Fails if no agent listens, the user may not connect, the connection breaks or times out, the agent rejects the
-    /// request, or the response is not the expected JSON.
     pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.request(Method::GET, path)
     }
@@ -109,9 +104,6 @@ impl Client {
     }
 
     /// Returns a part of the agent's state.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`Self::get`].
     pub fn status<T: StatusPart>(&self) -> Result<T> {
         Ok(self.status_response(T::STATUS)?.into_part::<T>().map_err(Problem::from)?)
     }

@@ -42,9 +42,6 @@ impl Drop for Socket {
 }
 
 /// Starts the API and the HTTP listener of an agent or witness, from its runtime. `file` is its configuration file.
-///
-/// # Errors
-/// Fails if another agent of this node runs, or if the socket cannot be created.
 pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Socket> {
     let node = &config.node;
     let control = path(node);
@@ -105,7 +102,6 @@ struct Server {
     routes: Router,
     /// Responds with status 429 to a client beyond the limit.
     rejection_routes: Router,
-    /// The agent's user.
     owner: u32,
     /// Permits for the connections of each kind of client.
     admins: Arc<Semaphore>,

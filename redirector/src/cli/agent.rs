@@ -89,9 +89,6 @@ impl NodeAgent {
     }
 
     /// Applies a text if `version` is running, and prints the changes.
-    ///
-    /// # Errors
-    /// The change is rejected, or not applied everywhere: [`NotApplied`].
     pub(super) fn apply(&self, name: &str, text: &str, version: ConfigVersion, options: ApplyOptions) -> Result<()> {
         self.diff(name, text)?;
         print_changes(self.try_apply(name, text, version, options)?)
@@ -99,9 +96,6 @@ impl NodeAgent {
 
     /// Changes objects of the running configuration, and prints the changes. If a concurrent change is committed
     /// first, retries on the new version.
-    ///
-    /// # Errors
-    /// As [`NodeAgent::apply`].
     pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
         let edits = Edits { edits, expect: None, force };
         let mut last_conflict = None;
@@ -124,9 +118,6 @@ impl NodeAgent {
 
     /// Applies a text on top of the running version. If a concurrent change is committed first, this succeeds only if
     /// the configuration already equals the text.
-    ///
-    /// # Errors
-    /// As [`NodeAgent::apply`], and if the text is based on an older version and would undo later changes.
     pub(super) fn apply_reviewed(&self, name: &str, text: &str, options: ApplyOptions) -> Result<()> {
         let now = self.diff(name, text)?;
         self.check_base(name, text, &now)?;

@@ -58,7 +58,6 @@ fn read(maps: &Maps) -> Result<Reading> {
     Ok(Reading { at: Time::now(), packets, cpus })
 }
 
-/// Formats a result.
 pub(super) fn text(capacity: &Capacity) -> String {
     text_pairs(vec![
         ("capacity", format!("{} packets/s", capacity.packets_per_second)),

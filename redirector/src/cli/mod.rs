@@ -145,7 +145,6 @@ enum Command {
     Pki(pki::Pki),
 }
 
-/// Runs a command.
 pub fn main(arguments: Arguments) -> ExitCode {
     // With a umask of 0, any user could replace the control socket or a configuration.
     let others_write = Mode::WGRP | Mode::WOTH;

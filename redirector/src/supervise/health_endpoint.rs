@@ -20,7 +20,6 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes read of a request.
 const MAX_REQUEST_BYTES: usize = 1024;
 
-/// The health endpoint.
 #[derive(Debug)]
 pub(crate) struct HealthEndpoint {
     at: SocketAddr,
@@ -30,9 +29,6 @@ pub(crate) struct HealthEndpoint {
 
 impl HealthEndpoint {
     /// Creates a closed endpoint. Binds the address once, so that a wrong one is reported at once.
-    ///
-    /// # Errors
-    /// The address does not belong to this host, or is in use.
     pub(crate) async fn new_closed(at: SocketAddr) -> io::Result<Self> {
         drop(TcpListener::bind(at).await?);
         Ok(Self { at, open: None, connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)) })

@@ -17,11 +17,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_USER: &str = "nobody";
 
 pub(crate) enum LivenessCheck {
-    /// The application runs.
     Running,
     /// It sends keepalives, within this time.
     Keepalives(Duration),
-    /// A probe succeeds.
     Probe(Box<RunningProbe>),
 }
 

@@ -79,7 +79,6 @@ impl Requests {
         Self::of(&cluster.lab, Load::new(cluster.config.targets(HTTP_PORT), 100, 4 * WAIT_TIMEOUT))
     }
 
-    /// Starts any load.
     pub(crate) fn of(lab: &Lab, load: Load) -> Result<Self> {
         let stop_flag = Arc::new(AtomicBool::new(false));
         let stop = stop_flag.clone();

@@ -15,9 +15,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::harness::servers::Worker;
 
-/// TCP flag SYN.
 pub(crate) const SYN: u8 = 0x02;
-/// TCP flag ACK.
 pub(crate) const ACK: u8 = 0x10;
 
 /// Sends a TCP segment without data, from any source address. Its checksum is wrong, so that no server replies.
@@ -40,7 +38,6 @@ pub(crate) fn send(protocol: libc::c_int, to: IpAddr, packet: &[u8]) -> Result<(
     Ok(())
 }
 
-/// Capture length.
 const FRAME_MAX: usize = 2048;
 /// Interval at which a tap checks for its end.
 const POLL: Duration = Duration::from_millis(50);

@@ -19,7 +19,6 @@ pub const CLUSTER: u32 = 7;
 pub struct Golden(String);
 
 impl Golden {
-    /// Adds a line.
     pub fn line(&mut self, line: impl Display) {
         writeln!(self.0, "{line}").unwrap();
     }

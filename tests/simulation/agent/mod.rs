@@ -91,7 +91,6 @@ pub enum AgentOutput {
     ProposalResult(u64, Result<Done, ProposeError>),
 }
 
-/// A running agent.
 pub struct Agent {
     /// Number of the process. Unique in a run.
     pub life: u64,

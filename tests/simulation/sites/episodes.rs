@@ -52,9 +52,6 @@ enum Episode {
 }
 
 /// Runs a seed on a site of the given kind, or of any. A panic counts as a failure.
-///
-/// # Errors
-/// The first violated invariant.
 pub fn run(seed: u64, kind: Option<Kind>, bug: InjectedBug) -> Result<Summary, Failure> {
     let layout = Layout { bug, ..Layout::draw(&mut Random::new(seed), kind) };
     catch_panic(|| match layout.kind {
@@ -324,9 +321,6 @@ impl Site {
     }
 
     /// Two nodes without an agent do not forward headless, so they serve by their old tables until the agents return.
-    ///
-    /// # Errors
-    /// The first violated invariant.
     pub fn add_backend_without_two_agents(&mut self, node: u8, server: ServerId) -> Result<(), Failure> {
         for service in 0..self.layout.services.len() {
             if self.layout.services[service].pool == 0 {

@@ -54,7 +54,6 @@ impl Fabrics {
     }
 }
 
-#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Lets all fabrics but the last fail in turn. Path heartbeats must find each, and connections must stay.
     pub fn fail_fabrics(&mut self) -> Result<(), Failure> {

@@ -17,7 +17,6 @@ const PREEMPT_TIME: u64 = 1_500 * MS;
 /// `status` names a foreign host, or no longer does, after this time.
 const STATUS_TIME: u64 = 4 * SECOND;
 
-#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Adds a second VIP for which a foreign host answers. No node may take it.
     pub fn add_vip_of_foreign_host(&mut self) -> Result<(), Failure> {

@@ -115,7 +115,6 @@ pub struct Siege {
     clients: Vec<(Flow, Script)>,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "the error is the first violated invariant")]
 impl Siege {
     /// Starts the site, and opens the old flows.
     pub fn start(attack: Attack, is_ipv6: bool) -> Result<Self, Failure> {

@@ -13,7 +13,6 @@ use crate::{Failure, nanos};
 /// A node that has often been lossy stays out for up to a minute, after some seconds without loss.
 const RETURN_SECONDS_MAX: u64 = 90;
 
-#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Lets a link lose frames until the site has settled, and for some more seconds. Its node must have given up its
     /// traffic by then. The VIP must not move afterwards.

@@ -112,9 +112,7 @@ pub struct Site {
     layout_before_confirmation: Option<Layout>,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
-    /// Forms the cluster.
     pub fn start(layout: Layout, seed: u64) -> Result<Self, Failure> {
         let mut random = Random::new(seed);
         let drift = layout.timing.drift_ppm_max;

@@ -11,7 +11,6 @@ use crate::{Failure, MS, SECOND};
 /// A router uses the routes of a node this long after the repair of its link. BFD and BGP are not faster.
 const ROUTING_SESSION_TIME: u64 = 200 * MS;
 
-#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Cuts the power of a node.
     pub fn kill_node(&mut self, node: u8) {

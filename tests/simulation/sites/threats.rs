@@ -37,9 +37,6 @@ pub const CASES: &[Case] = &[
 
 impl Case {
     /// Runs the case, and returns the harm that the threat has warned of.
-    ///
-    /// # Errors
-    /// The threat is missing or not the only one, or the death does no harm.
     pub fn run(&self) -> Result<String, Failure> {
         let mut site = (self.site)()?;
         site.advance_cluster(3 * SECOND)?;

@@ -28,7 +28,6 @@ pub struct Unconfirmed {
     deadline: u64,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Applies a change with `--revert-after 12s`, and lets the site settle.
     pub fn change_unconfirmed(&mut self, change: impl FnOnce(&mut Layout)) -> Result<Unconfirmed, Failure> {

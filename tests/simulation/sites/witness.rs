@@ -11,7 +11,6 @@ use crate::witness::WITNESS;
 /// A node is marked down after 10 s (`down_after`). An election may come first.
 const DOWN_TIME_S: u64 = 14;
 
-#[expect(clippy::missing_errors_doc, reason = "the type's documentation says it")]
 impl Site {
     /// Cuts the power of the witness. The nodes have no trouble from that, so no packet may be lost.
     pub fn kill_witness(&mut self) {

@@ -110,10 +110,6 @@ struct World {
     events: Vec<String>,
 }
 
-/// Runs a seed.
-///
-/// # Errors
-/// The first violated invariant.
 pub fn run(seed: u64, flaw: Flaw) -> Result<Summary, Failure> {
     let mut random = Random::new(seed);
     let hosts = Host::cluster(&mut random, flaw);

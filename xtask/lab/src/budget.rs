@@ -27,13 +27,9 @@ pub struct Cost {
     pub verified_instructions: u32,
 }
 
-/// Costs by program.
 pub type Costs = BTreeMap<String, Cost>;
 
 /// Returns the budget of the time when this program was built.
-///
-/// # Errors
-/// `xtask/budget.toml` was malformed at build time, or above the cap on verified instructions.
 pub fn budget() -> Result<Costs> {
     parse(BUDGET).context("read xtask/budget.toml")
 }

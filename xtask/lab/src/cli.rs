@@ -37,10 +37,6 @@ pub enum Command {
 }
 
 impl Command {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// A step or a check of the command fails.
     pub fn run(self) -> Result<()> {
         match self {
             Self::Bench(args) => bench::command(args),

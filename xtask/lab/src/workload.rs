@@ -77,27 +77,18 @@ impl Workload {
     }
 
     /// Starts the stream, in place of an earlier one.
-    ///
-    /// # Errors
-    /// The host's network namespace cannot be entered, or [`Stream::start`] fails.
     pub fn start_stream(&mut self, stream: &Stream) -> Result<()> {
         self.stream = Some(self.host.run(|| stream.start())??);
         Ok(())
     }
 
     /// Opens the long connections, in place of earlier ones. See [`LongConnections::open`].
-    ///
-    /// # Errors
-    /// The host's network namespace cannot be entered, or [`LongConnections::open`] fails.
     pub fn open_long(&mut self, web: &[SocketAddr], count: usize, interval: Duration, timeout: Duration) -> Result<()> {
         self.long = self.host.run(|| LongConnections::open(web, count, interval, timeout))??;
         Ok(())
     }
 
     /// Opens further idle connections, with one request each.
-    ///
-    /// # Errors
-    /// A connection or its first request fails. Earlier connections stay open.
     pub fn open_idle(
         &mut self,
         web: &[SocketAddr],
@@ -115,9 +106,6 @@ impl Workload {
     }
 
     /// Starts further clients that record each request. They get their targets in turn.
-    ///
-    /// # Errors
-    /// The host's network namespace cannot be entered.
     pub fn start_clients(&mut self, pattern: Pattern, targets: &[SocketAddr], count: usize) -> Result<()> {
         self.host.run(|| {
             for (number, target) in targets.iter().cycle().take(count).enumerate() {
@@ -195,9 +183,6 @@ impl Workload {
     }
 
     /// Ends all traffic. Returns the results of the stream and of the long connections.
-    ///
-    /// # Errors
-    /// No stream runs, or its results cannot be collected.
     pub fn finish(mut self) -> Result<(StreamReport, LongReport)> {
         Ok((self.finish_stream()?, self.long.finish()))
     }

@@ -15,9 +15,6 @@ use crate::step;
 const CONTROLLER: &str = "redirector-kubernetes";
 
 /// Adds agent and controller to the image in the directory `output`. Returns its path.
-///
-/// # Errors
-/// As [`write_image`].
 pub fn image(redirector: &Path, controller: &Path, output: &Path) -> Result<PathBuf> {
     write_image(output, "redirector", &[(CONTROLLER, controller), ("redirector", redirector)], &[CONTROLLER])
 }
@@ -28,9 +25,6 @@ pub(super) fn image_file(directory: &Path, name: &str) -> PathBuf {
 
 /// Writes the image `localhost/NAME:VERSION` to the directory `output`, and returns its path. It has these programs in
 /// `/usr/bin`, by name, and their libraries. An existing image keeps its other architectures, so one name serves all.
-///
-/// # Errors
-/// The libraries of a program cannot be found, the existing image is damaged, or a file cannot be written.
 pub fn write_image(output: &Path, name: &str, programs: &[(&str, &Path)], entrypoint: &[&str]) -> Result<PathBuf> {
     let arch = Arch::of(programs.first().context("an image needs a program")?.1)?;
     let layout = tempfile::tempdir()?;
@@ -109,9 +103,6 @@ fn add_manifest(layout: &Path, arch: Arch, layer: &[u8], entrypoint: &[&str]) ->
 }
 
 /// Packs the chart in the directory `output`. Returns its path.
-///
-/// # Errors
-/// A file cannot be written.
 pub fn chart(output: &Path) -> Result<PathBuf> {
     let root = tempfile::tempdir()?;
     copy(&step::workspace().join("redirector/packaging/helm"), &root.path().join("redirector"))?;

@@ -89,9 +89,6 @@ fn product(arch: Arch) -> Result<PathBuf> {
 }
 
 /// Builds the package for Debian and Ubuntu in the directory `output`. Returns its path.
-///
-/// # Errors
-/// The files cannot be staged, the architecture or the required glibc version is unknown, or `dpkg-deb` fails.
 pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
     let tree = Tree::stage(binary, "usr")?;
     tree.add_config_directory()?;
@@ -117,9 +114,6 @@ pub fn deb(binary: &Path, output: &Path) -> Result<PathBuf> {
 }
 
 /// Builds the package for Fedora and its relatives in the directory `output`. Returns its path.
-///
-/// # Errors
-/// The files cannot be staged, or `rpmbuild` fails.
 pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
     let tree = Tree::stage(binary, "usr")?;
     let work = tempfile::tempdir()?;
@@ -144,9 +138,6 @@ pub fn rpm(binary: &Path, output: &Path) -> Result<PathBuf> {
 }
 
 /// Builds the tarball for `/usr/local` in the directory `output`. Returns its path.
-///
-/// # Errors
-/// The files cannot be staged, or `tar` fails.
 pub fn tarball(binary: &Path, output: &Path) -> Result<PathBuf> {
     let tree = Tree::stage(binary, "usr/local")?;
     tree.set_modes()?;

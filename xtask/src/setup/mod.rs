@@ -28,9 +28,6 @@ const PYTHON_ENVIRONMENT: &str = "/opt/redirector-tests";
 const CONDA_ENVIRONMENT: &str = "/var/cache/redirector/kubernetes";
 
 /// Installs what `purpose` needs.
-///
-/// # Errors
-/// Something is missing and cannot be installed, for example without `apt-get` or root.
 pub fn command(purpose: Purpose) -> Result<()> {
     install_during(purpose, || Ok(()))?;
     println!("setup: nothing is missing");
@@ -82,9 +79,6 @@ fn needs_toolchain(purpose: Purpose) -> Result<bool> {
 }
 
 /// Installs what `purpose` needs, except for the BPF toolchain.
-///
-/// # Errors
-/// If an installation fails.
 pub fn install_programs(purpose: Purpose) -> Result<()> {
     install(&announce_missing(purpose)?)
 }

@@ -82,9 +82,6 @@ pub(super) fn prepare(data: &Path) -> io::Result<()> {
 }
 
 /// Moves the agent's files to `forgotten/<time>`, and returns that path if any were moved. Standby groups keep theirs.
-///
-/// # Errors
-/// The disk fails.
 pub fn set_aside(data: &Path) -> io::Result<Option<PathBuf>> {
     if !data.exists() {
         return Ok(None);

@@ -48,9 +48,6 @@ pub(super) struct HostHealth {
 
 impl HostHealth {
     /// Starts the measurements. Needs a tokio runtime.
-    ///
-    /// # Errors
-    /// Fails if the thread that tests the disk cannot start.
     pub(crate) fn start(config: &Config, breakers: Breakers, disk: Arc<Breaker>) -> Result<Self> {
         let interface_stats = InterfaceStats::start();
         let collector = HostCollector::start(&config.node.data_dir, &breakers);

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! When the agent stops, the data plane keeps forwarding. The next agent adopts it.
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 mod change;
 pub mod config;

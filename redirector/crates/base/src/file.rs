@@ -48,9 +48,6 @@ fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 }
 
 /// Serializes a value as one line with a checksum: `format`, the CRC-32C of the JSON in hex, and the JSON.
-///
-/// # Errors
-/// The value cannot be serialized as JSON.
 pub fn seal(format: &str, value: &impl Serialize) -> io::Result<String> {
     let json = serde_json::to_string(value)?;
     Ok(format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes())))

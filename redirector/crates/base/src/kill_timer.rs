@@ -15,9 +15,6 @@ pub struct KillTimer(libc::timer_t);
 
 impl KillTimer {
     /// Creates a timer without a deadline.
-    ///
-    /// # Errors
-    /// The kernel cannot allocate another timer.
     pub fn new() -> io::Result<Self> {
         let mut timer = ptr::null_mut();
         // SAFETY: all bytes zero is a valid `sigevent`, and both pointers are valid for the call.
@@ -31,9 +28,6 @@ impl KillTimer {
     }
 
     /// Replaces the deadline. A deadline in the past kills the process at once, and `None` disarms the timer.
-    ///
-    /// # Errors
-    /// The kernel rejects the deadline as out of range.
     pub fn set(&self, deadline: Option<Time>) -> io::Result<()> {
         let at = deadline.map_or(Duration::ZERO, |deadline| {
             // A delay between reading the two clocks only makes the deadline earlier.

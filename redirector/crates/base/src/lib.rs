@@ -4,7 +4,6 @@
 //!
 //! Other code calls `rustix` and `socket2` itself. This crate has the calls for which they offer no safe function, so
 //! that `unsafe` is needed only here and in the data plane.
-#![deny(missing_docs)]
 
 pub mod boot;
 pub mod bpf;

@@ -6,33 +6,21 @@ use std::os::fd::AsFd;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 /// Moves this thread into a new network namespace.
-///
-/// # Errors
-/// This process lacks `CAP_SYS_ADMIN`, or the limit on namespaces is reached.
 pub fn create_network() -> io::Result<()> {
     unshare(UnshareFlags::NEWNET)
 }
 
 /// Moves this thread into a new mount namespace.
-///
-/// # Errors
-/// This process lacks `CAP_SYS_ADMIN`, or the limit on namespaces is reached.
 pub fn create_mounts() -> io::Result<()> {
     unshare(UnshareFlags::NEWNS)
 }
 
 /// Puts the next children of this thread into a new PID namespace. The first one is its init process.
-///
-/// # Errors
-/// This process lacks `CAP_SYS_ADMIN`, or the limit on namespaces is reached.
 pub(crate) fn create_processes() -> io::Result<()> {
     unshare(UnshareFlags::NEWPID)
 }
 
 /// Moves this thread into the network namespace that a file stands for.
-///
-/// # Errors
-/// The file is not a network namespace, or this process lacks `CAP_SYS_ADMIN`.
 pub fn enter_network(namespace: impl AsFd) -> io::Result<()> {
     Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
 }

@@ -31,9 +31,6 @@ pub struct ReceiveBacklog {
 
 impl ReceiveBacklog {
     /// Reads the counters of each CPU that is online.
-    ///
-    /// # Errors
-    /// `/proc/net/softnet_stat` cannot be read or parsed.
     pub fn per_cpu() -> io::Result<Vec<Self>> {
         let text = std::fs::read_to_string("/proc/net/softnet_stat")?;
         text.lines().map(|line| Self::parse(line).ok_or_else(|| io::ErrorKind::InvalidData.into())).collect()
@@ -48,17 +45,11 @@ impl ReceiveBacklog {
 
 impl CpuTime {
     /// Reads the sum of all CPUs.
-    ///
-    /// # Errors
-    /// `/proc/stat` cannot be read or parsed.
     pub fn now() -> io::Result<Self> {
         Ok(Self::of(&KernelStats::current().map_err(io::Error::other)?.total))
     }
 
     /// Reads the time of each CPU that is online.
-    ///
-    /// # Errors
-    /// `/proc/stat` cannot be read or parsed.
     pub fn per_cpu() -> io::Result<Vec<Self>> {
         Ok(KernelStats::current().map_err(io::Error::other)?.cpu_time.iter().map(Self::of).collect())
     }
@@ -113,9 +104,6 @@ pub fn memory_pressure() -> Option<f64> {
 }
 
 /// Returns the mount points of BPF file systems.
-///
-/// # Errors
-/// The list of mounts in `/proc` cannot be read or parsed.
 pub fn bpf_mounts() -> io::Result<Vec<String>> {
     let mounts = procfs::mounts().map_err(io::Error::other)?;
     Ok(mounts.into_iter().filter(|mount| mount.fs_vfstype == "bpf").map(|mount| mount.fs_file).collect())

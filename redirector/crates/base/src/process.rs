@@ -64,9 +64,6 @@ pub struct User {
 
 impl User {
     /// Looks up a user and its groups. It may block for long, since the list of users may be on a server.
-    ///
-    /// # Errors
-    /// The user does not exist or has too many groups, or the lookup fails.
     pub fn find(name: &str) -> io::Result<Self> {
         let mut user = Self::without_groups(name)?;
         let name = CString::new(name)?;
@@ -123,9 +120,6 @@ impl User {
 }
 
 /// Returns the ids of a user and of its group. It may block for long, since the list of users may be on a server.
-///
-/// # Errors
-/// The user does not exist, or the lookup fails.
 pub fn user_ids(user: &str) -> io::Result<(u32, u32)> {
     User::without_groups(user).map(|user| (user.id, user.group))
 }

@@ -17,9 +17,6 @@ pub fn be_real_time() -> io::Result<()> {
 }
 
 /// Gives this thread a real-time priority (`SCHED_FIFO`) from 1 to 99.
-///
-/// # Errors
-/// The priority is out of range, or this process may not use it.
 pub fn set_priority(priority: i32) -> io::Result<()> {
     set_scheduler(libc::SCHED_FIFO, priority)
 }

@@ -23,9 +23,6 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Creates a sandbox that contains only its init process.
-    ///
-    /// # Errors
-    /// Its thread, its namespaces or its init process cannot be created, for example without `CAP_SYS_ADMIN`.
     pub fn new() -> io::Result<Self> {
         let (commands, waiting) = channel::<Command>();
         let (started, children) = channel();
@@ -42,9 +39,6 @@ impl Sandbox {
     }
 
     /// Starts a command in the sandbox. The caller must wait for the child.
-    ///
-    /// # Errors
-    /// The command cannot be started, or the sandbox has ended.
     pub fn spawn(&self, command: Command) -> io::Result<Child> {
         self.commands.send(command).map_err(|_| io::Error::other("the sandbox thread has exited"))?;
         self.children.recv().map_err(io::Error::other)?

@@ -27,9 +27,6 @@ pub struct ProcessSignals {
 
 impl ProcessSignals {
     /// Handles signals from now on.
-    ///
-    /// # Errors
-    /// A signal handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,

@@ -49,9 +49,6 @@ impl<T> WakingSender<T> {
     }
 
     /// Sends a message and wakes the thread.
-    ///
-    /// # Errors
-    /// [`TrySendError`] if the queue is full or its receiver is gone.
     pub fn try_send(&self, message: T) -> Result<(), TrySendError<T>> {
         self.queue.try_send(message)?;
         self.waker.wake();

@@ -31,9 +31,6 @@ pub struct StopFlag(AtomicBool);
 
 impl Worker {
     /// Starts a thread. `work` must check the flag often, because the owner blocks until `work` returns.
-    ///
-    /// # Errors
-    /// The thread cannot start.
     pub fn spawn(name: &str, work: impl FnOnce(&StopFlag) + Send + 'static) -> io::Result<Self> {
         let stop = Arc::new(StopFlag(AtomicBool::new(false)));
         let flag = Arc::clone(&stop);
@@ -70,9 +67,6 @@ impl StopFlag {
 ///
 /// A panic of the thread ends the process, so that systemd restarts it while XDP keeps forwarding. Otherwise peers would
 /// count on an agent that sends heartbeats, but has lost its consensus, its replication or its VIP failover.
-///
-/// # Errors
-/// The thread cannot start.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     thread::Builder::new().name(name.to_owned()).spawn(|| {
         if panic::catch_unwind(AssertUnwindSafe(work)).is_err() {
@@ -82,18 +76,12 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Joi
 }
 
 /// Starts a thread that runs `work` in a runtime of its own, so that other tasks cannot delay it.
-///
-/// # Errors
-/// The runtime or the thread cannot start.
 pub fn spawn_async(name: &str, work: impl AsyncFnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     let runtime = runtime()?;
     spawn(name, move || runtime.block_on(work()))
 }
 
 /// Creates a runtime with I/O and timers. Its tasks run in the thread that calls [`Runtime::block_on`].
-///
-/// # Errors
-/// The process has no file descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }

@@ -16,7 +16,7 @@
 //! An application that also runs on the standbys (`--hot`) follows [`Client::watch`]. `examples/call_server` is one.
 //!
 //! All calls block. The protocol is HTTP on a Unix socket, so other languages need no library.
-#![deny(missing_docs, unsafe_code)]
+#![deny(missing_docs, unsafe_code, clippy::missing_errors_doc)]
 
 mod http;
 mod types;

@@ -22,7 +22,7 @@
 //! no hash table order. The same seeds and inputs give the same run.
 //!
 //! [`Channel::Consensus`]: redirector_transport::quic::Channel::Consensus
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod flow_sync;
 #[cfg(test)]

@@ -19,9 +19,6 @@ impl Config {
 
     /// Rejects a new VIP without `advertise` that is outside all `subnets`. No client could reach it, so it is probably
     /// mistyped. `file` names the file in the error; the other arguments are those of [`Self::decide_advertise`].
-    ///
-    /// # Errors
-    /// For the first such VIP.
     pub fn check_advertise(
         &self,
         file: &str,

@@ -18,13 +18,11 @@ pub struct Change {
     pub kind: Kind,
     /// Its name or address, or `pool/backend`. Empty for objects that a file has once.
     pub name: String,
-    /// How it differs.
     pub what: Difference,
 }
 
 /// Kinds of objects in a configuration. Differences are listed in this order: objects that others refer to come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[expect(missing_docs, reason = "each is the table that it names")]
 pub enum Kind {
     Node,
     Cluster,
@@ -58,9 +56,7 @@ pub enum Difference {
     Changed {
         /// The field, such as `weight` or `path[0].vlan`.
         field: String,
-        /// Its old value.
         old: Value,
-        /// Its new value.
         new: Value,
     },
 }

@@ -12,9 +12,6 @@ const TEXT_BYTES_MAX: usize = 100;
 const DIGITS_MAX: usize = 10;
 
 /// Parses a duration with its unit, such as `30s` or `1h 30m`.
-///
-/// # Errors
-/// The text is not a duration, or one of more than 100 years.
 pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
     // A number may have spaces between its digits.
     let mut numbers = text.split(|c: char| c.is_alphabetic() || c == '.');

@@ -10,7 +10,6 @@ use super::text::{self, Part};
 /// Kinds of objects that can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum ObjectKind {
     Backend,
     Pool,
@@ -48,7 +47,6 @@ pub enum EditAction {
 
 /// Why an object cannot be changed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum EditError {
     #[error("there is no {} {name}: `redirector get config` shows each {}", kind.name(), kind.key())]
     Unknown { kind: ObjectKind, name: String },
@@ -71,10 +69,6 @@ type Result<T> = std::result::Result<T, EditError>;
 impl ObjectEdit {
     /// Returns the changed text. Parsing a large text is slow, so this parses only the top-level table that contains
     /// the object, or after which a new object is added.
-    ///
-    /// # Errors
-    /// The object to change is missing, or the one to add exists. A name or field is malformed. Or the text
-    /// is not TOML with the expected tables and lists.
     pub fn apply(&self, text: &str) -> Result<String> {
         let Self { kind, name, action } = self;
         let known = part_with(text, *kind, name);

@@ -10,7 +10,7 @@
 //!
 //! `parse` reports a wrong or missing field and continues with a placeholder. `validate` skips fields that already have
 //! an error, so each error is reported once.
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 mod auto_advertise;
 mod default_probe;
@@ -80,18 +80,12 @@ pub use version::ConfigVersion;
 const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads and checks the configuration of a node, from its own file and the cluster file beside it.
-///
-/// # Errors
-/// A file cannot be read, is not TOML, or has missing, unknown, invalid or conflicting settings.
 pub fn load(path: &Path) -> Result<Config, Diagnostics> {
     ConfigFiles::read(path)?.parse()
 }
 
 /// Reads the per-node tables of a file, even if its shared tables have errors. The result has no shared tables, so it
 /// is not validated as a whole.
-///
-/// # Errors
-/// The file cannot be read, or the rest of it is not TOML, or has missing, unknown or invalid settings.
 pub fn load_own(path: &Path) -> Result<Config, Diagnostics> {
     let text = text::without_shared(&text_of(path)?);
     read_tables(&path.display().to_string(), &text, |root| sections::config(root, path.parent(), None))
@@ -99,9 +93,6 @@ pub fn load_own(path: &Path) -> Result<Config, Diagnostics> {
 
 /// Reads only `[node]`, which is all that commands need to find the agent and the maps. So they still work if another
 /// table has an error, and stay fast if the file has thousands of services.
-///
-/// # Errors
-/// The file cannot be read, or has no valid `[node]`.
 pub fn load_node(path: &Path) -> Result<NodeConfig, Diagnostics> {
     let text = text_of(path)?;
     let node = text::table_alone(&text, "node");
@@ -121,9 +112,6 @@ fn parse_node(path: &Path, text: &str) -> Result<NodeConfig, Diagnostics> {
 
 /// Checks a node's configuration given as text. `name` is the file's name in error messages. Besides `text`, this reads
 /// only the file that `cluster.key_file` names. A relative path starts at the directory of `name`.
-///
-/// # Errors
-/// The text is not TOML, has missing, unknown, invalid or conflicting settings, or names an unusable key file.
 pub fn parse(name: &str, text: &str) -> Result<Config, Diagnostics> {
     checked(name, text, |mut root, errors, has_valid_syntax| {
         let config = sections::config(&mut root, Path::new(name).parent(), None);
@@ -137,10 +125,6 @@ pub fn parse(name: &str, text: &str) -> Result<Config, Diagnostics> {
 
 /// Parses either a node's whole configuration, or only shared tables, which `own` then completes. The returned flag is
 /// true in the second case.
-///
-/// # Errors
-/// As [`merge`] if the text has only shared tables. Otherwise as [`parse()`], and if `own` is in a cluster and the text
-/// has no `[cluster]`.
 pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool), Diagnostics> {
     checked(name, text, |mut root, errors, has_valid_syntax| {
         let is_shared = !text::NODE_TABLES.iter().any(|table| root.has(table));
@@ -166,9 +150,6 @@ pub fn parse_any(name: &str, text: &str, own: &Config) -> Result<(Config, bool),
 /// witnesses, VIPs, services, pools, limits, timeouts, replication, shedding and health. Ignores the tables of a single
 /// node in `text`, so it reads no file. A text without `[[member]]` keeps the members and witnesses of `own`. Checks
 /// the result as a whole.
-///
-/// # Errors
-/// The text is not TOML, or its shared settings are invalid, or conflict with each other or with those of the node.
 pub fn merge(name: &str, text: &str, own: &Config) -> Result<Config, Diagnostics> {
     checked(name, text, |mut root, errors, has_valid_syntax| {
         let config = sections::shared(&mut root, own);
@@ -181,9 +162,6 @@ pub fn merge(name: &str, text: &str, own: &Config) -> Result<Config, Diagnostics
 }
 
 /// Reads `[decap]`. A backend's file needs nothing else. It may contain the tables of a node, which are not checked.
-///
-/// # Errors
-/// The file cannot be read, is not TOML, or has no valid `[decap]`.
 pub fn load_decap(path: &Path) -> Result<DecapConfig, Diagnostics> {
     parse_decap(&path.display().to_string(), &text_of(path)?)
 }
@@ -194,9 +172,6 @@ pub(crate) fn parse_decap(name: &str, text: &str) -> Result<DecapConfig, Diagnos
 }
 
 /// Reads a check of this host itself, from an inline table with the fields of `[pool.probe]`.
-///
-/// # Errors
-/// The text is not a TOML table, or has missing, unknown or invalid fields.
 pub fn parse_local_probe(name: &str, table: &str) -> Result<Option<ProbeConfig>, Diagnostics> {
     read_tables(name, &format!("probe = {table}"), parse::probe::local)
 }

@@ -43,7 +43,6 @@ pub struct ManagedObjects {
 
 /// Why managed objects cannot run beside a configuration. It is one line, so that a controller can pass it on.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum ManagedError {
     #[error("{0}")]
     Invalid(String),
@@ -66,9 +65,6 @@ impl From<Diagnostics> for ManagedError {
 
 impl Bundle {
     /// Reads a text with `[[vip]]`, `[[service]]` and `[[pool]]`.
-    ///
-    /// # Errors
-    /// The text is invalid, or has a feature that depends on the configuration's text or members.
     pub fn parse(text: &str) -> Result<Self, ManagedError> {
         let bundle = read_tables("", text, |root| sections::bundle(root, text))?;
         if bundle.vips.iter().any(|vip| vip.advertise == Advertise::Floating || !vip.nodes.is_empty()) {
@@ -193,9 +189,6 @@ impl ManagedObjects {
     }
 
     /// As [`Self::add_to`] for a valid configuration, and checks the result.
-    ///
-    /// # Errors
-    /// A bundle is incomplete, conflicts with the configuration or with another bundle, or does not fit into the maps.
     pub fn check(&self, config: &Config) -> Result<Config, ManagedError> {
         if self.bundles.is_empty() {
             return Ok(config.clone());

@@ -85,9 +85,6 @@ fn member_name(part: &Part<'_>) -> Option<String> {
 }
 
 /// Removes the members and witnesses from a text, in any notation, and with their comments.
-///
-/// # Errors
-/// The text is not TOML.
 pub fn remove_members(text: &str) -> Result<String, TomlError> {
     let mut document: DocumentMut = text.parse()?;
     document.retain(|name, _| !MEMBERS.contains(&name));

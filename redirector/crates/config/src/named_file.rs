@@ -6,9 +6,6 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 /// Reads a regular file. A device might never end, and a FIFO would block.
-///
-/// # Errors
-/// It cannot be read, is not a regular file, or is larger than `bytes_max`.
 pub fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     // Check before opening, since opening a device can have an effect, such as starting a watchdog.
     checked_size(&fs::metadata(path)?, bytes_max)?;

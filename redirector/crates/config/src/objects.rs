@@ -72,7 +72,6 @@ impl Objects {
         Self { pools, ..Self::default() }
     }
 
-    /// Returns the members.
     pub fn members(&self) -> &[MemberConfig] {
         &self.settings.members
     }
@@ -82,12 +81,10 @@ impl Objects {
         NamedObjects { services: &self.services, pools: &self.pools }
     }
 
-    /// Returns the VIPs.
     pub fn vips(&self) -> &[VipConfig] {
         &self.vips
     }
 
-    /// Returns the pools.
     pub fn pools(&self) -> &[Arc<PoolConfig>] {
         &self.pools
     }
@@ -145,9 +142,6 @@ impl Objects {
 
     /// As [`Objects::with_own`], and checks the result. `text` is the source of the objects, and `name` its name. Only
     /// errors need them, to show their lines.
-    ///
-    /// # Errors
-    /// The objects do not fit the node, such as if it lacks an interface that they name.
     pub fn for_node(&self, own: &Config, name: &str, text: &str) -> Result<Config, Diagnostics> {
         let config = self.with_own(own);
         // Parsing a large text is slow, so do it only to locate errors.

@@ -24,7 +24,6 @@ const FIRST: &str = "@first";
 /// A host in a DNS answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DnsRecord {
-    /// Its address.
     pub address: IpAddr,
     /// The port of its SRV record.
     pub port: Option<u16>,

@@ -33,9 +33,6 @@ pub(super) const MEMBERS: [&str; 2] = ["member", "witness"];
 const VERSION: &str = "# Version ";
 
 /// Returns the tables that all nodes share, without the line of [`with_version`].
-///
-/// # Errors
-/// The text has other tables, and is not TOML.
 pub fn shared(text: &str) -> Result<String, TomlError> {
     if tables(text).is_some_and(|tables| !tables.iter().any(|table| NODE_TABLES.contains(table))) {
         return Ok(without_version(text.trim_start()).to_owned());
@@ -191,9 +188,6 @@ pub fn is_of_node(text: &str) -> bool {
 }
 
 /// Replaces the shared tables in the text of a node's file.
-///
-/// # Errors
-/// The file is not TOML.
 pub fn with_shared(file: &str, shared: &str) -> Result<String, TomlError> {
     let mut document: DocumentMut = file.parse()?;
     document.retain(|name, _| NODE_TABLES.contains(&name));

@@ -4,7 +4,7 @@
 //! text ─ syntax ─ statements ─ members, lvs + checks, instances + vrrp + election + tracking, hooks ─ site ─ TOML
 //!                     └─ marks: used, changed, not needed, lost ─ notes ─ report
 //! ```
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 mod checks;
 mod election;

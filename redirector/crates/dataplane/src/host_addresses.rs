@@ -34,9 +34,6 @@ pub fn decide_advertise(config: &mut Config, running: &[VipConfig]) {
 }
 
 /// Checks that [`decide_advertise`] finds a subnet for each new VIP. A host that has no address yet cannot tell.
-///
-/// # Errors
-/// See [`Config::check_advertise`].
 pub fn check_advertise(file: &str, config: &Config, running: &[VipConfig]) -> Result<(), Diagnostics> {
     let subnets = subnets(config);
     if subnets.is_empty() { Ok(()) } else { config.check_advertise(file, &subnets, running) }
@@ -64,9 +61,6 @@ pub fn is_reachable(interface: &Interface) -> bool {
 }
 
 /// Rejects another host's address for this node's own member: its agent could not listen there.
-///
-/// # Errors
-/// [`CompileError::NotHere`] if no interface has the member's address.
 pub fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     let Some(own) = config.members.iter().find(|member| member.id == config.node.id) else { return Ok(()) };
     let mut addresses = interfaces.iter().flat_map(|interface| &interface.addresses);
@@ -78,9 +72,6 @@ pub fn check_member(config: &Config, interfaces: &[Interface]) -> Result<(), Com
 }
 
 /// Checks that this host has the configured interfaces. Other checks would blame routes or subnets for a missing one.
-///
-/// # Errors
-/// [`CompileError::UnknownInterface`].
 pub fn check_interfaces(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     /// Most interfaces that the error lists. A host with containers has hundreds, and its NICs come first.
     const LISTED_MAX: usize = 16;
@@ -97,9 +88,6 @@ pub fn check_interfaces(config: &Config, interfaces: &[Interface]) -> Result<(),
 
 /// Rejects an interface that is a port of a bridge or of a bond. The host's addresses and next hops are on that device, so
 /// checks would get no responses.
-///
-/// # Errors
-/// [`CompileError::Port`] for the first configured interface that belongs to a bridge, a bond or a team.
 pub fn check_ports(config: &Config, interfaces: &[Interface]) -> Result<(), CompileError> {
     for port in interfaces.iter().filter(|found| config.interfaces.iter().any(|it| it.name == found.name)) {
         if let Some(above) = interfaces.iter().find(|above| port.controller == Some(above.index))
@@ -129,9 +117,6 @@ fn check_own(config: &Config, interfaces: &[Interface]) -> Result<(), CompileErr
 
 /// Rejects mode `nat` on a host that does not forward. The agent does not switch that on: it opens the host's other
 /// networks too, and an IPv6 router ignores router advertisements.
-///
-/// # Errors
-/// [`CompileError::NoForwarding`].
 pub fn check_forwarding(config: &Config) -> Result<(), CompileError> {
     for (v6, family, setting) in
         [(false, "ipv4", "net.ipv4.ip_forward"), (true, "ipv6", "net.ipv6.conf.all.forwarding")]

@@ -6,7 +6,6 @@
 //! ```
 //!
 //! All decisions about packets are made in `redirector_ebpf`, none here.
-#![deny(missing_docs)]
 
 pub mod bpf;
 pub mod flows;

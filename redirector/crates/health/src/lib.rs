@@ -2,7 +2,7 @@
 //!
 //! It also sheds load, and has the checks of `redirector doctor`. [`redirector_node`] has the rules that turn the
 //! results into states.
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod backend;
 pub mod diagnosis;

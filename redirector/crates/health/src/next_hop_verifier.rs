@@ -56,9 +56,6 @@ pub struct NextHopVerifier {
 
 impl NextHopVerifier {
     /// Opens the map of the data plane with these pins.
-    ///
-    /// # Errors
-    /// The map cannot be opened.
     pub fn open(directory: &Path) -> Result<Self> {
         let last_use = open(directory, "NEXT_HOP_USE", Map::LruHashMap)?;
         Ok(Self { last_use, socket: None, schedule: Schedule::default() })

@@ -33,7 +33,6 @@ const BUSIEST_MAX: usize = 1000;
 
 /// Traffic per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Rate {
     pub packets: f32,
     pub bytes: f32,
@@ -112,9 +111,6 @@ pub struct RateMeter(Arc<Mutex<Option<(Reading, ServedRates)>>>);
 
 impl RateMeter {
     /// Returns the present rates. It blocks: without a recent reading, it waits for a second one.
-    ///
-    /// # Errors
-    /// A map cannot be read.
     pub fn measure(&self, maps: &Maps) -> Result<ServedRates, MapsError> {
         let mut last = self.0.lock();
         if let Some((_, rates)) = last.as_ref().filter(|(reading, _)| reading.at.elapsed() < SPAN_MIN) {

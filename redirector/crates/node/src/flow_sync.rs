@@ -26,7 +26,6 @@ pub struct FlowSyncStatus {
 
 /// What decides which nodes need copies of flows.
 pub struct SyncInput<'a> {
-    /// The slot table.
     pub slots: &'a [Slot],
     /// The digest of `slots`, by which peers check that they use the same table.
     pub digest: u64,

@@ -15,7 +15,7 @@
 //! | [`configuration`] | when an unconfirmed configuration is reverted |
 //!
 //! The rules that all nodes apply alike, and those of the leader, are in [`redirector_policy`].
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod addresses;
 pub mod committed_view;

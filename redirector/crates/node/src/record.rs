@@ -36,7 +36,6 @@ pub enum Readiness {
 pub enum SelfState {
     /// It does not have all its flows yet.
     Syncing,
-    /// It serves.
     Active,
     /// No peer replies any more. Either this node is isolated, or it is the last one.
     Isolated,

@@ -31,7 +31,6 @@ pub enum Kind {
     Position = 2,
     /// A state with its log index and term.
     Snapshot = 3,
-    /// A log entry.
     Entry = 4,
     /// Term and checksum of a log entry, stored apart from it.
     Mark = 5,
@@ -85,7 +84,6 @@ impl Kind {
 
 /// Why a frame is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum FrameError {
     #[error("damaged: wrong checksum")]
     Damaged,
@@ -140,11 +138,6 @@ pub fn seal_for(version: ClusterVersion, kind: Kind, key: u64, payload: &impl Se
 }
 
 /// Checks a frame and decodes its payload.
-///
-/// # Errors
-/// - [`FrameError::Damaged`] if the frame is truncated or its checksum is wrong.
-/// - [`FrameError::Newer`] if a newer version wrote it.
-/// - [`FrameError::Foreign`] if it has another kind or key, or its payload is not a `T`.
 pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
     let payload = verified_payload(frame)?;
     if !has_kind(frame, kind) || self::key(frame) != Some(key) {

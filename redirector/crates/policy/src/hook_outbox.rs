@@ -14,7 +14,6 @@ const CHANGES_MAX: usize = 1024;
 /// What a hook gets as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
-    /// What has happened.
     pub event: HookEvent,
     /// The VIP, node, backend, service or version. Empty for events about the quorum.
     pub subject: String,
@@ -55,7 +54,6 @@ fn object(notice: &Notice) -> Object {
 }
 
 impl Outbox {
-    /// Adds a change.
     pub fn push(&mut self, notice: Notice) {
         self.forget(&notice);
         self.present.insert(object(&notice), notice.clone());

@@ -13,7 +13,7 @@
 //! | [`lifecycle`] | when a supervised application is started, promoted, demoted and killed |
 //! | [`event`] | the changes that the event log, hooks and the outage log subscribe to |
 //! | [`codec`], [`version`] | the frame of all that is stored or sent, and its version |
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod access;
 pub mod backend;

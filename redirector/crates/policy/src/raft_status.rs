@@ -31,7 +31,6 @@ pub enum Role {
 
 /// A voter or learner.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Peer {
     pub id: NodeId,
     pub votes: bool,
@@ -43,7 +42,6 @@ pub struct Peer {
 
 /// Status of a Raft node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct RaftStatus {
     pub role: Role,
     pub term: u64,
@@ -65,7 +63,6 @@ pub struct RaftStatus {
 
 /// A node that asks to join Raft with a new disk, as it describes itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct JoinCandidate {
     pub disk: u128,
     pub incarnation: u64,

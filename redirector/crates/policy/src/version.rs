@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
-    /// The first version.
     pub(crate) const FIRST: Self = Self(1);
 }
 
@@ -31,7 +30,6 @@ impl fmt::Display for ClusterVersion {
 
 /// The cluster versions that a build supports. Join requests hold it without field names, so its layout is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct SupportedVersions {
     pub oldest: ClusterVersion,
     pub newest: ClusterVersion,
@@ -57,9 +55,6 @@ impl SupportedVersions {
     }
 
     /// Checks that a node with these versions can be a member of a cluster.
-    ///
-    /// # Errors
-    /// The cluster's version is not among them.
     pub fn check(self, cluster: ClusterVersion) -> Result<(), UnsupportedVersion> {
         if self.contains(cluster) { Ok(()) } else { Err(UnsupportedVersion { cluster, supported: self }) }
     }

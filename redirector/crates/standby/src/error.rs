@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 /// Why a supervisor cannot start or go on. Its application has ended then.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum Error {
     #[error("there is no group {0:?}: add a [[pool]] of this name with a table [pool.group], and apply it")]
     NoGroup(String),

@@ -17,7 +17,7 @@
 //! | `supervisor` | connects all of them |
 //!
 //! [`redirector_policy::lease`] decides who is active. Certificates and probes ([`LivenessCheck`]) come from the caller.
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 mod application;
 mod checkpoints;

@@ -11,7 +11,7 @@
 //!
 //! Agents exchange the small [`MemberReport`](redundancy::MemberReport) regularly, since drills and upgrades wait for
 //! redundancy. They send a [`NodeSnapshot`](snapshot::NodeSnapshot) only when an operator asks.
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod backend_state;
 pub mod consensus;

@@ -35,7 +35,6 @@ pub struct RateSample {
     pub load: u8,
 }
 
-/// The last samples.
 #[derive(Default)]
 pub struct RateHistory {
     /// Served, dropped and new connections at the last sample.

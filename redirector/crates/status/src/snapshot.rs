@@ -64,7 +64,6 @@ pub enum NatReplies {
 /// A peer that a node does not hear, or cannot talk to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PeerFault {
-    /// Its name.
     pub name: String,
     /// What its heartbeats say.
     pub heard: Heard,

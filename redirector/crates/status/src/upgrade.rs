@@ -61,7 +61,6 @@ pub struct MemberUpgrade {
 /// What a member does in a rolling upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "`describe` says it")]
 pub enum MemberStep {
     Pending,
     Checking,

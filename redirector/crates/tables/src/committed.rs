@@ -28,42 +28,24 @@ pub struct MaglevChange {
 /// Access to the slot table and the pools' Maglev entries.
 pub trait ClusterTables {
     /// Returns the current slot table; empty if there is none yet.
-    ///
-    /// # Errors
-    /// Fails if the slot table exists but cannot be read.
     fn slots(&self) -> Result<Vec<Slot>, MapsError>;
 
     /// Returns the slot table as last read or written by this process. Reading it from the maps takes as long as
     /// writing another.
-    ///
-    /// # Errors
-    /// Fails if the table is not cached and cannot be read.
     fn known_slots(&self) -> Result<Vec<Slot>, MapsError> {
         self.slots()
     }
 
     /// Replaces the slot table atomically.
-    ///
-    /// # Errors
-    /// Fails if the kernel cannot create the new table or swap it in.
     fn set_slots(&mut self, slots: &[Slot]) -> Result<(), MapsError>;
 
     /// Returns a pool; all zeros if there is none.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if `id` is beyond the map, or the lookup fails.
     fn pool(&self, id: u16) -> Result<Pool, MapsError>;
 
     /// Returns the current Maglev table of a pool; empty if it has none yet.
-    ///
-    /// # Errors
-    /// Fails if the table that the pool names is missing or cannot be read.
     fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError>;
 
     /// Returns a pool's Maglev table in the form of the committed state, without this node's migration deadlines.
-    ///
-    /// # Errors
-    /// As for [`Self::maglev_table`].
     fn maglev_entries(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
         Ok(self.maglev_table(pool)?.into_iter().map(MaglevEntry::without_head_start).collect())
     }
@@ -80,9 +62,6 @@ pub trait ClusterTables {
 
 /// Writes slots and Maglev entries to the tables, and nothing else. With committed entries, it looks at their pools only:
 /// there may be thousands of others.
-///
-/// # Errors
-/// [`MapsError`] if the kernel rejects a write.
 pub fn follow(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
     slots(tables, desired)?;
     let Some(committed) = &desired.committed_entries else { return pools(tables, desired) };
@@ -97,9 +76,6 @@ pub fn follow(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Resul
 
 /// Restarts the period in which these pools send unknown UDP flows to their previous backend. A pool with half of that
 /// period left is skipped, so repeated calls write nothing.
-///
-/// # Errors
-/// [`MapsError`] if a pool cannot be read, or the kernel rejects a write.
 pub fn expect_old_flows(
     tables: &mut impl ClusterTables,
     desired: &DesiredTables,
@@ -124,17 +100,11 @@ pub fn expect_old_flows(
 }
 
 /// Replaces the slot table if it changed.
-///
-/// # Errors
-/// [`MapsError`] if the table cannot be read or replaced.
 pub fn slots(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
     if tables.known_slots()? == desired.slots { Ok(()) } else { tables.set_slots(&desired.slots) }
 }
 
 /// Updates all pools to the committed Maglev entries. A pool without committed entries gets those of its configuration.
-///
-/// # Errors
-/// [`MapsError`] if a pool cannot be read, or the kernel rejects a write.
 pub fn pools(tables: &mut impl ClusterTables, desired: &DesiredTables) -> Result<(), MapsError> {
     let mut changes = Vec::new();
     for (&id, target) in desired.pools.iter() {
@@ -213,9 +183,6 @@ fn replacement(id: u16, pool: &Pool, entries: Vec<MaglevEntry>, migrating_until:
 }
 
 /// Returns the number of Maglev entries of each pool.
-///
-/// # Errors
-/// Fails if a pool cannot be read from the maps.
 pub fn sizes(tables: &impl ClusterTables, desired: &DesiredTables) -> Result<HashMap<u16, u32>, MapsError> {
     desired.pools.keys().map(|&id| Ok((id, tables.pool(id)?.maglev_entries))).collect()
 }

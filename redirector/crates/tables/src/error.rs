@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 /// A pinned map is missing or cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum MapsError {
     #[error("no data plane is loaded at {directory}: run `systemctl start redirector` or `redirector load`")]
     NotLoaded { directory: PathBuf },

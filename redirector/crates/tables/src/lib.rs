@@ -8,7 +8,7 @@
 //! | [`flows`], [`scan_result`] | what XDP has recorded about connections |
 //!
 //! `redirector-dataplane` implements the traits, for the kernel's maps and for maps in memory.
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod address;
 pub mod committed;

@@ -16,15 +16,9 @@ use crate::error::MapsError;
 /// memory for tests.
 pub trait LivenessTables {
     /// Returns the heartbeat configuration.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the kernel rejects the lookup.
     fn heartbeat_config(&self) -> Result<HeartbeatConfig, MapsError>;
 
     /// Writes the heartbeat configuration.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the kernel rejects the write.
     fn set_heartbeat_config(&mut self, config: &HeartbeatConfig) -> Result<(), MapsError>;
 
     /// Returns the status that this node sends in its heartbeats.

@@ -10,9 +10,6 @@ use crate::error::MapsError;
 /// The kernel timer's list of paths, their heartbeats, and their sampled flows.
 pub trait PathTables {
     /// Writes the configuration of path monitors.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the kernel rejects the write.
     fn set_monitor_config(&mut self, config: &PathMonitorConfig) -> Result<(), MapsError>;
 
     /// Returns the counters of sent heartbeats.
@@ -28,9 +25,6 @@ pub trait PathTables {
     fn flow_samples(&self) -> impl Iterator<Item = &FlowSample>;
 
     /// Returns how many replies this node has translated, by the id of their backend.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the kernel rejects the lookup.
     fn reply_counts(&self) -> Result<Vec<u64>, MapsError>;
 
     /// Returns the capacity of the list of tracked paths.

@@ -5,7 +5,7 @@
 //! | [`pki`] | the cluster's CA, certificates and join tokens |
 //! | [`join`] | the exchange in which a new member trades a join token for a certificate |
 //! | [`quic`] | messages and requests between members that have certificates |
-#![deny(missing_docs, unsafe_code)]
+#![deny(unsafe_code)]
 
 mod crypto;
 pub mod join;

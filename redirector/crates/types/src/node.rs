@@ -81,7 +81,6 @@ impl From<NodeId> for usize {
 /// The names that the cluster has committed. All other nodes are called `n` and their id.
 static NAMES: RwLock<BTreeMap<NodeId, String>> = RwLock::new(BTreeMap::new());
 
-/// Replaces all names.
 pub fn set_names(names: &BTreeMap<NodeId, String>) {
     let mut known = NAMES.write();
     if *known != *names {

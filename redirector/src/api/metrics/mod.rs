@@ -20,7 +20,6 @@ use serde::Deserialize;
 use super::Problem;
 use super::view::{self, Source};
 
-/// Parameters of `/metrics`.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ScrapeOptions {

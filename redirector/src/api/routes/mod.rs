@@ -46,7 +46,6 @@ const WORKERS_MAX: usize = 2;
 #[derive(Clone)]
 pub(super) struct ApiState {
     agent: Handle,
-    /// The cluster's id.
     cluster: u32,
     /// The node's configuration file.
     file: PathBuf,

@@ -19,7 +19,6 @@ use crate::api::Problem;
 
 /// A backend of a pool.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Backend {
     pub pool: String,
     pub name: String,

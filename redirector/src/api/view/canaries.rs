@@ -25,7 +25,6 @@ pub struct Canary {
 
 /// One of the two pools. Its counts are this node's, and include the other services of the pool.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct CanarySide {
     pub pool: String,
     /// Its configured share of the new flows, in per cent.
@@ -46,7 +45,6 @@ impl Canary {
     }
 }
 
-/// Returns all canaries.
 pub(crate) fn canaries(source: &dyn Source) -> Result<Vec<Canary>, Problem> {
     Ok(join(&services(source)?, &backends(source)?))
 }

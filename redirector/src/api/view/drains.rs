@@ -10,7 +10,6 @@ use crate::api::Problem;
 
 /// A draining backend.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Drain {
     pub pool: String,
     pub name: String,

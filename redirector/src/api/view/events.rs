@@ -28,7 +28,6 @@ pub(crate) struct EventOptions {
     pub(crate) follow: bool,
 }
 
-/// Reads new events.
 pub(crate) struct EventReader {
     follower: Follower,
 }

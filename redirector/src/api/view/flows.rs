@@ -97,7 +97,6 @@ pub struct FlowPage {
 
 /// A flow that this node tracks.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Flow {
     #[schema(value_type = String)]
     pub source: SocketAddr,

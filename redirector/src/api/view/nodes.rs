@@ -28,7 +28,6 @@ use crate::api::Problem;
 
 /// A node, as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Node {
     pub id: NodeId,
     pub name: String,
@@ -72,7 +71,6 @@ pub struct Node {
 
 /// Heartbeats to a peer on one interface.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Link {
     pub interface: String,
     pub requests: u64,
@@ -85,7 +83,6 @@ pub struct Link {
 
 /// What this node's agent has measured about a peer.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Measured {
     #[serde(flatten)]
     pub peer: PeerStatus,
@@ -95,7 +92,6 @@ pub struct Measured {
 
 /// What the agent has measured on one link to a peer.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct MeasuredLink {
     pub interface_name: String,
     #[serde(flatten)]

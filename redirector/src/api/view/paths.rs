@@ -17,7 +17,6 @@ use crate::api::Problem;
 
 /// A path to a backend.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Path {
     pub pool: String,
     pub backend: String,

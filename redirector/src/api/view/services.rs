@@ -17,7 +17,6 @@ use crate::api::Problem;
 
 /// A service on one VIP and protocol.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Service {
     pub name: String,
     pub vip: String,
@@ -57,7 +56,6 @@ pub struct CanaryRule {
 /// First and last port.
 pub(crate) type Ports = (u16, u16);
 
-/// Returns all services.
 pub(crate) fn services(source: &dyn Source) -> Result<Vec<Service>, Problem> {
     let local = source.local_maps()?;
     let mut services = services_in_maps(&local.maps, &local.names)?;

@@ -10,7 +10,6 @@ use crate::api::Problem;
 
 /// How many slots a node owns, by rank.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Owner {
     pub node: String,
     pub primary: usize,

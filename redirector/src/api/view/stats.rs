@@ -16,7 +16,6 @@ use crate::api::Problem;
 
 /// Packet counters, and how full the flow tables are.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Stats {
     /// Packets by reason.
     pub reasons: BTreeMap<String, u64>,
@@ -30,7 +29,6 @@ pub struct Stats {
 
 /// Packets of one service denied because of load or rate limits.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct DeniedPackets {
     pub service: String,
     /// Their priority, which can differ from their service's.
@@ -41,7 +39,6 @@ pub struct DeniedPackets {
 
 /// How full the flow tables are.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct FlowTables {
     pub ipv4: Fill,
     pub ipv6: Fill,
@@ -57,13 +54,11 @@ impl FlowTables {
 
 /// Entries of a flow table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Fill {
     pub used: usize,
     pub capacity: usize,
 }
 
-/// Returns the counters.
 pub(crate) fn stats(source: &dyn Source) -> Result<Stats, Problem> {
     let local = source.local_maps()?;
     let counts = ReasonCounts::read(&local.maps)?;

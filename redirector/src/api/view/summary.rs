@@ -74,7 +74,6 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Evaluates the problems.
     pub fn verdict(&self) -> Verdict {
         Verdict::of(&self.node, self.has_agent, self.tolerance, &self.problems)
     }

@@ -24,7 +24,6 @@ use crate::api::Problem;
 
 /// A virtual address, or a prefix of them.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Vip {
     pub address: String,
     pub default_action: String,
@@ -41,7 +40,6 @@ pub struct Vip {
     pub source_of: Option<String>,
 }
 
-/// Returns all VIPs.
 pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
     let local = source.local_maps()?;
     let held = held_vips::held(&local.maps)?;

@@ -52,9 +52,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 const BIND_PAUSE: Duration = Duration::from_secs(2);
 
 /// Starts the listener on a thread of its own, unless it is off. It waits there until it gets its port.
-///
-/// # Errors
-/// Fails if the thread cannot start.
 pub(super) fn start(node: &NodeConfig, state: ApiState) -> Result<()> {
     let Some(address) = node.http else { return Ok(()) };
     let routes = routes::public_router(state)

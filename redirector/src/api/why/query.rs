@@ -65,9 +65,7 @@ impl Serialize for FlowEnd {
 /// The flow that the user asks about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Query {
-    /// The client.
     pub(crate) source: SocketAddr,
-    /// The VIP.
     pub(crate) destination: SocketAddr,
     /// IP protocol number.
     pub(crate) protocol: u8,

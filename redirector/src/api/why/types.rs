@@ -9,7 +9,6 @@ use crate::api::view::DeniedPackets;
 
 /// Where a flow goes, and why.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Explanation {
     #[schema(value_type = String)]
     pub source: SocketAddr,
@@ -62,7 +61,6 @@ pub struct Explanation {
 
 /// An entry of the pool's Maglev table.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct MaglevRow {
     pub index: u32,
     pub backend: Option<String>,
@@ -74,7 +72,6 @@ pub struct MaglevRow {
 
 /// An owner of the slot, in order of rank.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Rank {
     pub node: String,
     pub alive: bool,
@@ -82,7 +79,6 @@ pub struct Rank {
 
 /// A flow entry.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct KnownFlow {
     pub state: String,
     pub assured: bool,
@@ -96,7 +92,6 @@ pub struct KnownFlow {
 
 /// Where this node sends a packet.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct NextHop {
     pub mode: String,
     pub interface: String,

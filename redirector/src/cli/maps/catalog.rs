@@ -4,7 +4,6 @@ use anyhow::{Result, bail};
 
 use super::decode::{Decode, backends, counters, flows, interfaces, limits, nodes, paths, services};
 
-/// A pinned map.
 #[derive(Debug)]
 pub(super) struct Map {
     pub(super) name: &'static str,

@@ -55,7 +55,6 @@ pub(super) fn draw_layout(random: &mut Random) -> Layout {
     layout
 }
 
-/// Runs a seed.
 pub(super) fn run(layout: Layout, seed: u64) -> Result<Summary, Failure> {
     let mut site = Site::start(layout, seed)?;
     site.world.log(format_args!("{:?}", site.layout.timing));

@@ -41,7 +41,6 @@ enum Episode {
     NodeDrains,
 }
 
-/// Runs a seed.
 pub(crate) fn run(seed: u64, bug: InjectedBug) -> Result<Summary, Failure> {
     // The first number has chosen the kind of site, so it is not random among these seeds.
     let mut random = Random::new(Random::new(seed).number());
@@ -67,9 +66,6 @@ pub(crate) fn run(seed: u64, bug: InjectedBug) -> Result<Summary, Failure> {
 
 /// Runs a flood of all source ports from one network, on two nodes. An outage of the backend comes first, so that it keeps
 /// the sockets of connections that the nodes have ended.
-///
-/// # Errors
-/// The first violated invariant.
 pub fn run_flood(attack: Attack, has_one_reply: bool) -> Result<(), Failure> {
     let flood = Flood { attack, flows: ALL_PORTS, is_distributed: false };
     let mut layout = flooded_layout(2);

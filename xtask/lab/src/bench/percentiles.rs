@@ -4,7 +4,6 @@ use serde::Serialize;
 
 /// Percentiles of single values.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[expect(missing_docs, reason = "each is the quantile that it names")]
 pub struct Percentiles {
     pub p50: f64,
     pub p99: f64,

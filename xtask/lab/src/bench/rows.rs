@@ -29,9 +29,6 @@ impl Rows {
     }
 
     /// Prints a row, adds it, and writes all to the file.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
     pub fn push(&mut self, row: &impl Serialize) -> Result<()> {
         let row = serde_json::to_value(row)?;
         println!("  {}", self.shape.line(&row));
@@ -42,9 +39,6 @@ impl Rows {
     }
 
     /// Ends the measurement with its result. If the host did not permit it, adds a row with the reason.
-    ///
-    /// # Errors
-    /// Any other error of the measurement.
     pub fn finish(mut self, result: Result<()>) -> Result<()> {
         match result {
             Err(error) if error.is::<NotPermitted>() => self.push(&json!({ "not_measured": format!("{error:#}") })),

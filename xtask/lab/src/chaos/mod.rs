@@ -99,9 +99,6 @@ pub(crate) fn command(args: &Args) -> Result<()> {
 }
 
 /// Runs one round, with the `chosen` episodes if there are any. Returns a report for each episode that has failed.
-///
-/// # Errors
-/// A chosen episode is invalid, or the lab does not start.
 pub fn run_round(layout: Layout, seed: u64, round: u64, chosen: &[String], tally: &mut Tally) -> Result<Vec<String>> {
     let mut planned = chosen.iter().rev().map(|text| parse_faults(text)).collect::<Result<Vec<_>>>()?;
     let mut random = Rng::with_seed(seed << 32 ^ round);

@@ -84,7 +84,6 @@ pub(super) struct Problem {
     pub(super) cause: String,
 }
 
-/// A running cluster.
 pub(super) struct Site {
     pub(super) shape: Shape,
     /// Before the lab, so that it stops first.

@@ -21,9 +21,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROGRESS_WRITES: usize = 50;
 
 /// Runs one round with a standby group. Returns the report of the episode that has failed, if one has.
-///
-/// # Errors
-/// The lab does not start.
 pub fn run_standby_round(seed: u64, round: u64) -> Result<Vec<String>> {
     let mut random = Rng::with_seed(seed << 32 ^ round);
     println!("round {round}: PostgreSQL on 2 nodes and a witness");

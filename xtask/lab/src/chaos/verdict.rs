@@ -17,7 +17,6 @@ use super::site::{Holders, Shape, Status};
 use crate::testbed::{Fault, FaultKind as Kind};
 use crate::traffic::{Observation, Pattern, RESPONSE_TIMEOUT};
 
-/// What has happened.
 pub(super) struct Episode {
     pub(super) shape: Shape,
     pub(super) faults: Vec<Fault>,

@@ -26,7 +26,6 @@ pub(super) struct FlowRoute {
 
 #[derive(Debug)]
 pub(super) struct FlowRoutes {
-    /// The TCP services.
     pub(super) services: Vec<Service>,
     pools: Vec<Pool>,
     pub(super) all: Vec<FlowRoute>,

@@ -22,9 +22,6 @@ const FLOWS: usize = 30;
 const DATAGRAMS_PER_SECOND: u32 = 1000;
 
 /// Runs the demo, with default settings.
-///
-/// # Errors
-/// The Service is not served, or a connection to a surviving worker breaks.
 pub fn run() -> Result<()> {
     let (site, pods) = start(Topology::for_test("kube"))?;
     let vips = site.addresses("web")?;

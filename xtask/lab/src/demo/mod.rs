@@ -64,7 +64,6 @@ enum Other {
     },
 }
 
-/// Runs the demo.
 pub(crate) fn command(args: Args) -> Result<()> {
     let started = Instant::now();
     match args.other {

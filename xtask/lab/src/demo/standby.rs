@@ -25,9 +25,6 @@ struct Outcome {
 }
 
 /// Runs the calls with checkpoints and without, with default settings.
-///
-/// # Errors
-/// A call has failed with checkpoints, or has survived without them.
 pub fn run() -> Result<()> {
     let site = GroupSite::up("calls", GroupOptions { disks: Disks::None, ..GroupOptions::default() })?;
     println!("with checkpoints:");

@@ -26,7 +26,6 @@ const FLAVOUR: &str = "amd64";
 /// If set, only machines whose name contains this text are tested.
 const FILTER_ENV: &str = "REDIRECTOR_NICS";
 
-/// A NIC.
 #[derive(Clone, Copy)]
 struct Nic {
     /// Name of qemu's device.
@@ -42,7 +41,6 @@ struct Nic {
 /// What a driver's native XDP can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Native {
-    /// There is none.
     Missing,
     /// It works with an MTU up to about 3000.
     ShortFrames,

@@ -37,9 +37,6 @@ impl Lab {
     }
 
     /// Writes the configuration of every node and backend, and puts the VIPs on the backends' `lo`.
-    ///
-    /// # Errors
-    /// A certificate or a file cannot be created, or `ip` fails on a backend.
     pub fn configure(&self, config: &Config) -> Result<()> {
         self.create_certificates(config)?;
         if config.has_witness {
@@ -71,9 +68,6 @@ impl Lab {
     }
 
     /// Changes the nodes' files, so that heartbeats and agents use fabric A. VIPs stay on the shared segment.
-    ///
-    /// # Errors
-    /// A node's file cannot be read, parsed or written.
     pub fn join_nodes_by_fabric_a(&self) -> Result<()> {
         for node in self.nodes() {
             let file = self.config_file(&node);
@@ -122,9 +116,6 @@ impl Lab {
     }
 
     /// Gives a host another `redirector`, as a package manager would. Running programs are not restarted.
-    ///
-    /// # Errors
-    /// The symbolic link to the program cannot be created.
     pub fn install(&self, host: &str, program: &Path) -> Result<()> {
         let link = self.installed(host);
         let next = self.installed(host).with_extension("next");
@@ -139,9 +130,6 @@ impl Lab {
     }
 
     /// Returns the command `redirector ARGS --config FILE` on a node or backend.
-    ///
-    /// # Errors
-    /// The lab has no such host, or the program is not built.
     pub fn redirector(&self, host: &str, args: &[impl AsRef<str>]) -> Result<Command> {
         let installed = self.installed(host);
         let mut command = self.host(host)?.command(if installed.exists() { installed } else { binary()? });
@@ -151,9 +139,6 @@ impl Lab {
 
     /// Starts all agents and bootstraps the cluster if it is new. Returns when every agent replies, has applied its
     /// file, and sees the whole cluster alive.
-    ///
-    /// # Errors
-    /// An agent cannot be started or exits, the bootstrap fails, or the cluster is not healthy in time.
     pub fn start_agents(&self) -> Result<()> {
         let nodes = self.nodes();
         let agents: Vec<Process> = nodes.iter().map(|node| self.spawn_agent(node)).collect::<Result<_>>()?;
@@ -179,9 +164,6 @@ impl Lab {
     }
 
     /// Waits until every node sees that all nodes serve their share of the slots, and that enough of them vote.
-    ///
-    /// # Errors
-    /// An agent does not run, or the wait times out.
     pub fn wait_for_voters(&self) -> Result<()> {
         let agents = self.agents()?;
         self.nodes().iter().zip(&agents).try_for_each(|(node, agent)| self.wait_for_voters_at(node, agent, &agents))
@@ -193,9 +175,6 @@ impl Lab {
     }
 
     /// Returns the name of the Raft leader.
-    ///
-    /// # Errors
-    /// A node cannot be queried, or no node knows a leader.
     pub fn leader(&self) -> Result<String> {
         for node in self.nodes() {
             let leads = |one: &&Json| one["is_leader"] == true;
@@ -244,9 +223,6 @@ impl Lab {
     }
 
     /// Starts the agent of a node, labelled `NODE-agent`, and waits until it replies.
-    ///
-    /// # Errors
-    /// The agent cannot be started, exits, or does not reply in time.
     pub fn start_agent(&self, node: &str) -> Result<Process> {
         let agent = self.spawn_agent(node)?;
         self.wait_until_ready(node, &agent, &[])?;
@@ -254,9 +230,6 @@ impl Lab {
     }
 
     /// Starts the witness, labelled as the agent of its host.
-    ///
-    /// # Errors
-    /// The program is not built, or cannot be started on that host.
     pub fn start_witness(&self) -> Result<()> {
         let mut command = self.redirector(Self::WITNESS_HOST, &["run", "--witness"])?;
         command.env(PLANNER_SPEEDUP_ENV, self.topology.planner_speedup.to_string());
@@ -264,9 +237,6 @@ impl Lab {
     }
 
     /// Starts the decapsulator of every backend, labelled `BACKEND-decap`, and waits until its program is attached.
-    ///
-    /// # Errors
-    /// A decapsulator cannot be started, exits, or does not attach its program in time.
     pub fn start_decaps(&self) -> Result<()> {
         let backends = self.backends();
         let start = |backend: &String| self.spawn(backend, "decap", self.redirector(backend, &["run", "--decap"])?);
@@ -288,18 +258,12 @@ impl Lab {
     }
 
     /// Sets `LD_PRELOAD` for agents that are started from now on, so that a library can replace system functions.
-    ///
-    /// # Errors
-    /// The setting cannot be written to the lab's directory.
     pub fn preload(&self, library: &Path) -> Result<()> {
         let file = self.directory.join(PRELOAD);
         fs::write(&file, library.display().to_string()).with_context(|| format!("cannot write {}", file.display()))
     }
 
     /// Writes a file that agents see in `/etc`. Running agents see new content, but no new file.
-    ///
-    /// # Errors
-    /// The file cannot be written to the lab's directory.
     pub fn write_etc_file(&self, name: &str, text: &str) -> Result<()> {
         fs::create_dir_all(self.directory.join(ETC).join(name).with_file_name(""))?;
         self.write_file(&format!("{ETC}/{name}"), text).map(drop)
@@ -337,9 +301,6 @@ impl Lab {
 
 impl Process {
     /// Waits until a condition holds.
-    ///
-    /// # Errors
-    /// `holds` fails, the wait times out, or the process ends first. In the last case, the error has its last output.
     pub fn wait_until(&self, what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
         wait_for(self, &[], READY, || Ok((!holds()?).then(|| format!("waited until {what}"))))
     }
@@ -389,9 +350,6 @@ fn cpu_time_of_commands() -> Result<Duration> {
 pub(crate) static BUILT_BINARY: OnceLock<PathBuf> = OnceLock::new();
 
 /// Returns the path of the program under test.
-///
-/// # Errors
-/// `REDIRECTOR_BIN` is not set, and the program is not built.
 pub fn binary() -> Result<PathBuf> {
     if let Some(path) = env::var_os("REDIRECTOR_BIN") {
         return Ok(path.into());

@@ -12,17 +12,11 @@ use super::{Lab, Role, Topology, network, offload};
 
 impl Lab {
     /// Deletes a node's `eth0`.
-    ///
-    /// # Errors
-    /// The lab has no such node, or `ip` fails.
     pub fn delete_link(&self, node: &str) -> Result<()> {
         self.role(self.node(node)?).ip(&["link delete eth0"])
     }
 
     /// Creates a node's `eth0` again, with its addresses.
-    ///
-    /// # Errors
-    /// The lab has no such node, or the interface cannot be set up, for example since it still exists.
     pub fn create_link(&self, node: &str) -> Result<()> {
         let role = self.node(node)?;
         let topology = Topology { between: false, ..self.topology.clone() };
@@ -35,9 +29,6 @@ impl Lab {
     }
 
     /// Makes a node's `eth0` a port of the new bridge `br0`, and moves its addresses there.
-    ///
-    /// # Errors
-    /// The lab has no such node, or `ip` fails.
     pub fn join_bridge(&self, node: &str) -> Result<()> {
         let role = self.node(node)?;
         let [v4, v6] = role.addresses();
@@ -60,9 +51,6 @@ impl Lab {
 
     /// Replaces a node's `eth0` by a bond of that name with two members. `mode` has its options, as `ip link` takes them.
     /// Returns the switch's ends of the members.
-    ///
-    /// # Errors
-    /// The lab has no such node, or the interfaces cannot be set up, for example since the kernel lacks bonding.
     pub fn create_bond(&self, node: &str, mode: &str) -> Result<[String; 2]> {
         let role = self.node(node)?;
         let mtu = self.topology.mtu;
@@ -95,9 +83,6 @@ impl Lab {
     }
 
     /// Lets the client tell a node by an ARP reply that it has a backend's address.
-    ///
-    /// # Errors
-    /// The lab has no such node, or the client cannot send the frame.
     pub fn forge_arp_reply(&self, node: &str, backend: Role) -> Result<()> {
         let mut frames = announcement(IpAddr::V4(backend.v4()), Role::Client.mac_bytes(), false).split_off(1);
         frames[0][..6].copy_from_slice(&self.node(node)?.mac_bytes());
@@ -118,9 +103,6 @@ impl Lab {
     }
 
     /// Lets the switch send multicast frames only to members. It asks for them every second.
-    ///
-    /// # Errors
-    /// `ip` cannot configure the switch's bridge.
     pub fn start_snooping(&self) -> Result<()> {
         let times = "mcast_startup_query_interval 100 mcast_query_interval 100 mcast_query_response_interval 50 \
                      mcast_last_member_interval 20";
@@ -131,9 +113,6 @@ impl Lab {
     }
 
     /// Lets the switch send multicast frames to all hosts again.
-    ///
-    /// # Errors
-    /// `ip` cannot configure the switch's bridge.
     pub fn stop_snooping(&self) -> Result<()> {
         self.role(Role::Fabric).ip(&["link set br0 type bridge mcast_snooping 0 mcast_querier 0"])
     }

@@ -52,9 +52,6 @@ pub struct Container {
 
 impl Container {
     /// Boots a container on a host. It sees the directory `shared` as `/mnt`.
-    ///
-    /// # Errors
-    /// The lab has no such host, cgroup2 is not mounted, or the container does not boot.
     pub fn boot(lab: &Lab, host: &str, shared: &Path) -> Result<Self> {
         let mounts = procfs::mounts()?;
         let cgroups = mounts.iter().find(|mount| mount.fs_vfstype == "cgroup2").context("cgroup2 is not mounted")?;
@@ -71,9 +68,6 @@ impl Container {
     }
 
     /// Boots with the files that it has, and waits until all units have started.
-    ///
-    /// # Errors
-    /// The root file system cannot be prepared, or systemd does not start or finish booting in time.
     pub fn power_on(&mut self, lab: &Lab) -> Result<()> {
         let mut boot = lab.host(&self.name)?.command("unshare");
         boot.args(["--mount", "sh", "-c", BOOT]).env("NAME", &self.name).env("CLEAN", clean_root()?);
@@ -91,9 +85,6 @@ impl Container {
     }
 
     /// Ends all its processes at once. The lab's host keeps its addresses and settings.
-    ///
-    /// # Errors
-    /// Its cgroup cannot be removed within 30 seconds, or `systemd-nspawn` does not end.
     pub fn power_off(&mut self) -> Result<()> {
         let Some(nspawn) = self.nspawn.take() else { return Ok(()) };
         // A cgroup can be removed only when its last process has ended.
@@ -109,9 +100,6 @@ impl Container {
     }
 
     /// Runs a line of the shell as root, with any exit status.
-    ///
-    /// # Errors
-    /// `nsenter` cannot be started.
     pub fn try_run(&self, line: &str) -> Result<Output> {
         let mut shell = Command::new("nsenter");
         shell.args(["--all", "--target", &self.systemd, "sh", "-ec", line]);
@@ -120,9 +108,6 @@ impl Container {
     }
 
     /// Runs a line of the shell as root, which must succeed. Returns its standard output.
-    ///
-    /// # Errors
-    /// `nsenter` cannot be started, or the exit status is not 0. The error then contains the output.
     pub fn run(&self, line: &str) -> Result<String> {
         let Output { status, stdout, stderr } = self.try_run(line)?;
         let stdout = String::from_utf8_lossy(&stdout);

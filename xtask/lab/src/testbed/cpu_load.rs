@@ -16,9 +16,6 @@ const LABEL: &str = "busy";
 
 impl Lab {
     /// Starts this many busy loops on a node. They run until [`Lab::heal`], for at most ten minutes of CPU time each.
-    ///
-    /// # Errors
-    /// The lab has no such node, the number is out of range, or a loop cannot be stopped or started.
     pub fn load_cpu(&self, node: &str, programs: u16) -> Result<()> {
         self.node(node)?;
         ensure!((1..=MAX_PROGRAMS).contains(&programs), "{programs} busy loops: use a number from 1 to {MAX_PROGRAMS}");

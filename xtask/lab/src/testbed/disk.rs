@@ -28,9 +28,6 @@ const IN_FLIGHT: usize = 8;
 
 impl Lab {
     /// Gives a node its own small disk. Call this before the agent starts.
-    ///
-    /// # Errors
-    /// The node is unknown or already has its own disk, or the image cannot be created, formatted or mounted.
     pub fn give_disk(&self, node: &str) -> Result<()> {
         self.give_disk_of(node, SMALL_BYTES)
     }
@@ -49,9 +46,6 @@ impl Lab {
 
     /// As [`Lab::kill`], and the node's disk loses all that was not synced. The disk is then mounted again, so that a
     /// test can read and change it before [`Lab::boot`] or [`Lab::heal`].
-    ///
-    /// # Errors
-    /// The node has no disk of its own, cannot be killed, or its disk cannot be copied and mounted again.
     pub fn cut_power(&self, node: &str) -> Result<Instant> {
         let disk = self.disk(node)?;
         // Fails if the disk is not frozen. A process that waits for a frozen disk cannot end.
@@ -65,9 +59,6 @@ impl Lab {
     }
 
     /// Cuts the power of all nodes at the same moment, so that no node can react to the death of another.
-    ///
-    /// # Errors
-    /// As [`Lab::cut_power`], for any node. Later nodes may then stay paused.
     pub fn cut_all_power(&self) -> Result<()> {
         let nodes: Vec<String> = self.nodes().into_iter().filter(|node| !self.is_dead(node)).collect();
         let mut processes = Vec::new();
@@ -80,9 +71,6 @@ impl Lab {
     }
 
     /// Saves an image of a node's disk, as a snapshot of a running host. It replaces the last one.
-    ///
-    /// # Errors
-    /// The node has no disk of its own, or the disk cannot be frozen, copied or thawed.
     pub fn save_disk(&self, node: &str) -> Result<()> {
         let disk = self.disk(node)?;
         freeze(&disk)?;
@@ -91,10 +79,6 @@ impl Lab {
     }
 
     /// Replaces a node's disk by the image of [`Lab::save_disk`]. Cuts its power first, unless it is dead.
-    ///
-    /// # Errors
-    /// The node has no disk of its own or no saved image, the power cut fails, or the image cannot be copied and
-    /// mounted.
     pub fn restore_disk(&self, node: &str) -> Result<()> {
         let disk = self.disk(node)?;
         ensure!(snapshot_of(&disk).exists(), "no image of the disk of {node} was saved");
@@ -107,26 +91,17 @@ impl Lab {
     }
 
     /// Blocks all writes to a node's disk until [`Lab::thaw`] or [`Lab::heal`].
-    ///
-    /// # Errors
-    /// The node has no disk of its own, or the disk is already frozen.
     pub fn freeze(&self, node: &str) -> Result<()> {
         freeze(&self.disk(node)?)
     }
 
     /// Ends [`Lab::freeze`].
-    ///
-    /// # Errors
-    /// The node has no disk of its own, or the disk is not frozen.
     pub fn thaw(&self, node: &str) -> Result<()> {
         thaw(&self.disk(node)?)
     }
 
     /// Fills a node's disk to the last byte, until [`Lab::empty`] or [`Lab::heal`]. Call it again to fill space that
     /// became free.
-    ///
-    /// # Errors
-    /// The node has no disk of its own.
     pub fn fill(&self, node: &str) -> Result<()> {
         let filler = self.disk(node)?.join(FILLER);
         let file = File::options().create(true).append(true).open(&filler);
@@ -139,9 +114,6 @@ impl Lab {
     }
 
     /// Frees the space that [`Lab::fill`] used.
-    ///
-    /// # Errors
-    /// The node has no disk of its own, or the disk was not filled.
     pub fn empty(&self, node: &str) -> Result<()> {
         let filler = self.disk(node)?.join(FILLER);
         fs::remove_file(&filler).with_context(|| format!("cannot remove {}", filler.display()))

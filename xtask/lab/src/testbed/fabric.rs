@@ -47,9 +47,6 @@ impl Place {
 
 impl Lab {
     /// Takes down the carrier of links until [`Lab::heal`]. Returns the time of the fault.
-    ///
-    /// # Errors
-    /// The lab has no such place, or `ip` fails.
     pub fn unlink(&self, place: &Place) -> Result<Instant> {
         self.set_down(&self.ends(place)?)
     }
@@ -63,18 +60,12 @@ impl Lab {
     }
 
     /// Drops all frames until [`Lab::heal`], while carriers stay up. Returns the time of the fault.
-    ///
-    /// # Errors
-    /// The lab has no such place, or the XDP program for its links cannot be loaded or attached.
     pub fn cut(&self, place: &Place) -> Result<Instant> {
         let ends = self.ends(place)?;
         self.attach(&ends, &Stub::drop()?)
     }
 
     /// Ends a cut, loss and corruption. Do not use it for a killed node. Returns the time of the repair.
-    ///
-    /// # Errors
-    /// The lab has no such place, or the XDP program for its links cannot be loaded or attached.
     pub fn repair(&self, place: &Place) -> Result<Instant> {
         let ends = self.ends(place)?;
         self.attach(&ends, &Stub::pass()?)

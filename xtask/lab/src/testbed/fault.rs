@@ -149,7 +149,6 @@ impl Fault {
         Self { kind, target: target.to_owned(), argument: None }
     }
 
-    /// Sets the argument.
     pub fn with(self, argument: impl fmt::Display) -> Self {
         Self { argument: Some(argument.to_string()), ..self }
     }
@@ -226,9 +225,6 @@ impl Fault {
     }
 
     /// Ends this fault, and all others that [`Lab::heal`] ends. Changes of weights and pools stay.
-    ///
-    /// # Errors
-    /// [`Lab::heal`] fails, or a command that undoes this fault does.
     pub fn heal(&self, lab: &Lab) -> Result<()> {
         lab.heal()?;
         self.undo(lab)

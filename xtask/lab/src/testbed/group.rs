@@ -67,9 +67,6 @@ pub struct GroupSite {
 
 impl GroupSite {
     /// Starts the agents and the witness, and no supervisor.
-    ///
-    /// # Errors
-    /// The lab or its disks cannot be set up, or the cluster is not healthy in time.
     pub fn up(name: &str, options: GroupOptions) -> Result<Self> {
         let lab = Lab::up(&Topology { nodes: 2, backends: 0, ..Topology::for_test(name) })?;
         for node in lab.nodes() {
@@ -98,9 +95,6 @@ impl GroupSite {
     }
 
     /// Starts `redirector supervise --group` on a node, with further flags.
-    ///
-    /// # Errors
-    /// The program is not built, or cannot be started on that host.
     pub fn supervise(&self, node: &str, flags: &[impl AsRef<str>], command: &[impl AsRef<str>]) -> Result<Process> {
         let mut supervise = self.lab.redirector(node, &["supervise", "--group", GROUP])?;
         supervise.args(flags.iter().map(AsRef::as_ref)).arg("--").args(command.iter().map(AsRef::as_ref));
@@ -108,9 +102,6 @@ impl GroupSite {
     }
 
     /// Starts the example call server on a node, with further arguments for it.
-    ///
-    /// # Errors
-    /// The program is not built, or cannot be started on that host.
     pub fn supervise_calls(&self, node: &str, flags: &[&str], arguments: &[&str]) -> Result<Process> {
         let program = binary()?.with_file_name("call-server").display().to_string();
         let address = self.target.to_string();
@@ -122,17 +113,11 @@ impl GroupSite {
     }
 
     /// Returns the supervisor of a node.
-    ///
-    /// # Errors
-    /// No supervisor was started on the node.
     pub fn supervisor(&self, node: &str) -> Result<Process> {
         self.lab.process(&format!("{node}-supervisor"))
     }
 
     /// Returns all that the supervisors of a node and their applications have printed.
-    ///
-    /// # Errors
-    /// The log cannot be read, for example since no supervisor was started on the node.
     pub fn output(&self, node: &str) -> Result<String> {
         Ok(fs::read_to_string(self.lab.directory().join(format!("{node}-supervisor.log")))?)
     }
@@ -158,9 +143,6 @@ impl GroupSite {
     }
 
     /// Returns the fencing token and the instances, as a member sees them.
-    ///
-    /// # Errors
-    /// The member cannot be queried, or knows no standby group.
     pub fn group(&self, by: &str) -> Result<(u64, Vec<Instance>)> {
         let groups: Vec<Group> = self.lab.ask(by, &["get", "groups"])?;
         groups.into_iter().next().map(|group| (group.token, group.instances)).context("there is no group")
@@ -168,26 +150,17 @@ impl GroupSite {
 
     /// Waits until a node sees an instance for which a condition holds, with a greater fencing token than `after`.
     /// Returns the token.
-    ///
-    /// # Errors
-    /// The queried agent does not run, or the wait times out.
     pub fn wait_for(&self, by: &str, after: u64, holds: impl Fn(&Instance) -> bool) -> Result<u64> {
         self.wait_for_all(by, after, |instances| instances.iter().any(&holds)).map(|(token, _)| token)
     }
 
     /// Waits until a node's instance is active with a greater fencing token than `after`, and returns its token.
-    ///
-    /// # Errors
-    /// The queried agent does not run, or the wait times out.
     pub fn wait_until_active(&self, node: &str, after: u64) -> Result<u64> {
         self.wait_for(node, after, |instance| instance.node == node && instance.role == "active")
     }
 
     /// Waits until one instance is active and the other one could take over. Returns the active node and its fencing
     /// token.
-    ///
-    /// # Errors
-    /// The queried agent does not run, or the wait times out.
     pub fn wait_until_redundant(&self) -> Result<(String, u64)> {
         let is_whole = |instances: &[Instance]| {
             let has =

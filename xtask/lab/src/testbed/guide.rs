@@ -56,9 +56,6 @@ exec sleep infinity
 
 impl Lab {
     /// Turns a host of the lab into a host of a guide.
-    ///
-    /// # Errors
-    /// The product is not built, the lab has no such host, or a step of the boot fails.
     pub fn boot_guide_host(&self, host: &GuideHost) -> Result<()> {
         let mut boot = self.host(host.lab_host)?.command("unshare");
         boot.args(["--mount", "--uts", "sh", "-ec", BOOT, "boot", host.name, host.address]);
@@ -74,9 +71,6 @@ impl Lab {
     }
 
     /// Returns a command that runs on a host of a guide, in an empty home directory.
-    ///
-    /// # Errors
-    /// The host was not booted.
     pub fn guide_command(&self, host: &GuideHost, program: impl AsRef<OsStr>) -> Result<Command> {
         let path = env::var("PATH").context("cannot read PATH")?;
         let mut command = Command::new("nsenter");

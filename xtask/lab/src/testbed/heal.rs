@@ -9,9 +9,6 @@ use super::{Lab, Role, VIPS4, VIPS6, disk, fabric, host_faults, partition};
 impl Lab {
     /// Ends all faults, resumes paused agents and restarts killed ones. A killed node starts with an empty data plane.
     /// Returns when every agent replies; the cluster may need longer.
-    ///
-    /// # Errors
-    /// A fault cannot be undone, or an agent does not start and reply in time.
     pub fn heal(&self) -> Result<()> {
         self.cancel_operations()?;
         disk::restore(&self.directory)?;
@@ -42,9 +39,6 @@ impl Lab {
     }
 
     /// Starts one killed node, and waits until its agent replies. Other faults stay.
-    ///
-    /// # Errors
-    /// The node was not killed or cannot be revived, or its agent does not reply in time.
     pub fn boot(&self, node: &str) -> Result<()> {
         ensure!(self.is_dead(node), "{node} was not killed");
         self.revive(node).with_context(|| format!("cannot revive {node}"))?;

@@ -44,9 +44,6 @@ impl Host {
     }
 
     /// Runs a closure on this host, on a new thread. Threads and sockets that it creates belong to this host too.
-    ///
-    /// # Errors
-    /// The host's network namespace cannot be entered.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         let enter = || enter_network(fs::File::open(format!("/run/netns/{}", self.namespace))?);
         let entered = thread::scope(|scope| {
@@ -57,9 +54,6 @@ impl Host {
     }
 
     /// Runs `ip -batch` with these lines on this host.
-    ///
-    /// # Errors
-    /// `ip` cannot be started, or a line fails.
     pub fn ip(&self, lines: &[impl AsRef<str>]) -> Result<()> {
         ip_batch(self.command("ip"), lines).with_context(|| format!("setting up the network of {}", self.name))
     }
@@ -79,9 +73,6 @@ impl Host {
     }
 
     /// Writes settings below `/proc/sys/net`.
-    ///
-    /// # Errors
-    /// The kernel lacks a setting, or rejects its value.
     pub fn sysctl(&self, settings: &[(&str, &str)]) -> Result<()> {
         self.run(|| {
             for (key, value) in settings {

@@ -23,9 +23,6 @@ const LINK: &str = "link-";
 impl Lab {
     /// Kills a node, but leaves its carrier up and its page cache intact. First its sent frames are dropped, then
     /// received ones. Then its processes are killed and its maps removed. Returns the time of the first dropped frame.
-    ///
-    /// # Errors
-    /// The node is unknown or already killed, an XDP program or a pin cannot be changed, or a process does not end.
     pub fn kill(&self, node: &str) -> Result<Instant> {
         self.node(node)?;
         if let Some(host) = self.guide_hosts().iter().find(|host| host.lab_host == node) {
@@ -67,9 +64,6 @@ impl Lab {
     }
 
     /// Kills a node's agent. Its data plane keeps forwarding. Returns the time of the fault.
-    ///
-    /// # Errors
-    /// The node has no running agent, or the agent does not end in time.
     pub fn kill_agent(&self, node: &str) -> Result<Instant> {
         let agent = self.agent(node)?;
         let died = Instant::now();
@@ -78,9 +72,6 @@ impl Lab {
     }
 
     /// Restarts a node's agent with a full pipe as its standard error.
-    ///
-    /// # Errors
-    /// The pipe cannot be created, the old agent cannot be stopped, or the new one does not reply in time.
     pub fn block_log(&self, node: &str) -> Result<()> {
         let path = self.directory.join(format!("{node}.pipe"));
         if !path.exists() {
@@ -97,36 +88,24 @@ impl Lab {
     }
 
     /// Pauses a node's agent (SIGSTOP) until [`Lab::resume`].
-    ///
-    /// # Errors
-    /// The node has no running agent.
     pub fn pause(&self, node: &str) -> Result<()> {
         self.agent(node)?.signal(libc::SIGSTOP);
         Ok(())
     }
 
     /// Resumes a paused agent (SIGCONT).
-    ///
-    /// # Errors
-    /// The node has no running agent.
     pub fn resume(&self, node: &str) -> Result<()> {
         self.agent(node)?.signal(libc::SIGCONT);
         Ok(())
     }
 
     /// Drains a node, and returns when it is safe to stop.
-    ///
-    /// # Errors
-    /// No other node can run the command, or `redirector drain` fails.
     pub fn drain(&self, node: &str) -> Result<()> {
         let operator = self.another(node)?;
         step::read(&mut self.redirector(&operator, &["drain", node])?).map(drop)
     }
 
     /// Ends a drain, and returns when the node has its share of the slots again.
-    ///
-    /// # Errors
-    /// No other node can run the command, `redirector undrain` fails, or the wait times out.
     pub fn undrain(&self, node: &str) -> Result<()> {
         let operator = self.another(node)?;
         step::read(&mut self.redirector(&operator, &["undrain", node])?)?;
@@ -141,17 +120,11 @@ impl Lab {
     }
 
     /// Takes down a host's carrier. Returns the time of the fault.
-    ///
-    /// # Errors
-    /// The lab has no such host, or `ip` fails.
     pub fn unplug(&self, host: &str) -> Result<Instant> {
         self.set_down(&self.topology.ends(self.member(host)?))
     }
 
     /// Brings a host's carrier up. In a routed lab, this also restores the VIPs' routes over all nodes.
-    ///
-    /// # Errors
-    /// The lab has no such host, or `ip` fails.
     pub fn plug(&self, host: &str) -> Result<()> {
         let role = self.member(host)?;
         self.role(Role::Fabric).ip(&network::plug(&self.topology, role))
@@ -216,9 +189,6 @@ impl Lab {
     }
 
     /// Finds a host that has a link to the fabric.
-    ///
-    /// # Errors
-    /// The lab has no such host.
     pub fn member(&self, name: &str) -> Result<Role> {
         let role = self.topology.find(name);
         self.host(name)?;

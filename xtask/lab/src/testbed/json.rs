@@ -25,9 +25,6 @@ pub enum Json {
 
 impl Json {
     /// Converts it to a type.
-    ///
-    /// # Errors
-    /// If it does not fit, or lacks a field of a struct. An `Option` needs its field too.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, Error> {
         T::deserialize(self)
     }

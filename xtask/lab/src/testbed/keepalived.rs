@@ -8,9 +8,6 @@ use super::Lab;
 
 impl Lab {
     /// Starts the VRRP half of keepalived, with the lab's file `NODE-keepalived.conf`.
-    ///
-    /// # Errors
-    /// The lab has no such host, or keepalived cannot be started.
     pub fn start_keepalived(&self, node: &str) -> Result<()> {
         let file = |end: &str| self.directory().join(format!("{node}-keepalived.{end}"));
         for stale in ["pid", "vrrp.pid"] {

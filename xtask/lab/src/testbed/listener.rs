@@ -16,7 +16,6 @@ pub const LISTENER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST)
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An HTTP response.
 #[derive(Debug)]
 pub struct HttpReply {
     pub status: u16,
@@ -60,17 +59,11 @@ fn read_in_pieces(mut stream: TcpStream) -> io::Result<Vec<u8>> {
 
 impl Lab {
     /// Asks the listener of a node or witness, from its own host.
-    ///
-    /// # Errors
-    /// The lab has no such host, or [`Host::http`] fails.
     pub fn get(&self, host: &str, path: &str) -> Result<HttpReply> {
         self.host(host)?.http(LISTENER, &format!("GET {path}"), "localhost")
     }
 
     /// As [`Lab::get`], but must succeed. Returns the body.
-    ///
-    /// # Errors
-    /// [`Lab::get`] fails, or the status is not 200.
     pub fn get_ok(&self, host: &str, path: &str) -> Result<String> {
         let reply = self.get(host, path)?;
         ensure!(reply.status == 200, "{path} on {host}: {reply:?}");
@@ -80,9 +73,6 @@ impl Lab {
 
 impl Lab {
     /// Passes each connection to the listener of the first node that runs, on threads of this process.
-    ///
-    /// # Errors
-    /// A node has no host in the lab. Failed connections are not reported.
     pub fn forward_console(&self, outside: TcpListener) -> Result<()> {
         let nodes: Vec<Host> = self.nodes().iter().map(|node| self.host(node)).collect::<Result<_>>()?;
         thread::spawn(move || {

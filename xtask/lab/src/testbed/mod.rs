@@ -103,9 +103,6 @@ pub struct Lab {
 
 impl Lab {
     /// Builds the network. After a failure, nothing remains.
-    ///
-    /// # Errors
-    /// The topology is invalid, this process is not root, a lab of this name exists, or a step of the setup fails.
     pub fn up(topology: &Topology) -> Result<Self> {
         topology.check()?;
         require_root()?;
@@ -136,9 +133,6 @@ impl Lab {
     }
 
     /// Opens a lab that another process brought up. Dropping the value does not take the lab down.
-    ///
-    /// # Errors
-    /// The name is invalid, the lab is not up, or its topology file is damaged.
     pub fn open(name: &str) -> Result<Self> {
         topology::check_name(name)?;
         let directory = directory(name);
@@ -151,9 +145,6 @@ impl Lab {
     }
 
     /// Leaves the lab up when this value is dropped, and when this process ends.
-    ///
-    /// # Errors
-    /// The record of the lab's owner cannot be removed.
     pub fn keep(&mut self) -> Result<()> {
         self.keep = true;
         cleanup::disown(&self.topology.name);
@@ -161,9 +152,6 @@ impl Lab {
     }
 
     /// Takes the lab down, and returns an error if that fails. Dropping only prints it.
-    ///
-    /// # Errors
-    /// A process does not end, or a namespace, pin, disk or file cannot be removed.
     pub fn down(mut self) -> Result<()> {
         self.keep = true;
         self.servers.clear();
@@ -181,9 +169,6 @@ impl Lab {
     }
 
     /// Returns a host by its name: `c1`, `n1`, `b1`, and `bridge` or `r1`.
-    ///
-    /// # Errors
-    /// The lab has no such host. The error lists those that it has.
     pub fn host(&self, name: &str) -> Result<Host> {
         let Some(role) = self.topology.find(name) else {
             let names: Vec<String> = self.topology.hosts().iter().map(|role| role.name(self.topology.fabric)).collect();
@@ -211,9 +196,6 @@ impl Lab {
     }
 
     /// Starts the servers of all backends that have none, on threads of this process.
-    ///
-    /// # Errors
-    /// A backend's network namespace cannot be entered, or its server cannot bind a port.
     pub fn serve(&mut self) -> Result<()> {
         for name in self.backends() {
             if !self.servers.contains_key(&name) {
@@ -263,9 +245,6 @@ impl Lab {
     }
 
     /// Routes all flows to a VIP, or a prefix of VIPs, to these nodes.
-    ///
-    /// # Errors
-    /// `nodes` is empty or names an unknown node, or `ip` rejects the route.
     pub fn steer(&self, vips: &str, nodes: &[&str]) -> Result<()> {
         let roles = nodes.iter().map(|name| self.node(name)).collect::<Result<Vec<_>>>()?;
         ensure!(!roles.is_empty(), "name at least one node for the flows to {vips}");
@@ -275,9 +254,6 @@ impl Lab {
 
     /// Routes the VIPs on link: the client resolves them by ARP or neighbour discovery, and so sends to their holders.
     /// [`Lab::steer`] undoes this.
-    ///
-    /// # Errors
-    /// The lab is routed, or `ip` fails.
     pub fn route_vips_on_link(&self) -> Result<()> {
         let fabric = self.topology.fabric;
         ensure!(
@@ -288,25 +264,16 @@ impl Lab {
     }
 
     /// Starts to record the routes of the first packets of TCP flows.
-    ///
-    /// # Errors
-    /// The packet capture cannot be set up.
     pub fn watch(&self) -> Result<Sniffer> {
         Sniffer::start(self)
     }
 
     /// Starts a program on a host in the background, with the label `HOST-{what}`.
-    ///
-    /// # Errors
-    /// The lab has no such host, or the program cannot be started and recorded.
     pub fn spawn(&self, host: &str, what: &str, command: Command) -> Result<Process> {
         Process::start(&self.directory, &self.host(host)?, what, command)
     }
 
     /// As [`Lab::spawn`], and waits until the host listens on a TCP port.
-    ///
-    /// # Errors
-    /// The program cannot be started, exits, or does not listen in time.
     pub fn start_server(&self, host: &str, what: &str, command: Command, port: u16) -> Result<()> {
         self.spawn(host, what, command)?.wait_until("it listens", || {
             let mut ss = self.host(host)?.command("ss");
@@ -315,9 +282,6 @@ impl Lab {
     }
 
     /// Writes a file in the lab's directory, and returns its path.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn write_file(&self, name: &str, text: &str) -> Result<PathBuf> {
         let file = self.directory.join(name);
         fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
@@ -325,17 +289,11 @@ impl Lab {
     }
 
     /// Returns a program that was started in the background, by its label: `n1-agent`.
-    ///
-    /// # Errors
-    /// No program was started with this label, or its record is damaged.
     pub fn process(&self, label: &str) -> Result<Process> {
         Process::recorded(&self.directory, label)
     }
 
     /// Returns all programs that were started in the background.
-    ///
-    /// # Errors
-    /// The lab's records of its processes cannot be read.
     pub fn processes(&self) -> Result<Vec<Process>> {
         Process::all(&self.directory)
     }
@@ -369,10 +327,6 @@ pub(crate) fn bring_up(topology: &Topology, config: &Config, disks: bool) -> Res
 }
 
 /// Takes down a lab, even a partly built one. Succeeds if it does not exist.
-///
-/// # Errors
-/// The name is invalid, this process is not root, a process does not end, or a namespace, pin, disk or file cannot be
-/// removed.
 pub fn down(name: &str) -> Result<()> {
     topology::check_name(name)?;
     require_root()?;

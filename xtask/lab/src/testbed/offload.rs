@@ -32,9 +32,6 @@ pub(super) fn disable(interface: &str) -> Result<()> {
 impl Lab {
     /// Gives a host without XDP the TSO and GRO of a NIC. The switch segments its packets and finishes their checksums, so
     /// other hosts get what a wire would carry.
-    ///
-    /// # Errors
-    /// The lab has no such host, or the kernel rejects a change.
     pub fn enable_offloads(&self, host: &str) -> Result<()> {
         // A veth has no TSO while its peer has an XDP program.
         self.host("bridge")?.run(|| stub::detach(host).and_then(|()| disable(host)))??;

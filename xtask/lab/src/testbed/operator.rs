@@ -33,9 +33,6 @@ impl Lab {
 }
 
 /// Repeats an attempt until it succeeds, or the time for a recovery is over.
-///
-/// # Errors
-/// The error of the last attempt.
 pub fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let started = Instant::now();
     while started.elapsed() < RECOVERY_TIMEOUT {

@@ -24,9 +24,6 @@ pub enum Cut {
 impl Lab {
     /// Partitions two groups of hosts until [`Lab::heal`], in addition to earlier partitions. Other hosts reach both
     /// groups.
-    ///
-    /// # Errors
-    /// A group is empty, a host is unknown or in both groups, or `nft` fails.
     pub fn partition(&self, from: &[&str], to: &[&str], cut: Cut) -> Result<()> {
         ensure!(!from.is_empty() && !to.is_empty(), "name the hosts of two groups");
         for name in from.iter().chain(to) {
@@ -58,9 +55,6 @@ impl Lab {
     }
 
     /// Adds a rule of nftables to the input of a backend, until [`Lab::heal`].
-    ///
-    /// # Errors
-    /// The lab has no such host, or `nft` is missing or rejects the rule.
     pub fn refuse(&self, backend: &str, rule: &str) -> Result<()> {
         let chain = format!("add chain inet {CUTS} in {{ type filter hook input priority 0; }}");
         let lines = format!("add table inet {CUTS}\n{chain}\nadd rule inet {CUTS} in {rule}");

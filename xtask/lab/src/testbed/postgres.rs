@@ -28,17 +28,11 @@ const SETTINGS: [&str; 5] = [
 
 impl Lab {
     /// Starts PostgreSQL with a new database on a host. It asks for no password.
-    ///
-    /// # Errors
-    /// PostgreSQL is not installed, or does not start.
     pub fn start_postgres(&self, host: &str) -> Result<()> {
         self.serve_database(host, &self.create_database(host)?)
     }
 
     /// Starts a streaming replica of the PostgreSQL at `primary` on a host.
-    ///
-    /// # Errors
-    /// The primary cannot be copied, or the replica does not start.
     pub fn start_postgres_replica(&self, host: &str, primary: IpAddr) -> Result<()> {
         let directory = self.create_database_directory(host)?;
         let mut copy = self.command_of(host, &command_line("pg_basebackup")?)?;

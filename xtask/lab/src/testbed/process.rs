@@ -72,18 +72,12 @@ impl Process {
     }
 
     /// Sends SIGKILL, and waits until the process has ended.
-    ///
-    /// # Errors
-    /// The process does not end in time after SIGKILL.
     pub fn kill(&self) -> Result<()> {
         self.signal(libc::SIGKILL);
         self.wait_for_end(Instant::now() + KILL_TIMEOUT)
     }
 
     /// Sends SIGTERM, and SIGKILL if the process does not end in time.
-    ///
-    /// # Errors
-    /// The process does not end in time after SIGKILL.
     pub fn stop(&self) -> Result<()> {
         self.signal(libc::SIGTERM);
         self.wait_for_end(Instant::now() + STOP_TIMEOUT).or_else(|_| self.kill())

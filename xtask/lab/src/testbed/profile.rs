@@ -62,9 +62,6 @@ impl HostProfile {
 impl Lab {
     /// Gives all nodes these profiles, and prints them. `ports` are those of other software on the nodes, which a firewall
     /// opens for TCP and UDP.
-    ///
-    /// # Errors
-    /// A setting cannot be written, or `ip` or `nft` fails.
     pub fn apply_profiles(&self, profiles: &[HostProfile], ports: &[u16]) -> Result<()> {
         println!("  host profiles: {profiles:?}");
         for number in 1..=self.topology.nodes {
@@ -83,9 +80,6 @@ impl Lab {
     }
 
     /// Lets the nodes' network managers remove the VIPs from their interfaces, if they have that profile. Waits until the VIPs are back.
-    ///
-    /// # Errors
-    /// `ip` fails, or the agents do not put the VIPs back.
     pub fn reload_network_managers(&self) -> Result<()> {
         if !self.directory.join(MANAGED).exists() {
             return Ok(());
@@ -117,9 +111,6 @@ impl Lab {
     }
 
     /// Lets all nodes forward, as the guide says for mode `nat`.
-    ///
-    /// # Errors
-    /// A setting cannot be written.
     pub fn enable_forwarding(&self) -> Result<()> {
         self.nodes().iter().try_for_each(|node| self.host(node)?.sysctl(network::ROUTER))
     }

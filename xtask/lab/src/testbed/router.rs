@@ -46,9 +46,6 @@ impl Lab {
 
     /// Moves all backends to a subnet of their own, with [`Role::addresses_behind_router`]. The host `bridge` becomes the
     /// default router of backends and nodes.
-    ///
-    /// # Errors
-    /// The lab is routed, or `ip` fails.
     pub fn move_backends_behind_router(&self) -> Result<()> {
         ensure!(self.topology.fabric == Fabric::Switched, "the backends of a routed lab are behind a router already");
         let near = Role::Fabric.addresses();

@@ -87,9 +87,6 @@ impl Sniffer {
     }
 
     /// Returns the routes of all frames delivered so far.
-    ///
-    /// # Errors
-    /// The capture has failed or missed frames, so routes would have gaps.
     pub fn finish(self) -> Result<Routes> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))?;

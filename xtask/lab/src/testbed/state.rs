@@ -49,9 +49,6 @@ struct Why {
 
 impl Lab {
     /// Runs `redirector ARGS -o json` on a node and parses the output.
-    ///
-    /// # Errors
-    /// The command fails, or its output is not a `T`. A missing field is an error, also for an `Option`.
     pub fn ask<T: DeserializeOwned>(&self, node: &str, args: &[impl AsRef<str>]) -> Result<T> {
         let mut command = self.redirector(node, args)?;
         let text = step::read(command.args(["-o", "json"]))?;
@@ -60,9 +57,6 @@ impl Lab {
     }
 
     /// Returns the paths of all backends, from `get backends` of a node.
-    ///
-    /// # Errors
-    /// As [`Lab::ask`].
     pub fn paths<T: DeserializeOwned>(&self, node: &str) -> Result<Vec<T>> {
         #[derive(Deserialize)]
         struct Backend<T> {
@@ -73,9 +67,6 @@ impl Lab {
     }
 
     /// Returns a node's packet counters by reason, without zeros.
-    ///
-    /// # Errors
-    /// As [`Lab::ask`].
     pub fn packet_counters(&self, node: &str) -> Result<BTreeMap<String, u64>> {
         let mut reasons: BTreeMap<String, u64> = self.ask::<Json>(node, &["get", "stats"])?["reasons"].parse()?;
         reasons.retain(|_, count| *count > 0);
@@ -83,9 +74,6 @@ impl Lab {
     }
 
     /// Returns the nodes as one of them sees them, without witnesses.
-    ///
-    /// # Errors
-    /// The node cannot be queried, or does not list all nodes.
     pub fn node_views(&self, by: &str) -> Result<Vec<NodeView>> {
         let mut views: Vec<NodeView> = self.ask(by, &["get", "nodes"])?;
         views.retain(|one| self.nodes().contains(&one.name));
@@ -93,9 +81,6 @@ impl Lab {
     }
 
     /// Returns a line for each node that another does not see alive.
-    ///
-    /// # Errors
-    /// As [`Lab::node_views`], for any node.
     pub fn suspicions(&self) -> Result<Vec<String>> {
         let mut suspicions = Vec::new();
         for node in self.nodes() {
@@ -106,18 +91,12 @@ impl Lab {
     }
 
     /// Returns the VIPs for which a node answers ARP or neighbour discovery.
-    ///
-    /// # Errors
-    /// The node cannot be queried, or holds a VIP that is not a single address.
     pub fn held_vips(&self, node: &str) -> Result<Vec<IpAddr>> {
         let held = self.ask::<Vec<Vip>>(node, &["get", "vips"])?.into_iter().filter(|vip| vip.is_held);
         held.map(|vip| vip.address.parse().with_context(|| format!("{} is not an address", vip.address))).collect()
     }
 
     /// Returns the nodes that answer ARP or neighbour discovery for a VIP, without killed ones.
-    ///
-    /// # Errors
-    /// As [`Lab::held_vips`], for any node that was not killed.
     pub fn holders(&self, vip: IpAddr) -> Result<Vec<String>> {
         let mut holders = Vec::new();
         for node in self.nodes().into_iter().filter(|node| !self.is_dead(node)) {
@@ -129,9 +108,6 @@ impl Lab {
     }
 
     /// Returns the only holder of a VIP.
-    ///
-    /// # Errors
-    /// A node cannot be queried, or the VIP has no holder or more than one.
     pub fn holder(&self, vip: IpAddr) -> Result<String> {
         let holders = self.holders(vip)?;
         match holders.as_slice() {
@@ -172,18 +148,12 @@ impl Lab {
     }
 
     /// Waits until every node sees all nodes alive, and only the first planned holder holds each VIP.
-    ///
-    /// # Errors
-    /// The wait times out.
     pub fn wait_until_healthy(&self) -> Result<()> {
         // `get` fails until the data plane is loaded.
         self.wait_at_nodes(|node| Ok(self.missing_at(node).unwrap_or_else(|error| vec![format!("{error:#}")])))
     }
 
     /// Waits until every node sees all paths alive.
-    ///
-    /// # Errors
-    /// A node cannot be queried, or the wait times out.
     pub fn wait_for_paths(&self) -> Result<()> {
         self.wait_at_nodes(|node| {
             let paths: Vec<Path> = self.paths(node)?;

@@ -32,12 +32,10 @@ impl Stub {
             .context("cannot load an XDP program of the lab (bpf(BPF_PROG_LOAD))")
     }
 
-    /// Passes all frames.
     pub(super) fn pass() -> Result<Self> {
         Self::load(&bpf::always(bpf::XDP_PASS))
     }
 
-    /// Drops all frames.
     pub(super) fn drop() -> Result<Self> {
         Self::load(&bpf::always(bpf::XDP_DROP))
     }

@@ -11,7 +11,6 @@ use socket2::{Domain, Socket, Type};
 use super::http::{Head, digest};
 use crate::testbed::client_addresses;
 
-/// A verified response.
 #[derive(Clone, Debug)]
 pub struct Response {
     /// Name of the backend, from the response.
@@ -25,9 +24,6 @@ pub struct Response {
 }
 
 /// GETs a path, and verifies that the response contains the path, source and destination of this request.
-///
-/// # Errors
-/// The connection fails or times out, the status is not 200, or the response is malformed or describes another request.
 pub fn fetch(server: SocketAddr, path: &str, source: Option<IpAddr>, timeout: Duration) -> Result<Response> {
     let started = Instant::now();
     let stream = connect(server, source, timeout)?;
@@ -48,9 +44,6 @@ pub fn fetch(server: SocketAddr, path: &str, source: Option<IpAddr>, timeout: Du
 }
 
 /// GETs a path that fills a whole packet in both directions, and returns the backend's name. It works through NAT.
-///
-/// # Errors
-/// The connection fails or times out, or the response is malformed.
 pub fn fetch_large(server: SocketAddr, source: Option<IpAddr>, timeout: Duration) -> Result<String> {
     let stream = connect(server, source, timeout)?;
     request(&stream, server, &"/".repeat(1_500), "Connection: close")?;
@@ -59,9 +52,6 @@ pub fn fetch_large(server: SocketAddr, source: Option<IpAddr>, timeout: Duration
 }
 
 /// POSTs a body, verifies that a backend received it unchanged, and returns the backend's name.
-///
-/// # Errors
-/// The connection fails or times out, the status is not 200, or the response does not confirm this body.
 pub fn upload(server: SocketAddr, body: &str, timeout: Duration) -> Result<String> {
     let mut stream = connect(server, None, timeout)?;
     let head = format!("POST / HTTP/1.1\r\nHost: {server}\r\nContent-Length: {}\r\n\r\n", body.len());

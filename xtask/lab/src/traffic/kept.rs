@@ -7,7 +7,6 @@ use anyhow::Result;
 
 use super::client::{canonical, connect, field, nth_flow, receive, request};
 
-/// An open connection.
 #[derive(Debug)]
 pub struct KeptConnection {
     stream: TcpStream,
@@ -21,9 +20,6 @@ pub struct KeptConnection {
 
 impl KeptConnection {
     /// Connects, and sends nothing. `number` selects the target and the client's address.
-    ///
-    /// # Errors
-    /// The connection cannot be opened within the timeout.
     pub fn open(targets: &[SocketAddr], number: usize, timeout: Duration) -> Result<Self> {
         let (source, target) = nth_flow(targets, number);
         Self::open_from(Some(source), target, timeout)
@@ -35,18 +31,11 @@ impl KeptConnection {
         Ok(Self { source: stream.local_addr()?, stream, target, backend: String::new(), seen_source: None })
     }
 
-    /// Sends a request.
-    ///
-    /// # Errors
-    /// The connection is broken, or the write times out.
     pub fn send(&self) -> Result<()> {
         request(&self.stream, self.target, "/kept", "Connection: keep-alive")
     }
 
     /// Waits for the response to a request.
-    ///
-    /// # Errors
-    /// The connection ends or times out, or the response is malformed or names no backend.
     pub fn receive(&mut self, timeout: Duration) -> Result<()> {
         self.stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
         let (_, body) = receive(&self.stream)?;

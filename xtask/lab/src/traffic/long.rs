@@ -54,9 +54,6 @@ struct Outcome {
 impl LongConnections {
     /// Opens `count` connections between the client's addresses and the targets, both in turn, and sends a line on each
     /// every `interval`. A connection without a reply for `timeout` counts as broken.
-    ///
-    /// # Errors
-    /// `targets` is empty, or any connection or its thread cannot be started.
     pub fn open(targets: &[SocketAddr], count: usize, interval: Duration, timeout: Duration) -> Result<Self> {
         ensure!(!targets.is_empty(), "no targets to connect to");
         let mut open = Self::default();

@@ -15,9 +15,6 @@ pub struct PostgresSession(BufReader<TcpStream>);
 
 impl PostgresSession {
     /// Connects, and waits until the server is ready. The time limit applies to each step.
-    ///
-    /// # Errors
-    /// The connection fails or times out, or the server rejects the session.
     pub fn open(target: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&target, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
@@ -28,9 +25,6 @@ impl PostgresSession {
     }
 
     /// Runs a statement in a transaction of its own. Returns the rows after the commit; they must have one column.
-    ///
-    /// # Errors
-    /// The connection fails or times out, or the statement fails.
     pub fn query(&mut self, statement: &str) -> Result<Vec<String>> {
         self.send(b"Q", format!("{statement}\0").as_bytes())?;
         self.receive()

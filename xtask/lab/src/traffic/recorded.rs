@@ -37,7 +37,6 @@ pub enum Pattern {
     Idle,
 }
 
-/// One request.
 #[derive(Clone, Debug)]
 pub struct Observation {
     pub pattern: Pattern,

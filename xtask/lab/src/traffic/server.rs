@@ -34,9 +34,6 @@ pub struct Server {
 
 impl Server {
     /// Listens on all addresses of the current network namespace.
-    ///
-    /// # Errors
-    /// A socket cannot be opened, for example since its port is in use.
     pub fn start(name: &str) -> Result<Self> {
         Self::start_with(name, false)
     }

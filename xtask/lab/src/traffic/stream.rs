@@ -98,10 +98,6 @@ impl Stream {
     }
 
     /// Starts the stream from the network namespace of this thread.
-    ///
-    /// # Errors
-    /// The stream has no flow or no rate, a source cannot be bound, a target has no route, or `/proc/stat` cannot be
-    /// read.
     pub fn start(&self) -> Result<Streaming> {
         ensure!(!self.flows.is_empty() && self.per_second > 0, "a stream needs at least one flow and a rate");
         let mut sockets = Vec::new();

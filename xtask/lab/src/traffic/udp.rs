@@ -50,9 +50,6 @@ impl Echo {
 }
 
 /// Sends a datagram, verifies that it is echoed unchanged from the same address, and returns the backend's name.
-///
-/// # Errors
-/// The datagram cannot be sent, no reply arrives in time, or the reply is not its echo.
 pub fn ask(server: SocketAddr, source: Option<IpAddr>, payload: &[u8], timeout: Duration) -> Result<String> {
     let socket = UdpSocket::bind((source.unwrap_or(any_port(server).ip()), 0)).context("binding a UDP socket")?;
     socket.set_read_timeout(Some(timeout))?;

@@ -80,9 +80,6 @@ impl Proposer<'_> {
     }
 
     /// Checks a controller's change on this node, and prepares its proposal.
-    ///
-    /// # Errors
-    /// Another change came first, a bundle is invalid, or this host cannot run the result.
     pub(crate) async fn manage(&self, change: ManagedChange) -> Result<PendingChange, ApplyError> {
         self.cluster.check_membership()?;
         let state = self.cluster.state().ok_or(ApplyError::NoCluster)?;

@@ -197,9 +197,6 @@ impl Proposer<'_> {
     }
 
     /// Returns what an operator should know before applying a configuration.
-    ///
-    /// # Errors
-    /// The kernel's list of interfaces cannot be read.
     pub(super) async fn warnings(&self, next: &Config) -> Result<Warnings, ApplyError> {
         let interfaces = netlink::interfaces().await?;
         let addresses: Vec<_> = interfaces.iter().flat_map(|interface| interface.addresses.clone()).collect();

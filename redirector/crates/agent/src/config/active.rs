@@ -67,9 +67,6 @@ struct LastRead {
 
 impl ActiveConfig {
     /// Starts with a configuration. `mode` overrides its XDP mode.
-    ///
-    /// # Errors
-    /// The files have no cluster key, and none can be kept in the data directory. Or a thread cannot start.
     pub(crate) fn start(startup: Startup, node_file: &Path, mode: Option<XdpMode>, disk: Arc<Breaker>) -> Result<Self> {
         let Startup { mut running, saved, is_provisional, first_file } = startup;
         override_mode(&mut running, mode);

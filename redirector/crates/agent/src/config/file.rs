@@ -45,9 +45,6 @@ impl ActiveConfig {
     }
 
     /// Returns the edits of the file that are not applied. If there are none, the file becomes the base.
-    ///
-    /// # Errors
-    /// The file is missing, empty or invalid, or would undo a change that was made elsewhere.
     pub(crate) fn find_edits(&mut self, files: &ConfigFiles) -> Result<Option<Edits>, ApplyError> {
         let file = files.shared();
         if self.is_provisional {

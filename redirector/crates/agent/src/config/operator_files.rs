@@ -28,9 +28,6 @@ pub(crate) struct OperatorFiles {
 
 impl OperatorFiles {
     /// Reads the base in a data directory. `first_file` replaces it, if the node starts from its file.
-    ///
-    /// # Errors
-    /// The thread that writes the base cannot start.
     pub(crate) fn start(node_file: &Path, data: &Path, first_file: Option<String>) -> io::Result<Self> {
         let base = store::applied_file(data).map(Arc::from);
         let (writer, notes) = mpsc::channel();

@@ -19,9 +19,6 @@ pub const MEMBERS_FILE: &str = "members.state";
 
 /// Returns the configuration of a member: its own tables from its node file, and the shared ones as they are committed. It
 /// needs no agent. If nothing usable is committed, the files have the shared tables.
-///
-/// # Errors
-/// The member's own tables are invalid, or the shared ones if they are needed.
 pub fn load_running(node_file: &Path) -> Result<Config, Diagnostics> {
     match load_committed(node_file) {
         Some(config) => Ok(config),
@@ -38,9 +35,6 @@ fn load_committed(node_file: &Path) -> Option<Config> {
 
 /// Saves the files that `init` wrote as the next version of a standalone node whose agent is stopped. Does nothing if
 /// they list peers or would stop a service: that needs the checks of a running agent.
-///
-/// # Errors
-/// The files are invalid, or the data directory cannot be used.
 pub fn adopt_first_member(node_file: &Path, data: &Path) -> anyhow::Result<()> {
     let saved = store::peek(data)?;
     let next = Startup::after(saved.clone(), node_file, "init")?;
@@ -75,9 +69,6 @@ pub(crate) struct Startup {
 
 impl Startup {
     /// Selects the configuration. `on_disk` was running before.
-    ///
-    /// # Errors
-    /// The node's own tables are invalid, or the shared ones if they are needed.
     pub(crate) fn select(node_file: &Path, on_disk: Option<SavedConfig>, prefer: Prefer) -> Result<Self, Diagnostics> {
         let saved = match on_disk {
             Some(saved) if saved.is_committed => saved,

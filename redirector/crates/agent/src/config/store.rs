@@ -159,9 +159,6 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
 }
 
 /// Reads the saved configuration for a command. An agent may run, and the files stay as they are.
-///
-/// # Errors
-/// Fails if no configuration is saved, or if its file is unreadable or damaged.
 pub fn peek(data: &Path) -> io::Result<SavedConfig> {
     let path = path(data);
     let mut bytes = fs::read(&path)?;
@@ -226,9 +223,6 @@ fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns an incarnation greater than all earlier ones of this host, and adds it to the history on disk.
-///
-/// # Errors
-/// Fails if the disk fails.
 pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<Incarnation> {
     let path = data.join("incarnation");
     let parse = |bytes: &[u8]| str::from_utf8(verify_checksum(bytes)?).ok()?.trim().parse().ok();
@@ -248,9 +242,6 @@ pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<
 }
 
 /// Returns the key of a node whose configuration has none. The first call creates it.
-///
-/// # Errors
-/// Fails if the disk fails or the stored key is damaged.
 pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
     let path = data.join("key");
     match fs::read(&path) {

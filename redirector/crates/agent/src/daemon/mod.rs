@@ -63,7 +63,6 @@ use crate::vip::floating::LocalGroup;
 /// Most addresses of an interface that a node reports to its peers. It may hold thousands of floating VIPs.
 const ADDRESSES_MAX: usize = 16;
 
-/// A running agent.
 struct Agent {
     config: ActiveConfig,
     data_plane: DataPlane,

@@ -46,9 +46,6 @@ use crate::{credentials, join};
 
 impl Agent {
     /// Starts a node from its committed configuration, or from its files if there is none. `mode` overrides the XDP mode.
-    ///
-    /// # Errors
-    /// Fails if the data plane cannot be loaded, or a thread cannot start.
     pub(super) async fn start(node_file: &Path, mode: Option<XdpMode>) -> Result<Self> {
         let breakers = Breakers::default();
         let disk = breakers.breaker("data directory", DISK);
@@ -123,9 +120,6 @@ pub struct Loaded {
 }
 
 /// Loads the data plane of a configuration without an agent.
-///
-/// # Errors
-/// Fails if the configuration is unreadable or invalid, or the data plane cannot be loaded.
 pub async fn load_alone(path: &Path, mode: Option<XdpMode>, prefer: Prefer) -> Result<Loaded> {
     let breakers = Breakers::default();
     let disk = breakers.breaker("data directory", DISK);

@@ -205,9 +205,6 @@ impl DnsUpdate<'_> {
     }
 
     /// Returns the backends of an answer that a configuration could have, and that this node has a usable route to.
-    ///
-    /// # Errors
-    /// No address is usable. The error is the first reason for a rejection.
     async fn usable_backends(
         &mut self,
         key: &DnsName,

@@ -18,9 +18,6 @@ pub struct Follower {
 
 impl Follower {
     /// Returns all stored entries, oldest first, and a follower for later ones.
-    ///
-    /// # Errors
-    /// The disk fails.
     pub fn start(data: &Path) -> io::Result<(Self, Vec<Entry>)> {
         let (file, entries) = read_all(data)?;
         let last = entries.iter().rfind(|entry| is_event(entry)).cloned();
@@ -28,9 +25,6 @@ impl Follower {
     }
 
     /// Returns the events since the last call. It skips damaged lines, since the writer may still complete the last one.
-    ///
-    /// # Errors
-    /// The disk fails.
     pub fn news(&mut self) -> io::Result<Vec<Entry>> {
         if current_file(&self.data) == self.file {
             return Ok(Vec::new());

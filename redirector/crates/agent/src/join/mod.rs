@@ -80,9 +80,6 @@ struct Server {
 }
 
 /// Starts to listen at the agents' port, by TCP.
-///
-/// # Errors
-/// The thread cannot start.
 pub(super) fn start(
     config: &Config,
     transport: &Transport,

@@ -73,9 +73,6 @@ fn role(id: NodeId, config: &Config, state: Option<&ClusterState>) -> PeerRole {
 
 /// Waits until this host has its member's address, or a peer accepts it at a new address. This stops a cloned host,
 /// which would otherwise take over the flows and the vote of the original.
-///
-/// # Errors
-/// The certificate cannot be used, or the agent's port. Or the process was asked to stop.
 pub(crate) async fn wait_for_member_address(config: &Config) -> Result<()> {
     let missing = async || anyhow::Ok(host_addresses::check_member(config, &netlink::interfaces().await?).err());
     let Some(problem) = missing().await?.filter(|_| config.voters().count() > 1) else { return Ok(()) };
@@ -149,7 +146,6 @@ impl PeerMessaging {
         self.requests.take()
     }
 
-    /// Returns the transport.
     pub(crate) fn transport(&self) -> &Transport {
         &self.transport
     }

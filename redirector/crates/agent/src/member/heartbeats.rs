@@ -73,7 +73,6 @@ impl Liveness {
         Ok((liveness, controller))
     }
 
-    /// Applies a configuration.
     pub(super) fn configure(
         &mut self,
         node: &mut Node,

@@ -68,9 +68,6 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Starts the heartbeats, the kernel timer, messaging and consensus.
-    ///
-    /// # Errors
-    /// Fails if the kernel rejects the timer, or a thread cannot start.
     pub(crate) fn start(
         config: &ActiveConfig,
         data_plane: &DataPlane,
@@ -141,10 +138,6 @@ impl Cluster {
     }
 
     /// Checks that all other members are connected.
-    ///
-    /// # Errors
-    /// [`ApplyError::NotConnected`] if a member has no connection to this node. [`ApplyError::NoCluster`] if peer
-    /// messaging does not run.
     pub(super) fn check_all_connected(&self, state: &ClusterState) -> Result<(), ApplyError> {
         let transport = self.transport().ok_or(ApplyError::NoCluster)?;
         let connected = transport.connected();
@@ -155,17 +148,11 @@ impl Cluster {
     }
 
     /// Returns consensus.
-    ///
-    /// # Errors
-    /// [`ApplyError::NoCluster`] if it could not start.
     pub(crate) fn consensus(&self) -> Result<&ConsensusClient, ApplyError> {
         self.consensus.as_ref().ok_or(ApplyError::NoCluster)
     }
 
     /// Checks that this node may still ask for changes.
-    ///
-    /// # Errors
-    /// [`ApplyError::NotAMember`]: it was removed from the cluster.
     pub(super) fn check_membership(&self) -> Result<(), ApplyError> {
         if self.node.record().is_removed { Err(ApplyError::NotAMember) } else { Ok(()) }
     }
@@ -215,9 +202,6 @@ impl Cluster {
     }
 
     /// Checks that this node can ask the others whether there is a cluster.
-    ///
-    /// # Errors
-    /// [`ApplyError::NoMessaging`] if peer messaging or consensus could not start.
     pub(super) fn check_messaging(&self) -> Result<(), ApplyError> {
         self.problem.clone().map_or(Ok(()), |problem| Err(ApplyError::NoMessaging(problem)))
     }
@@ -277,9 +261,6 @@ impl Cluster {
     }
 
     /// Applies a configuration after its maps are written.
-    ///
-    /// # Errors
-    /// The heartbeat configuration cannot be written, or checks of backends cannot start.
     pub(crate) fn configure(&mut self, config: &ActiveConfig, desired: &DesiredTables) -> Result<()> {
         self.connect_members(&config.running);
         if let Some(messaging) = &mut self.messaging {

@@ -95,9 +95,6 @@ impl ConfigPeers {
     }
 
     /// Checks that no node runs a newer version.
-    ///
-    /// # Errors
-    /// [`BootstrapError::Outdated`] if a node runs a newer version. Also fails if [`driver::wait_for_peers`] does.
     pub(crate) async fn check_newest(mut self, version: ConfigVersion) -> Result<(), BootstrapError> {
         driver::wait_for_peers(&self.transport).await?;
         for (node, response) in self.versions(self.nodes.keys().copied().collect()).await {

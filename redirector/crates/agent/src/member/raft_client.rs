@@ -216,7 +216,6 @@ impl ConsensusClient {
         });
     }
 
-    /// Proposes a configuration.
     pub(crate) fn propose(&self, content: &Content, origin: Origin, expect: Option<ConfigVersion>) -> Proposal {
         let apply_timeout = limit_wait(APPLY_TIMEOUT, origin.confirm_within);
         let state = self.state.borrow().clone();

@@ -142,9 +142,6 @@ fn nics<'a>(config: &Config, all: &'a [Interface]) -> Vec<(&'a Interface, XdpMod
 impl DataPlane {
     /// Loads or adopts the data plane, and attaches it. With `committed` state, slots, Maglev entries and the states of
     /// backends in the maps stay until this node learns the current state.
-    ///
-    /// # Errors
-    /// Fails if another agent manages the data plane, or if it cannot be loaded.
     pub(crate) async fn load(config: &Config, key: [u8; 16], committed: bool) -> Result<Self> {
         let directory = load::prepare(&config.node.pin_dir)?;
         let lock = pin_lock::hold(&directory)?;
@@ -260,9 +257,6 @@ impl DataPlane {
     }
 
     /// Computes the desired tables of a configuration, which may replace the present ones.
-    ///
-    /// # Errors
-    /// This host cannot run the configuration.
     pub(crate) async fn compile(&self, config: &Config, key: [u8; 16]) -> Result<DesiredTables, ApplyError> {
         let interfaces = routes::interfaces(config, &self.desired).await?;
         let Routed { config, routes, .. } = self.routes.complete(config, &interfaces, &self.desired).await?;
@@ -280,9 +274,6 @@ impl DataPlane {
 
     /// Checks that this host can run a configuration. Keeps its tables, since it will probably be committed. The
     /// caller completes the check by loading the returned programs.
-    ///
-    /// # Errors
-    /// This host cannot run the configuration.
     pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<NewPrograms, ApplyError> {
         let interfaces = routes::interfaces(config, &self.desired).await?;
         let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
@@ -301,9 +292,6 @@ impl DataPlane {
     }
 
     /// Returns the new paths of a configuration that have no usable route.
-    ///
-    /// # Errors
-    /// The kernel cannot be asked.
     pub(crate) async fn unrouted_paths(&self, config: &Config) -> Result<Vec<RouteError>, netlink::Error> {
         let interfaces = routes::interfaces(config, &self.desired).await?;
         Ok(self.routes.complete(config, &interfaces, &self.desired).await?.errors)
@@ -329,9 +317,6 @@ impl DataPlane {
 
     /// Returns the addresses of this host that VIPs cover, if the host's interfaces or routes have changed since the tables
     /// were computed: their MAC and IP addresses are in the tables.
-    ///
-    /// # Errors
-    /// The kernel's list of interfaces cannot be read.
     pub(crate) async fn changed_interfaces(&self, config: &Config) -> Result<Option<BTreeSet<Prefix>>, netlink::Error> {
         let all = routes::interfaces(config, &self.desired).await?;
         let has_new = all.iter().any(|interface| self.attachments.is_new(interface));
@@ -346,9 +331,6 @@ impl DataPlane {
 
     /// Replaces the desired tables, and writes them to the maps. `refreshed_by_agent` are the new next hops that the
     /// kernel does not keep resolved.
-    ///
-    /// # Errors
-    /// The kernel rejects a program that the tables need, or the maps cannot be written.
     pub(crate) async fn install(
         &mut self,
         mut desired: DesiredTables,
@@ -434,9 +416,6 @@ impl DataPlane {
     }
 
     /// Adds the VIPs of backends on this node again if the kernel has lost them, and their settings.
-    ///
-    /// # Errors
-    /// The kernel rejects a change.
     pub(super) fn restore_local_vips(&self) -> Result<(), host_setup::HostSetupError> {
         host_setup::keep_arp_settings(&self.directory, &self.desired.arp_interfaces)?;
         host_setup::keep_route_lookups(&self.directory, &self.desired.node.snat_sources)?;

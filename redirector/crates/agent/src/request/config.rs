@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 /// A request to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are those that the text names")]
 pub enum ConfigRequest {
     /// Whether the node could apply a change of the committed version `base`.
     Check { base: ConfigVersion, change: ContentChange },

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 /// What a node says about a VIP group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FloatingStatus {
-    /// The VIP group.
     pub group: FloatingGroup,
     /// Whether the node holds it.
     pub is_held: bool,

@@ -30,7 +30,6 @@ const RELOAD_PAUSE: Duration = Duration::from_millis(200);
 
 /// A call of a [`Handle`], with the channel for its response.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the methods of `Handle` describe them")]
 pub enum Message {
     Status(Status, StatusReply),
     Execute { operation: Operation, user: String, reply: Reply<Changed> },
@@ -70,9 +69,6 @@ impl Handle {
     }
 
     /// Carries out an operation in the name of a user, and waits for the result.
-    ///
-    /// # Errors
-    /// Fails if the agent or the cluster rejects the operation, or if the agent is stopping.
     pub async fn execute(&self, operation: Operation, user: String) -> Result<Changed, Rejection> {
         // If all nodes reload the same edit at once, one commits it. The others find it applied at their next attempt.
         if matches!(operation, Operation::Reload) {
@@ -91,49 +87,31 @@ impl Handle {
     }
 
     /// Returns whether the committed state drains a node.
-    ///
-    /// # Errors
-    /// Fails on a witness, without a cluster, and if the agent is stopping.
     pub async fn is_draining(&self, node: NodeId) -> Result<bool, Rejection> {
         self.call(move |reply| Message::IsDraining(node, reply)).await?
     }
 
     /// Returns the objects that a controller manages.
-    ///
-    /// # Errors
-    /// Fails on a witness, and if the agent is stopping.
     pub async fn managed(&self) -> Result<ManagedView, Rejection> {
         self.call(Message::Managed).await?
     }
 
     /// Returns the revision of the managed objects.
-    ///
-    /// # Errors
-    /// Fails on a witness, and if the agent is stopping.
     pub async fn managed_revision(&self) -> Result<ManagedRevision, Rejection> {
         self.call(Message::ManagedRevision).await?
     }
 
     /// Records that the controller on this host works.
-    ///
-    /// # Errors
-    /// Fails on a witness, and if the agent is stopping.
     pub async fn controller_heartbeat(&self) -> Result<(), Rejection> {
         self.call(Message::ControllerHeartbeat).await?
     }
 
     /// Returns a backup of the committed state.
-    ///
-    /// # Errors
-    /// Fails without a cluster, and if the agent is stopping.
     pub async fn backup(&self) -> Result<Backup, Rejection> {
         self.call(Message::Backup).await?
     }
 
     /// Returns a part of the agent's state, and waits for it if the agent is busy.
-    ///
-    /// # Errors
-    /// Fails if the agent lacks that part, or is stopping.
     pub async fn fresh_status<T: StatusPart>(&self) -> Result<T, Rejection> {
         let status = T::STATUS;
         self.call(move |reply| Message::Status(status, reply)).await?.into_part()
@@ -148,9 +126,6 @@ impl Handle {
     }
 
     /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
-    ///
-    /// # Errors
-    /// Fails if the agent lacks that part, or is busy and has no last known one.
     pub async fn status<T: StatusPart>(&self) -> Result<(T, Option<Duration>), Rejection> {
         let (response, age) = self.status_response(T::STATUS).await;
         Ok((Arc::unwrap_or_clone(response).into_part()?, age))

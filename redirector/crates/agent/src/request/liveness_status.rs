@@ -8,9 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Liveness for `get nodes`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LivenessStatus {
-    /// All peers.
     pub peers: Vec<PeerStatus>,
-    /// All links.
     pub links: Vec<LinkStatus>,
     /// How late the heartbeat thread woke up, in µs.
     pub lateness_us: LatencySummary,

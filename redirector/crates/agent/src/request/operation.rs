@@ -19,7 +19,6 @@ use crate::request::managed::ManagedChange;
 /// - `expect`: reject the change unless this version is running.
 /// - `force`, for a configuration: allow it to stop what is served.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the enum and its variants describe the fields")]
 pub enum Operation {
     /// Reads the measured capacity of this host again.
     ReloadCapacity,

@@ -32,7 +32,6 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(60);
 pub enum PeerRequest {
     /// For a part of its state.
     Status(Status),
-    /// About a configuration.
     Config(ConfigRequest),
     /// To become unreachable for a drill.
     Drill(DrillRequest),
@@ -71,7 +70,6 @@ impl PeerRequest {
 
 /// The content of one kind of [`PeerRequest`].
 pub trait PeerQuery: Sized {
-    /// Its variant.
     const REQUEST: fn(Self) -> PeerRequest;
     /// What the peer replies.
     type Reply: Serialize + DeserializeOwned;
@@ -118,7 +116,6 @@ pub(crate) enum PeerReply<T> {
 
 /// Why a call has no reply.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum CallError {
     #[error(transparent)]
     Transport(#[from] RequestError),

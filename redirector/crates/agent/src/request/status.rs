@@ -76,7 +76,6 @@ parts! {
     Nodes(NodesStatus),
     /// Counters of flow replication.
     Replication(Counters),
-    /// Circuit breakers.
     Breakers(Vec<BreakerStatus>),
     /// The checks of each path.
     Paths(Vec<PathStatus>),
@@ -90,7 +89,6 @@ parts! {
     Services(ServicesStatus),
     /// How long failovers took.
     Failovers(FailoverTimes),
-    /// Floating VIPs.
     Floating(Vec<FloatingStatus>),
     /// All that `status` needs from a peer.
     Snapshot(NodeSnapshot),
@@ -120,9 +118,6 @@ impl Status {
 
 impl StatusResponse {
     /// Returns the part that was requested.
-    ///
-    /// # Errors
-    /// Fails if the agent has rejected the request, or if an agent of another version has sent something else.
     pub fn into_part<T: StatusPart>(self) -> Result<T, Rejection> {
         const UNEXPECTED: &str = "unexpected response: the agent is of another version, so run `redirector upgrade`";
         match self {
@@ -195,7 +190,6 @@ pub struct NodesStatus {
 /// A node's view of the backends.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct BackendsStatus {
-    /// All backends.
     pub backends: Vec<BackendStatus>,
     /// The configured ones, each with its id.
     pub configured: Vec<(u16, ConfiguredBackend)>,

@@ -29,9 +29,7 @@ const GOOD_ROUND_TRIP: Duration = Duration::from_millis(2);
 /// The response of another node or a witness.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PeerResponse<T = StatusResponse, E = String> {
-    /// Its id.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
     /// Its response, or why there is none. A witness rejects most requests.
     pub response: Result<T, E>,

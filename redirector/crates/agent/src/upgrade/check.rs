@@ -26,9 +26,6 @@ use crate::config::store as saved_config;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Checks that this binary can run the member with this configuration file. Nothing that runs is touched.
-///
-/// # Errors
-/// It cannot read the files or the running configuration, or the kernel rejects its programs.
 pub fn check_own_binary(file: &Path) -> Result<Build> {
     let mut config = crate::config::load_running(file)?;
     if !config.is_witness() {

@@ -35,10 +35,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const COMMIT_TIME: Duration = Duration::from_secs(120);
 
 /// Runs `agent`, unless this process must be a guard, or another binary must run. `file` is the configuration file.
-///
-/// # Errors
-/// Fails if `agent` fails, a guard of this member runs already, the upgrade's files cannot be used, or the maps of a
-/// rejected binary cannot be removed.
 pub async fn launch(file: &Path, agent: impl Future<Output = Result<Ending>>) -> Result<Ending> {
     // The agent reports the errors of its file.
     let Ok(node) = redirector_config::load_node(file) else { return agent.await };

@@ -88,9 +88,6 @@ pub(crate) struct Vips {
 
 impl Vips {
     /// Starts with a configuration whose data plane is attached. Needs a tokio runtime.
-    ///
-    /// # Errors
-    /// The maps cannot be opened, or the thread cannot be started.
     pub(crate) fn start(config: &Config, breakers: &Breakers, event_log: EventLog) -> Result<Self> {
         let (changed, changes) = unbounded();
         let settings = VipSettings::of(config, &BTreeMap::new());

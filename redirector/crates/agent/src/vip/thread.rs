@@ -86,7 +86,6 @@ impl VipSettings {
 /// This node has acquired or released a VIP.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HolderChange {
-    /// The VIP.
     pub(crate) vip: IpAddr,
     /// Whether it is a source address instead of a VIP.
     pub(crate) is_source: bool,
@@ -174,9 +173,6 @@ impl Drop for Inner {
 }
 
 /// Starts the thread in the caller's network namespace. VIPs that are held stay held until the first view comes.
-///
-/// # Errors
-/// The maps cannot be opened, or the thread cannot be started.
 pub(super) fn start(
     settings: VipSettings,
     floating: FloatingSettings,

@@ -16,9 +16,6 @@ pub struct Injector(OwnedFd);
 
 impl Injector {
     /// Loads the program for the interface with this index.
-    ///
-    /// # Errors
-    /// This process may not load such programs.
     pub fn load(interface: u32) -> io::Result<Self> {
         // r2 = interface; r3 = BPF_F_INGRESS; call bpf_clone_redirect; exit
         let instructions = [u64::from(interface) << 32 | 0x02b7, 0x0000_0001_0000_03b7, 0x0000_000d_0000_0085, 0x95];
@@ -27,9 +24,6 @@ impl Injector {
     }
 
     /// Injects a frame. It is lost if the interface is down or gone.
-    ///
-    /// # Errors
-    /// The kernel has no memory, or the frame has an impossible length.
     pub fn inject(&self, frame: &[u8]) -> io::Result<()> {
         #[repr(C)]
         #[derive(Default)]

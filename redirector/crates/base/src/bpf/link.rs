@@ -66,9 +66,6 @@ pub struct Link(OwnedFd);
 
 impl Link {
     /// Attaches a program to the interface with this index.
-    ///
-    /// # Errors
-    /// The interface does not exist, already has an XDP program, or its driver rejects this mode or program.
     pub fn attach(program: BorrowedFd<'_>, index: u32, mode: Mode) -> io::Result<Self> {
         let mut attributes = [program.as_raw_fd() as u32, index, BPF_XDP, mode.flag()];
         // SAFETY: the attributes point to nothing, and the command returns a file descriptor.
@@ -76,9 +73,6 @@ impl Link {
     }
 
     /// Opens a pinned link.
-    ///
-    /// # Errors
-    /// Nothing is pinned at this path, or this process may not open it.
     pub fn open(pin: &Path) -> io::Result<Self> {
         let path = CString::new(pin.as_os_str().as_bytes())?;
         let mut attributes = [path.as_ptr() as u64, 0];
@@ -87,9 +81,6 @@ impl Link {
     }
 
     /// Pins the link, so that the program stays attached when this process ends.
-    ///
-    /// # Errors
-    /// The path exists, or is not in a writable directory of a BPF file system.
     pub fn pin(&self, pin: &Path) -> io::Result<()> {
         #[repr(C)]
         struct Attributes {
@@ -104,9 +95,6 @@ impl Link {
     }
 
     /// Replaces the link's program atomically: each packet sees either the old program or the new one.
-    ///
-    /// # Errors
-    /// The link is detached, the program has another type, or the driver rejects the program.
     pub fn replace(&self, program: BorrowedFd<'_>) -> io::Result<()> {
         let mut attributes = [self.fd(), program.as_raw_fd() as u32, 0, 0];
         // SAFETY: the attributes point to nothing.
@@ -115,18 +103,12 @@ impl Link {
 
     /// Detaches the program immediately, even if other processes hold this link. Dropping a pinned link does so a
     /// little later.
-    ///
-    /// # Errors
-    /// The kernel rejects the command, for example since the pinned object was not a BPF link.
     pub fn detach(&self) -> io::Result<()> {
         // SAFETY: the attributes point to nothing.
         unsafe { bpf(LINK_DETACH, &mut [self.fd()]) }.map(drop)
     }
 
     /// Returns the index of the link's interface. `None` if the interface is gone, or the program was detached.
-    ///
-    /// # Errors
-    /// The kernel rejects the request for the link's information.
     pub fn interface(&self) -> io::Result<Option<u32>> {
         Ok(Some(self.info()?.interface).filter(|&index| index != 0))
     }
@@ -160,18 +142,12 @@ impl Link {
 }
 
 /// Loads a program that passes everything. It has two instructions and no map, so it needs no BPF object.
-///
-/// # Errors
-/// This process may not load XDP programs, or the kernel lacks multi-buffer XDP.
 pub fn passing_program() -> io::Result<OwnedFd> {
     // r0 = XDP_PASS; exit
     load_program(*b"redirector_pass\0", &[0x0000_0002_0000_00b7, 0x95])
 }
 
 /// Loads an XDP program without maps. `name` is padded with NUL bytes.
-///
-/// # Errors
-/// As [`passing_program`], or the kernel rejects the name or the instructions.
 pub fn load_program(name: [u8; 16], instructions: &[u64]) -> io::Result<OwnedFd> {
     let attributes = ProgramAttributes {
         kind: BPF_PROG_TYPE_XDP,

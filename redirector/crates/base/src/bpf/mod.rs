@@ -37,9 +37,6 @@ fn load(instructions: &[u64], mut attributes: ProgramAttributes) -> io::Result<O
 ///
 /// # Safety
 /// The attributes' pointers must be valid, and their targets as large as the command needs.
-///
-/// # Errors
-/// The kernel rejects the command. bpf(2) lists the reasons for each one.
 pub unsafe fn bpf<T>(command: libc::c_long, attributes: &mut T) -> io::Result<i32> {
     // SAFETY: the size passed is the attributes'; the caller guarantees their pointers.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
@@ -50,9 +47,6 @@ pub unsafe fn bpf<T>(command: libc::c_long, attributes: &mut T) -> io::Result<i3
 ///
 /// # Safety
 /// As for [`bpf`], and the command must return one.
-///
-/// # Errors
-/// The kernel rejects the command. bpf(2) lists the reasons for each one.
 pub unsafe fn bpf_fd<T>(command: libc::c_long, attributes: &mut T) -> io::Result<OwnedFd> {
     // SAFETY: the caller guarantees it, and nothing else owns the new file descriptor.
     unsafe { bpf(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }

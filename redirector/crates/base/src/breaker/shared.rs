@@ -93,7 +93,6 @@ impl Breaker {
         self.change(BreakerStateMachine::check_timeouts);
     }
 
-    /// The current state.
     pub fn state(&self) -> BreakerState {
         self.check_timeouts();
         self.machine.lock().state()
@@ -154,7 +153,6 @@ impl Breaker {
 
 /// A past transition, for display.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct PastTransition {
     pub ago_ms: u64,
     pub from: BreakerState,
@@ -164,7 +162,6 @@ pub struct PastTransition {
 
 /// The status of a circuit breaker, for display.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct BreakerStatus {
     pub name: String,
     pub state: BreakerState,

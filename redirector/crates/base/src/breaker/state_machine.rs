@@ -135,7 +135,6 @@ impl BreakerStateMachine {
         }
     }
 
-    /// The current state.
     pub(super) fn state(&self) -> BreakerState {
         match self.data {
             StateData::Closed { .. } => BreakerState::Closed,

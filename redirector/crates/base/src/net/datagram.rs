@@ -42,9 +42,6 @@ pub struct Arrival {
 }
 
 /// Makes the kernel report the destination of each [`Arrival`].
-///
-/// # Errors
-/// The descriptor is not an IPv6 socket.
 pub fn report_arrivals(socket: impl AsFd) -> io::Result<()> {
     enable(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)
 }
@@ -85,9 +82,6 @@ fn read_destination(message: &[u8]) -> Option<Ipv6Addr> {
 }
 
 /// Sends a datagram from one of this host's addresses, over an IPv6 socket. Routes select the interface.
-///
-/// # Errors
-/// The kernel rejects the source address, has no route to the destination, or cannot queue the datagram.
 pub fn send_from(socket: &UdpSocket, bytes: &[u8], source: Ipv6Addr, to: SocketAddr) -> io::Result<()> {
     let length = size_of::<ControlHeader>() + size_of::<PacketInfo6>();
     let header = ControlHeader { length, level: libc::IPPROTO_IPV6, kind: libc::IPV6_PKTINFO };

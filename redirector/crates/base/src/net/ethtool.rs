@@ -66,9 +66,6 @@ impl Ethtool {
     }
 
     /// Switches a setting off.
-    ///
-    /// # Errors
-    /// The interface does not exist, its driver cannot change the setting, or this process lacks `CAP_NET_ADMIN`.
     pub fn switch_off(&self, switch: Switch) -> io::Result<()> {
         // The command that writes a setting follows the one that reads it.
         self.call(&mut [switch as u32 + 1, 0])
@@ -94,9 +91,6 @@ impl Ethtool {
     }
 
     /// Returns the features of the interface, such as its offloads.
-    ///
-    /// # Errors
-    /// The interface does not exist, or the kernel rejects the ethtool request.
     pub fn features(&self) -> io::Result<Features> {
         let names = self.names(FEATURE_NAMES)?;
         // struct ethtool_gfeatures: the command, how many blocks of 32 features, then four words for each block.
@@ -109,9 +103,6 @@ impl Ethtool {
     }
 
     /// Returns the driver's own statistics, as `ethtool -S` shows them.
-    ///
-    /// # Errors
-    /// The interface does not exist, or the kernel rejects the ethtool request.
     pub fn statistics(&self) -> io::Result<Vec<(String, u64)>> {
         let names = self.names(STATISTIC_NAMES)?;
         if names.is_empty() {
@@ -149,9 +140,6 @@ impl Ethtool {
     }
 
     /// Requests to switch a feature on or off. [`Ethtool::features`] shows whether the driver did it.
-    ///
-    /// # Errors
-    /// `features` has no such name (`NotFound`), the interface does not exist, or this process lacks `CAP_NET_ADMIN`.
     pub fn set_feature(&self, features: &Features, name: &str, on: bool) -> io::Result<()> {
         let Some(position) = features.position(name) else { return Err(io::ErrorKind::NotFound.into()) };
         // struct ethtool_sfeatures: the command, the number of blocks, then for each block a mask and the new values.
@@ -164,9 +152,6 @@ impl Ethtool {
     }
 
     /// Sets the MTU. This ioctl is older than ethtool.
-    ///
-    /// # Errors
-    /// The interface does not exist, its driver rejects the MTU, or this process lacks `CAP_NET_ADMIN`.
     pub fn set_mtu(&self, mtu: u32) -> io::Result<()> {
         let mut request = interface::request(&self.name)?;
         request.ifr_ifru.ifru_mtu = mtu as libc::c_int;

@@ -11,9 +11,6 @@ use rustix::net::netdevice;
 use crate::checked;
 
 /// Returns the kernel's index of an interface.
-///
-/// # Errors
-/// The interface does not exist, or no socket can be opened for the request.
 pub fn index(name: &str) -> io::Result<u32> {
     Ok(netdevice::name_to_index(any_socket()?, name)?)
 }
@@ -34,9 +31,6 @@ fn any_socket() -> io::Result<UnixDatagram> {
 }
 
 /// Creates a TUN interface. The non-blocking file carries its IP packets, and the interface ends with it.
-///
-/// # Errors
-/// `/dev/net/tun` cannot be opened, the name is too long or in use, or this process lacks `CAP_NET_ADMIN`.
 pub fn create_tun(name: &str) -> io::Result<File> {
     let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
     let mut request = request(name)?;

@@ -6,9 +6,7 @@ use etherparse::{Ipv4HeaderSlice, Ipv6HeaderSlice};
 
 /// The addresses, protocol and payload of an IP packet.
 pub struct IpPacket<'a> {
-    /// Source address.
     pub source: IpAddr,
-    /// Destination address.
     pub target: IpAddr,
     /// IP protocol number.
     pub protocol: u8,

@@ -10,9 +10,6 @@ use super::socket::enable;
 use crate::checked;
 
 /// Opens a socket for the frames of one ethertype on all interfaces. Ethertype 0 receives nothing.
-///
-/// # Errors
-/// This process lacks `CAP_NET_RAW`, or has run out of file descriptors.
 pub fn open(kind: Type, ethertype: i32) -> io::Result<Socket> {
     Socket::new(Domain::PACKET, kind, Some(Protocol::from(i32::from((ethertype as u16).to_be()))))
 }
@@ -78,9 +75,6 @@ pub fn capture(socket: &Socket, buffer: &mut [u8], flags: i32) -> io::Result<Cap
 }
 
 /// Returns how many frames did not fit into a socket's buffer since the last call.
-///
-/// # Errors
-/// The socket is not a packet socket.
 pub fn take_drops(socket: &Socket) -> io::Result<u32> {
     let mut stats = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
     let mut size = size_of_val(&stats) as u32;
@@ -101,9 +95,6 @@ pub struct PacketSocket {
 
 impl PacketSocket {
     /// Opens a socket in the network namespace of this thread.
-    ///
-    /// # Errors
-    /// This process lacks `CAP_NET_RAW`, or has run out of file descriptors.
     pub fn open(interface: u32) -> io::Result<Self> {
         let socket = open(Type::RAW.nonblocking(), 0)?;
         // If the option fails, frames pass the queueing discipline, which is only slower.

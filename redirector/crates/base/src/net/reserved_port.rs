@@ -53,9 +53,6 @@ impl ReservedPorts {
 
 /// Opens a socket that drops all packets. Other programs cannot bind its port, and the kernel sends no RST or ICMP
 /// error for it.
-///
-/// # Errors
-/// The socket cannot be opened or bound, for example since the port is in use.
 pub fn mute(kind: Type, address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     if address.is_ipv6() {

@@ -8,9 +8,6 @@ use tokio::io::unix::AsyncFd;
 use crate::checked;
 
 /// Switches on an option that `socket2` and `rustix` do not know.
-///
-/// # Errors
-/// The socket does not support the option, or this process may not set it.
 pub fn enable(socket: impl AsFd, level: i32, option: i32) -> io::Result<()> {
     let on: libc::c_int = 1;
     let socket = socket.as_fd().as_raw_fd();
@@ -23,9 +20,6 @@ pub fn enable(socket: impl AsFd, level: i32, option: i32) -> io::Result<()> {
 ///
 /// The bounds admit only types that own their descriptor. Do not replace it through
 /// [`AsyncFd::get_mut`].
-///
-/// # Errors
-/// The descriptor cannot be polled or is already registered, or the runtime is shutting down.
 pub fn register<T: AsFd + AsRawFd + std::os::fd::IntoRawFd>(owner: T) -> io::Result<AsyncFd<T>> {
     // SAFETY: `AsyncFd` owns the owner of the descriptor, so the descriptor stays open.
     Ok(unsafe { AsyncFd::register(owner) }?)

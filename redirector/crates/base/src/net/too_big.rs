@@ -29,9 +29,7 @@ const ERRORS_MAX: usize = 256;
 pub struct TooBig {
     /// The address of the router that sent the error.
     pub router: IpAddr,
-    /// The packet's source.
     pub source: IpAddr,
-    /// The packet's destination.
     pub target: IpAddr,
     /// The packet's IP protocol.
     pub protocol: u8,
@@ -45,9 +43,6 @@ pub struct TooBigListener([Socket; 2]);
 
 impl TooBigListener {
     /// Opens the sockets in this thread's network namespace.
-    ///
-    /// # Errors
-    /// This process lacks `CAP_NET_RAW`, or has run out of file descriptors.
     pub fn open() -> io::Result<Self> {
         // Routers put no options and no extension headers before these errors.
         let v4 = open(libc::ETH_P_IP, (9, ICMP), (20, KIND_V4))?;

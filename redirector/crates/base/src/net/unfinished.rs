@@ -24,9 +24,6 @@ pub struct ChecksumSampler([Socket; 2]);
 
 impl ChecksumSampler {
     /// Opens the sockets of the interface with this index.
-    ///
-    /// # Errors
-    /// The interface does not exist, or this process lacks `CAP_NET_RAW`.
     pub fn open(interface: u32) -> io::Result<Self> {
         Ok(Self([Self::open_socket(interface, libc::ETH_P_IP)?, Self::open_socket(interface, libc::ETH_P_IPV6)?]))
     }

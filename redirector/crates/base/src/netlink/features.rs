@@ -46,9 +46,6 @@ impl XdpFeatures {
 }
 
 /// Returns the XDP features of an interface. `None` if the kernel does not support the request.
-///
-/// # Errors
-/// The interface does not exist, or netlink fails.
 pub async fn xdp_features(index: u32) -> Result<Option<XdpFeatures>, Error> {
     let mut connection = Connection::open(NETLINK_GENERIC, &[])?;
 

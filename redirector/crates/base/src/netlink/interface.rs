@@ -13,9 +13,6 @@ use super::connection::{Connection, query_blocking};
 use super::wire::{self, Message, Request};
 
 /// Returns all interfaces of this network namespace.
-///
-/// # Errors
-/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn interfaces() -> Result<Vec<Interface>, Error> {
     let mut connection = Connection::rtnetlink()?;
     let mut links = LinkMessage::default();
@@ -32,17 +29,11 @@ pub async fn interfaces() -> Result<Vec<Interface>, Error> {
 }
 
 /// Returns all addresses as interface index, address and prefix length. It blocks, but not for long.
-///
-/// # Errors
-/// As [`interfaces`].
 pub fn addresses() -> Result<Vec<(u32, IpAddr, u8)>, Error> {
     query_blocking(&list_addresses(), address)
 }
 
 /// Returns the interface of this name.
-///
-/// # Errors
-/// [`Error::NoInterface`], with similar names, if it does not exist. Otherwise as [`interfaces`].
 pub async fn interface(name: &str) -> Result<Interface, Error> {
     let mut all = interfaces().await?;
     match all.iter().position(|interface| interface.name == name) {

@@ -13,10 +13,6 @@ use super::connection::execute_blocking;
 use super::wire::{self, Request};
 
 /// Brings an interface up, with this MTU.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone or the MTU is
-/// out of range.
 pub fn set_interface_up(index: u32, mtu: u32) -> Result<(), Error> {
     let mut link = LinkMessage::default();
     link.header.index = index;

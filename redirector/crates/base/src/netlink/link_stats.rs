@@ -23,9 +23,6 @@ pub struct Received {
 }
 
 /// Returns the receive counters by interface index. Interfaces that do not exist are left out.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects the request for an interface that exists.
 pub async fn received(indices: &[u32]) -> Result<Vec<(u32, Received)>, Error> {
     let mut connection = Connection::rtnetlink()?;
     let mut all = Vec::with_capacity(indices.len());

@@ -24,7 +24,6 @@ const SINGLE_METRIC: u32 = 4200;
 /// A prefix whose packets the kernel accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalPrefix {
-    /// Its first address.
     pub address: IpAddr,
     /// Its length in bits.
     pub length: u8,
@@ -40,10 +39,6 @@ impl LocalPrefix {
     }
 
     /// Adds the address or route.
-    ///
-    /// # Errors
-    /// The netlink socket fails, or the kernel rejects the change, for example since this process lacks
-    /// `CAP_NET_ADMIN`.
     pub fn add(&self) -> Result<(), Error> {
         let request = if self.is_route {
             Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route()))
@@ -57,9 +52,6 @@ impl LocalPrefix {
     ///
     /// By default the kernel would choose it on an interface without an address, such as a pod's. For IPv4, the scope
     /// `host` prevents that. An IPv6 address must be deprecated.
-    ///
-    /// # Errors
-    /// As [`Self::add`].
     pub fn add_shared(&self) -> Result<(), Error> {
         let mut address = self.as_address();
         address.header.scope = AddressScope::Host;
@@ -71,9 +63,6 @@ impl LocalPrefix {
     }
 
     /// Removes the address or route.
-    ///
-    /// # Errors
-    /// The netlink socket fails, or the kernel rejects the change.
     pub fn remove(&self) -> Result<(), Error> {
         let request = if self.is_route {
             Request::new("remove a local route", RouteNetlinkMessage::DelRoute(self.as_route()))
@@ -118,9 +107,6 @@ pub(super) fn deprecated() -> AddressAttribute {
 }
 
 /// Returns the addresses on `lo`, each as a single address.
-///
-/// # Errors
-/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
     query_blocking(&list_addresses(), |message| {
         let (_, address, _) = address(message).filter(|(index, ..)| *index == LOOPBACK)?;
@@ -130,9 +116,6 @@ pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
 }
 
 /// Returns the local routes, except those that the kernel adds for each of its own addresses.
-///
-/// # Errors
-/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn routes() -> Result<Vec<LocalPrefix>, Error> {
     let [v4, v6] =
         list_table(libc::RT_TABLE_LOCAL).map(|request| or_empty(query_blocking(&request, parse_local_route)));

@@ -64,7 +64,6 @@ pub enum Error {
     Socket {
         /// The step that failed.
         doing: &'static str,
-        /// The system's error.
         #[source]
         source: io::Error,
     },
@@ -75,7 +74,6 @@ pub enum Error {
         request: &'static str,
         /// The kernel's explanation, if it sent one.
         message: Option<String>,
-        /// The error code.
         #[source]
         source: io::Error,
     },
@@ -88,7 +86,6 @@ pub enum Error {
     /// The interface does not exist.
     #[error("there is no interface `{name}`{}", alternatives(near, others))]
     NoInterface {
-        /// The requested name.
         name: String,
         /// Existing names that look like a typo of the requested one.
         near: Vec<String>,

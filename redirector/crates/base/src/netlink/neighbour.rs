@@ -63,9 +63,6 @@ impl Neighbour {
 
 /// Makes the kernel resolve the neighbour's MAC address and refresh it, also without traffic and without the agent. An
 /// interface loses its entries when it goes down or loses its carrier: call again when it is back.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects the change, for example since the interface is gone.
 pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Error> {
     let mut connection = Connection::rtnetlink()?;
     // The request below would turn a permanent entry into a dynamic one, also one that the operator sets after this lookup.
@@ -96,18 +93,12 @@ pub async fn maintain_neighbour(index: u32, address: IpAddr) -> Result<Kept, Err
 }
 
 /// Deletes a neighbour entry. A missing entry is no error.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
 pub async fn delete_neighbour(index: u32, address: IpAddr) -> Result<(), Error> {
     let request = Request::new("delete a neighbour entry", RouteNetlinkMessage::DelNeighbour(entry(index, address)));
     ignore(&[libc::ENOENT], execute(request).await)
 }
 
 /// Returns all neighbour entries of this network namespace, IPv4 and IPv6.
-///
-/// # Errors
-/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn neighbours() -> Result<Vec<Neighbour>, Error> {
     let mut connection = Connection::rtnetlink()?;
     let request = Request::dump("list neighbours", RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()));

@@ -11,18 +11,12 @@ use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
 
 /// Adds a blackhole route for a prefix, with our protocol number. An existing one stays.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
 pub async fn add_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<(), Error> {
     let route = blackhole(prefix, table, protocol, RouteScope::Universe);
     execute(Request::put("add a route", RouteNetlinkMessage::NewRoute(route))).await
 }
 
 /// Deletes a route of [`add_blackhole`]. A missing route is no error.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects the change, for example since this process lacks `CAP_NET_ADMIN`.
 pub async fn delete_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> Result<(), Error> {
     // In a delete request, this scope matches any.
     let route = blackhole(prefix, table, protocol, RouteScope::NoWhere);
@@ -31,9 +25,6 @@ pub async fn delete_blackhole(prefix: (IpAddr, u8), table: u8, protocol: u8) -> 
 }
 
 /// Returns the prefixes of a protocol's routes in a table.
-///
-/// # Errors
-/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn owned_routes(table: u8, protocol: u8) -> Result<Vec<(IpAddr, u8)>, Error> {
     let mut connection = Connection::rtnetlink()?;
     let mut routes = Vec::new();

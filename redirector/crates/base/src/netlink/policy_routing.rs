@@ -32,9 +32,6 @@ struct ListedRule {
 /// The kernel puts a new rule behind those of the same priority, and the rule for the table `local` has priority 0. To
 /// get in front of it, this function adds the wanted rules, adds copies of the host's rules behind them, and then
 /// deletes the originals. So the table `local` is never without a rule.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects a rule.
 pub fn keep_first_rules(
     family: Family,
     wanted: &[RoutingRule],
@@ -104,9 +101,6 @@ fn rule_message(rule: &RoutingRule, family: Family) -> RuleMessage {
 }
 
 /// Adds and deletes routes until a table has exactly the `wanted` ones in a family.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects a route, for example since its source address is still tentative.
 pub fn sync_table(family: Family, table: u32, wanted: &RouteTable) -> Result<(), Error> {
     let request = Request::filtered_dump("list routes", RouteNetlinkMessage::GetRoute(in_table(family, table)));
     let mut present: RouteTable = or_empty(query_blocking(&request, parse_route))?.into_iter().collect();

@@ -20,7 +20,6 @@ pub struct Routes {
     pub default: Vec<DefaultRoute>,
 }
 
-/// A default route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct DefaultRoute {
     /// Whether it is an IPv6 route.
@@ -37,9 +36,6 @@ enum Route {
 }
 
 /// Returns the routes of this network namespace. This reads all routes, so the agent does not use it.
-///
-/// # Errors
-/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub async fn routes() -> Result<Routes, Error> {
     let mut connection = Connection::rtnetlink()?;
     let mut routes = Routes::default();

@@ -21,7 +21,6 @@ use crate::clock::timespec;
 /// The destinations of a route in any table, or of a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoutedPrefix {
-    /// The first address.
     pub address: IpAddr,
     /// The length in bits.
     pub length: u8,
@@ -31,9 +30,6 @@ pub struct RoutedPrefix {
 
 /// Returns the prefixes of all routes and rules. `None` if there are more than `limit` routes, or if they change during
 /// the dump.
-///
-/// # Errors
-/// The netlink socket fails, or the kernel rejects a dump.
 pub fn read(limit: usize) -> Result<Option<Vec<RoutedPrefix>>, Error> {
     let Some(mut prefixes) = query_at_most(limit, &list_routes(), parse_route)? else { return Ok(None) };
     let rules = Request::dump("list routing rules", RouteNetlinkMessage::GetRule(RuleMessage::default()));
@@ -75,9 +71,6 @@ pub struct NextChange(Socket);
 
 impl NextChange {
     /// Subscribes. Do that before [`read`], so that no change is lost in between.
-    ///
-    /// # Errors
-    /// The netlink socket cannot be opened, or cannot subscribe.
     pub fn subscribe() -> Result<Self, Error> {
         const STEP: &str = "subscribe to changes of routes";
         let socket = open_socket(NETLINK_ROUTE).map_err(socket_error(STEP))?;

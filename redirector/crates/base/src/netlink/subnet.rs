@@ -27,9 +27,6 @@ pub struct SubnetAddress {
 
 impl SubnetAddress {
     /// Adds the address to its interface, with the protocol number that marks it as a floating VIP.
-    ///
-    /// # Errors
-    /// The netlink socket fails, or the kernel rejects the change.
     pub fn add(&self) -> Result<(), Error> {
         let mut message = self.message();
         // The kernel prefers the newest IPv6 address as a source, unless it is deprecated. The host's own connections
@@ -42,9 +39,6 @@ impl SubnetAddress {
     }
 
     /// Removes the address from its interface, if it is there.
-    ///
-    /// # Errors
-    /// The netlink socket fails, or the kernel rejects the change.
     pub fn remove(&self) -> Result<(), Error> {
         let message = RouteNetlinkMessage::DelAddress(self.message());
         delete_if_present(&Request::new("remove a VIP from its interface", message))
@@ -68,9 +62,6 @@ pub struct Addresses {
 }
 
 /// Returns the addresses of all interfaces.
-///
-/// # Errors
-/// The netlink socket fails, the kernel rejects the dump, or its tables change during every attempt to read them.
 pub fn addresses() -> Result<Addresses, Error> {
     let all = query_blocking(&list_addresses(), |message| Some((address(message)?, protocol(message))))?;
     let mut addresses = Addresses::default();

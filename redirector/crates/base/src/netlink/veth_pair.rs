@@ -14,9 +14,6 @@ use super::{Error, interface, set_interface_up};
 
 /// Creates a veth pair that needs no neighbour entries. With ARP off, an interface sends all frames to its own MAC
 /// address, so both ends get the same one.
-///
-/// # Errors
-/// The netlink socket fails, a name is in use, or the kernel has no veth driver.
 pub fn create(names: [&str; 2], mac: [u8; 6]) -> Result<(), Error> {
     let [mut link, peer] = names.map(|name| {
         let mut end = LinkMessage::default();
@@ -32,9 +29,6 @@ pub fn create(names: [&str; 2], mac: [u8; 6]) -> Result<(), Error> {
 }
 
 /// Brings one end up, with this MTU and an address of the scope `host`.
-///
-/// # Errors
-/// The netlink socket fails, or the interface is gone.
 pub fn bring_up_end(index: u32, mtu: u32, address: Ipv4Addr) -> Result<(), Error> {
     set_interface_up(index, mtu)?;
     // Adding the address again would cause a netlink notification although nothing has changed.
@@ -48,9 +42,6 @@ pub fn bring_up_end(index: u32, mtu: u32, address: Ipv4Addr) -> Result<(), Error
 }
 
 /// Deletes the pair that has this end. A missing one is no error.
-///
-/// # Errors
-/// The netlink socket fails, or this process lacks `CAP_NET_ADMIN`.
 pub fn delete(name: &str) -> Result<(), Error> {
     let mut link = LinkMessage::default();
     link.attributes.push(LinkAttribute::IfName(name.to_owned()));

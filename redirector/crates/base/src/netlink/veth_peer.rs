@@ -25,7 +25,6 @@ const NETNS_DIR: &str = "/run/netns";
 pub struct VethPeer {
     /// The peer's interface name in its own namespace.
     pub name: String,
-    /// Its network namespace.
     pub place: Place,
 }
 
@@ -57,9 +56,6 @@ impl VethPeer {
 }
 
 /// Finds the peer of the veth with this index. `None` if there is none, or the kernel does not report it.
-///
-/// # Errors
-/// The interface does not exist, or netlink fails.
 pub async fn far_end(index: u32) -> Result<Option<VethPeer>, Error> {
     let mut connection = Connection::rtnetlink()?;
     let request = Request::new("show an interface", get_link(index, None));

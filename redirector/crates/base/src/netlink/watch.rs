@@ -55,9 +55,6 @@ pub struct Watch {
 
 /// Starts to watch this thread's network namespace. Subscribe first, then read the tables, so that no change is lost in
 /// between. Needs a tokio runtime.
-///
-/// # Errors
-/// The netlink socket cannot be opened, or cannot subscribe to the notifications.
 pub fn watch() -> Result<Watch, Error> {
     let groups = [RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR];
     Ok(Watch { connection: Connection::open(NETLINK_ROUTE, &groups)?, events: VecDeque::new() })

@@ -30,7 +30,6 @@ pub struct Counters {
 
 /// Memory for one replicated flow, in bytes: flow entry, flow record and its part of [`replicated_flows`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-#[expect(missing_docs, reason = "the field names say the address family")]
 pub struct FlowBytes {
     pub ipv4: usize,
     pub ipv6: usize,
@@ -129,7 +128,6 @@ pub fn outdate(peers: &mut BTreeMap<NodeId, PeerCounters>) {
 
 /// Lag in µs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[expect(missing_docs, reason = "the field names say the quantile")]
 pub struct Lag {
     pub p50: u64,
     pub p99: u64,

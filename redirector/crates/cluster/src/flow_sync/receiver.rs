@@ -33,7 +33,6 @@ const HANDSHAKE_TIME_MS: u64 = 1000;
 /// A flow for which this node and a peer had chosen different backends. The conflict is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResolvedConflict {
-    /// The flow's 5-tuple.
     pub key: FlowKey,
     /// Peer that sent the other choice.
     pub reported_by: NodeId,

@@ -34,9 +34,7 @@ use super::shared::{Shared, read_settings};
 /// Most resolved conflicts that wait for the sender. An overflow starts a full sync.
 const CONFLICTS_MAX: usize = 1 << 12;
 
-/// Replication cannot start.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum StartError {
     #[error(transparent)]
     Maps(#[from] MapsError),
@@ -58,9 +56,6 @@ pub struct Replication {
 }
 
 /// Starts replication. `directory` has the pinned maps. `inbox` is the transport's inbox for flows.
-///
-/// # Errors
-/// Fails if the pinned maps cannot be opened or read, the kernel provides no random number, or a thread cannot start.
 pub fn start(
     directory: &Path,
     transport: Transport,

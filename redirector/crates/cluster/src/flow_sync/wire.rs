@@ -27,7 +27,6 @@ const IDLE_MAX_S: u32 = COARSE_RANGE_S as u32 - 1;
 
 /// Why a batch or a response was rejected. A rejected message has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the error messages describe them")]
 pub enum BatchError {
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -83,7 +82,6 @@ pub struct FlowCopy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u64", into = "u64")]
 pub struct Source {
-    /// The flow's binding.
     pub binding: Binding,
     /// Index of the port in the port table. It is sent because the receiver may not yet have the addresses to compute
     /// it.
@@ -112,7 +110,6 @@ impl From<Source> for u64 {
 pub struct Batch {
     /// Sender, sequence number and sync status.
     pub header: Header,
-    /// Names of services.
     pub services: Vec<String>,
     /// Names of backends, `pool/backend`.
     pub backends: Vec<String>,
@@ -190,10 +187,6 @@ impl FlowCopy {
 
 impl Batch {
     /// Decodes a batch of this cluster, and checks all values. The peer may be faulty.
-    ///
-    /// # Errors
-    /// Fails if the frame is too long, damaged, or of another kind, another cluster or a newer version, or if a value
-    /// is out of range.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
         if bytes.len() > BATCH_BYTES_MAX {
             return Err(BatchError::Invalid("length"));
@@ -223,10 +216,6 @@ impl Batch {
 
 impl Response {
     /// Decodes a response of this cluster.
-    ///
-    /// # Errors
-    /// Fails if the frame is damaged, or of another kind, another cluster or a newer version, or if the node id is
-    /// invalid.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
         let response: Self = codec::open(Kind::FlowsResponse, cluster.into(), bytes)?;
         if response.node.is_valid() { Ok(Self { cluster, ..response }) } else { Err(BatchError::Invalid("node id")) }
@@ -237,7 +226,6 @@ impl Response {
     }
 }
 
-/// Builds a batch.
 pub struct BatchWriter {
     header: Header,
     services: Names,

@@ -16,13 +16,11 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Envelope {
     /// UUID of the sender's disk.
     pub disk: u128,
-    /// The message.
     pub body: Body,
 }
 
 /// Message types. The wire format numbers the variants, so new ones go last.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are those that the text names")]
 pub enum Body {
     /// A message of the Raft protocol.
     Raft(RaftMessage),
@@ -56,9 +54,7 @@ pub enum Body {
     Unsupported(ClusterVersion),
 }
 
-/// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Entry {
     pub term: u64,
     pub index: u64,
@@ -70,7 +66,6 @@ pub struct Entry {
 
 /// A message of the Raft protocol, with the fields of raft-rs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "raft-rs and the Raft thesis say what they mean")]
 pub struct RaftMessage {
     pub kind: u8,
     pub to: u64,

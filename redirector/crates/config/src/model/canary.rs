@@ -65,7 +65,6 @@ fn share(text: &str) -> Result<CanaryShare, InvalidValue> {
     Err(InvalidValue::new(format!("{text:?} is not a share"), "write \"0.01%\" to \"100%\", as in \"5%\""))
 }
 
-/// Reads `[service.canary]`.
 pub(crate) fn canary(r: &mut Reader<'_>) -> CanaryConfig {
     let fix = "write a list of prefixes, as in clients = [\"192.0.2.0/24\"]";
     CanaryConfig {

@@ -147,7 +147,6 @@ impl Default for PoolHealthConfig {
     }
 }
 
-/// Reads `[pool.health]`.
 pub(crate) fn health(r: &mut Reader<'_>) -> PoolHealthConfig {
     let default = PoolHealthConfig::default();
     let on_down = r.choice("on_down").unwrap_or(default.on_down);

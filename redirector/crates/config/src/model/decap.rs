@@ -51,7 +51,6 @@ pub(crate) fn decap_alone(root: &mut Reader<'_>) -> DecapConfig {
     root.table("decap", decap).unwrap_or_default()
 }
 
-/// Reads `[decap]`.
 pub(crate) fn decap(r: &mut Reader<'_>) -> DecapConfig {
     DecapConfig {
         interfaces: decap_interfaces(r),

@@ -13,7 +13,6 @@ pub const LEASE_MAX: Duration = Duration::from_secs(30);
 /// A shorter lease would end during an ordinary pause of a busy host.
 const LEASE_MIN: Duration = Duration::from_millis(100);
 
-/// The default lease.
 const STANDARD_LEASE: Duration = Duration::from_millis(500);
 /// The default lease if heartbeats detect a dead node within [`LEASE_MIN`].
 const FAST_LEASE: Duration = Duration::from_millis(200);
@@ -39,7 +38,6 @@ impl GroupConfig {
     }
 }
 
-/// Reads `[pool.group]`.
 pub(crate) fn group(r: &mut Reader<'_>) -> GroupConfig {
     GroupConfig {
         port: r.number("port", 1..=u16::MAX).unwrap_or(4203),

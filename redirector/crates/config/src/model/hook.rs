@@ -53,7 +53,6 @@ pub enum HookAction {
 /// A change that hooks can get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum HookEvent {
     VipAcquired,
     VipReleased,
@@ -70,7 +69,6 @@ pub enum HookEvent {
     BackendUp,
 }
 
-/// Reads a `[[hook]]`.
 pub(crate) fn hook(r: &mut Reader<'_>) -> HookConfig {
     let name = r.required("name", values::name, "add a name, as in name = \"pager\"").unwrap_or_default();
     let fix = "write a list of events, as in [\"service-down\", \"service-up\"]";

@@ -57,7 +57,6 @@ impl Default for HealthConfig {
     }
 }
 
-/// Reads `[shedding]`.
 pub(crate) fn shedding(r: &mut Reader<'_>) -> SheddingConfig {
     let default = SheddingConfig::default();
     SheddingConfig {
@@ -67,7 +66,6 @@ pub(crate) fn shedding(r: &mut Reader<'_>) -> SheddingConfig {
     }
 }
 
-/// Reads `[health]`.
 pub(crate) fn health(r: &mut Reader<'_>) -> HealthConfig {
     let default = HealthConfig::default();
     HealthConfig {

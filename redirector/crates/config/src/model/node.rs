@@ -30,7 +30,6 @@ pub struct Config {
     pub map_sizes: MapSizesConfig,
     /// When an unreachable node is suspect and down.
     pub liveness: LivenessConfig,
-    /// Rate limits.
     pub limits: LimitsConfig,
     /// Idle times after which flow entries expire.
     pub flow_timeouts: FlowTimeoutsConfig,
@@ -52,7 +51,6 @@ pub struct Config {
     /// Voters without a data plane.
     #[serde(rename = "witness")]
     pub witnesses: Vec<WitnessConfig>,
-    /// Virtual addresses.
     #[serde(rename = "vip")]
     pub vips: Vec<VipConfig>,
     /// Services at these addresses.
@@ -156,13 +154,11 @@ pub struct IdentityFiles {
     pub ca: PathBuf,
     /// This node's certificate, followed by intermediate ones.
     pub certificate: PathBuf,
-    /// Its private key.
     pub private_key: PathBuf,
 }
 
 /// Sizes of the maps in entries, powers of two. They are fixed when the maps are created.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-#[expect(missing_docs, reason = "each is the size of the map that it names")]
 pub struct MapSizesConfig {
     pub flows4: u32,
     pub flows6: u32,
@@ -208,7 +204,6 @@ impl Default for LimitsConfig {
 
 /// Idle times after which a flow entry expires, by protocol and state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "each is the idle time of the state that it names")]
 #[serde(deny_unknown_fields)]
 pub struct FlowTimeoutsConfig {
     #[serde(with = "text_form::duration")]

@@ -5,14 +5,12 @@ use std::fmt;
 /// A range of ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortRange {
-    /// The first port.
     pub first: u16,
     /// The last port, not less than the first.
     pub last: u16,
 }
 
 impl PortRange {
-    /// Every port.
     pub(crate) const ANY: Self = Self { first: 0, last: u16::MAX };
 
     /// Returns whether the ranges have a port in common.

@@ -30,7 +30,6 @@ impl Prefix {
         Self(IpNet::new(address, length).map_or(address.into(), |net| net.trunc()))
     }
 
-    /// The first address.
     pub fn address(&self) -> IpAddr {
         self.0.addr()
     }

@@ -110,7 +110,6 @@ pub enum ProbeTarget {
 /// The kind of probe, and the condition for success.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the fields are those of the file, which `example.toml` explains")]
 #[serde(deny_unknown_fields)]
 pub enum ProbeKind {
     /// The backend accepts a connection, and responds to each step as expected.
@@ -194,7 +193,6 @@ text_form::implement!(Statuses, status_list);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "UPPERCASE")]
 #[value(rename_all = "UPPER")]
-#[expect(missing_docs, reason = "the names are those of the DNS")]
 pub enum QueryType {
     A = 1,
     Ns = 2,
@@ -212,7 +210,6 @@ pub enum QueryType {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "UPPERCASE")]
 #[value(rename_all = "UPPER")]
-#[expect(missing_docs, reason = "the names are those of the DNS")]
 pub enum ResponseCode {
     NoError = 0,
     FormErr = 1,

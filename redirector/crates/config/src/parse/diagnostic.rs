@@ -26,7 +26,6 @@ pub struct Diagnostic {
     pub column: usize,
     /// Path of the field, such as `pool[0].backend[2].weight`. Elements count from 0. Empty for syntax errors.
     pub field: String,
-    /// What is wrong.
     pub message: String,
     /// How to fix it.
     pub fix: String,

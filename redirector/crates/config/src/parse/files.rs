@@ -32,9 +32,6 @@ impl NamedText {
 
 impl ConfigFiles {
     /// Reads the node file, and the cluster file beside it if there is one.
-    ///
-    /// # Errors
-    /// A file cannot be read.
     pub fn read(path: &Path) -> Result<Self, Diagnostics> {
         let node = NamedText::read(path)?;
         let cluster_path = path.with_file_name(CLUSTER_FILE);
@@ -58,9 +55,6 @@ impl ConfigFiles {
     }
 
     /// Checks that the files have shared tables. A failed copy or a missing mount must not remove all services.
-    ///
-    /// # Errors
-    /// The cluster file is missing or empty, and the node file has no shared table either.
     pub fn check_not_empty(&self) -> Result<(), Diagnostics> {
         let NamedText { name, text } = self.shared();
         if !text::is_of_node(text) {

@@ -42,7 +42,6 @@ enum Kind {
     Command,
 }
 
-/// Reads `[pool.probe]`.
 pub(crate) fn probe(r: &mut Reader<'_>) -> Option<ProbeConfig> {
     let kind = r.choice("kind");
     let fix = "add kind = \"tcp\", \"http\", \"https\", \"grpc\", \"mysql\", \"postgres\", \"redis\", \"ldap\", \"icmp\", \

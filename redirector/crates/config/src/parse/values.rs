@@ -29,9 +29,6 @@ impl InvalidValue {
 }
 
 /// Parses a name. Names are parts of paths such as `pool/backend` on the command line: they have no slash and no space.
-///
-/// # Errors
-/// The text is empty, is longer than 63 bytes, or has a character outside `A-Z a-z 0-9 - _ .`.
 pub fn name(text: &str) -> Result<String, InvalidValue> {
     if text.split('.').all(has_label_characters) && (1..=63).contains(&text.len()) {
         return Ok(text.to_owned());

@@ -53,9 +53,6 @@ fn mapped<V>(map: &MapData, count: usize, name: &'static str) -> Result<Option<M
 }
 
 /// Reads the first `count` values of an array.
-///
-/// # Errors
-/// Fails if the array cannot be mapped into memory or read.
 pub fn read_array<V: Pod>(map: &MapData, count: u32, name: &'static str) -> Result<Vec<V>, MapsError> {
     if let Some(array) = mapped(map, count as usize, name)? {
         // The copy cannot be torn: a table in use is replaced, never written.
@@ -170,9 +167,6 @@ impl<V: Pod> Counters<V> {
     }
 
     /// Returns all counters. `sum` adds up the values of all CPUs. One system call reads many counters.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the kernel rejects the batch lookup.
     pub fn sums(&self, sum: impl Fn(&[V]) -> V) -> Result<Vec<V>, MapsError> {
         let mut sums = Vec::with_capacity(self.count as usize);
         self.for_each(|_, cpus| sums.push(sum(cpus)))?;
@@ -180,9 +174,6 @@ impl<V: Pod> Counters<V> {
     }
 
     /// Calls `visit` with the index of each counter, and its value on each CPU.
-    ///
-    /// # Errors
-    /// As [`Self::sums`].
     pub fn for_each(&self, mut visit: impl FnMut(usize, &[V])) -> Result<(), MapsError> {
         let Self { map, name, count, cpus, .. } = self;
         let mut values: Vec<V> = Vec::new();
@@ -200,9 +191,6 @@ impl<V: Pod> Counters<V> {
     }
 
     /// Sets a counter to the `value` of each CPU.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the kernel rejects the update.
     pub fn set(&self, index: u32, value: impl Fn(usize) -> V) -> Result<(), MapsError> {
         update(&self.map, &[index], &(0..self.cpus).map(value).collect::<Vec<_>>(), self.name)
     }
@@ -219,9 +207,6 @@ fn zeroed<V: Pod>() -> V {
 }
 
 /// Creates a mappable array with these values, for use in a map of maps.
-///
-/// # Errors
-/// Fails if the kernel cannot create the array, for example for lack of memory, or if the values cannot be written.
 pub fn new_array<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, MapsError> {
     const BPF_F_INNER_MAP: u32 = 1 << 12;
     create_array(values, name, BPF_F_INNER_MAP | BPF_F_MMAPABLE)
@@ -246,9 +231,6 @@ pub(super) fn zeroed_array<V>(count: usize, name: &'static str, flags: u32) -> R
 }
 
 /// Writes `values` to the start of an array.
-///
-/// # Errors
-/// Fails if the array cannot be mapped into memory, or if the kernel rejects the batch update.
 pub fn write_array<V: Pod>(map: &MapData, values: &[V], name: &'static str) -> Result<(), MapsError> {
     if let Some(array) = mapped(map, values.len(), name)? {
         for (index, value) in values.iter().enumerate() {

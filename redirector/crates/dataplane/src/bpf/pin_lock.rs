@@ -15,9 +15,6 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locks the pin directory of a data plane until the returned file is dropped. Waits a short time for a killed agent,
 /// which keeps the lock until its last disk write ends.
-///
-/// # Errors
-/// Fails if the directory cannot be opened or locked, or if another process keeps the lock.
 pub fn hold(pins: &Path) -> Result<File> {
     let directory = File::open(pins).with_context(|| format!("cannot open {}", pins.display()))?;
     let deadline = Time::now() + LOCK_TIMEOUT;

@@ -8,9 +8,6 @@ use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_HASH;
 use redirector_tables::error::MapsError;
 
 /// Opens a pinned map as a typed one. `wrap` is the variant of [`Map`] for its type, such as `Map::Array`.
-///
-/// # Errors
-/// The pin is missing or inaccessible, or the map is not a `T`.
 pub fn open<T>(directory: &FilePath, name: &'static str, wrap: fn(MapData) -> Map) -> Result<T, MapsError>
 where
     T: TryFrom<Map, Error = MapError>,
@@ -30,10 +27,6 @@ pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapD
 }
 
 /// Opens a pinned array.
-///
-/// # Errors
-/// [`MapsError::NotLoaded`], or [`MapsError::Open`] if the pin is missing or inaccessible, or if the map's values do
-/// not have the size of `V`.
 pub fn open_array<V: aya::Pod>(directory: &FilePath, name: &'static str) -> Result<Array<MapData, V>, MapsError> {
     open(directory, name, Map::Array)
 }

@@ -15,9 +15,6 @@ pub struct Wakeups(RingBuf<MapData>);
 
 impl Wakeups {
     /// Opens the ring buffer that is pinned in `directory`.
-    ///
-    /// # Errors
-    /// Fails if it is not pinned there, or cannot be mapped into memory.
     pub fn open(directory: &Path, name: &'static str) -> Result<Self, MapsError> {
         pinned::open(directory, name, Map::RingBuf).map(Self)
     }

@@ -106,9 +106,6 @@ impl FlowTables {
     }
 
     /// Creates the needed tables that do not exist yet.
-    ///
-    /// # Errors
-    /// The kernel has no memory for them.
     pub fn create(&self, needs: &TableNeeds) -> Result<(), MapsError> {
         for (v6, flows) in [(false, needs.flows4), (true, needs.flows6)] {
             if flows > 0 && self.layout(v6) == FlowLayout::default() {
@@ -144,9 +141,6 @@ impl FlowTables {
     }
 
     /// Gives both tables their configured size, for a data plane that no agent watches.
-    ///
-    /// # Errors
-    /// As [`Self::grow`].
     pub fn grow_fully(&self, needs: &TableNeeds) -> Result<(), MapsError> {
         self.v4.grow(needs.flows4)?;
         self.v6.grow(needs.flows6)

@@ -58,9 +58,6 @@ pub struct FlowTables {
 
 impl FlowTables {
     /// Maps the tables that are pinned in `directory`.
-    ///
-    /// # Errors
-    /// Fails if a map is not pinned there, has another layout, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         let loads = Arc::new(Mapped::open(directory, "BACKEND_LOADS")?);
         let layouts = Mapped::of_size(directory, "FLOW_LAYOUTS", 2)?;
@@ -134,7 +131,6 @@ impl FlowTables {
         if v6 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) }
     }
 
-    /// Counts all flows.
     pub fn count(&self, key: &HashKey) -> FlowCounts {
         let mut counts = FlowCounts::default();
         self.iter(key).for_each(|flow| counts.add(flow.v6, flow.entry));

@@ -472,17 +472,11 @@ impl FlowScan {
     }
 
     /// Scans all flows at once.
-    ///
-    /// # Errors
-    /// Fails if a pool or its Maglev table cannot be read.
     pub fn run(task: ScanTask, tables: &impl ClusterTables, flows: &FlowTables) -> Result<ScanResult, MapsError> {
         Self::run_with(task, tables, flows, &mut Inquiries::default())
     }
 
     /// As [`Self::run`], but continues the inquiries of earlier scans.
-    ///
-    /// # Errors
-    /// Fails if a pool or its Maglev table cannot be read.
     pub fn run_with(
         task: ScanTask,
         tables: &impl ClusterTables,

@@ -80,9 +80,6 @@ struct Shared {
 
 impl FlowScanner {
     /// Starts the thread. `directory` has the pinned maps.
-    ///
-    /// # Errors
-    /// Fails if the maps cannot be opened, or the thread cannot start.
     pub fn start(directory: &Path, last: LastScan) -> Result<Self> {
         let maps = Arc::new(Maps::open(directory)?);
         let shared = Arc::<Mutex<Shared>>::default();

@@ -28,9 +28,6 @@ pub struct Evictions {
 
 impl Evictions {
     /// Reads the maps that are pinned in `directory`.
-    ///
-    /// # Errors
-    /// A map is not pinned there, or has another layout.
     pub fn read(directory: &Path) -> Result<Self, MapsError> {
         let held4: HashMap<MapData, u32, u32> = open(directory, "HELD_VIPS4", Map::HashMap)?;
         let held6: HashMap<MapData, Address, u32> = open(directory, "HELD_VIPS6", Map::HashMap)?;
@@ -47,9 +44,6 @@ impl Evictions {
 }
 
 /// Returns the VIPs for which XDP answers on this node.
-///
-/// # Errors
-/// [`MapsError::Use`] if the keys of a map of held VIPs cannot be read.
 pub fn held(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
     let mut vips = held_or_evicted(maps)?;
     vips.retain(|vip| !is_evicted(maps, *vip));
@@ -57,9 +51,6 @@ pub fn held(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
 }
 
 /// Returns the held VIPs, and the evicted ones.
-///
-/// # Errors
-/// As [`held`].
 pub fn held_or_evicted(maps: &Maps) -> Result<BTreeSet<IpAddr>, MapsError> {
     let v4 = maps.held4.keys().map(|key| key.map(|word| ip(&Address::v4(word), false)).map_err(read("HELD_VIPS4")));
     let v6 = maps.held6.keys().map(|key| key.map(|words| ip(&words, true)).map_err(read("HELD_VIPS6")));
@@ -80,9 +71,6 @@ fn entry(maps: &Maps, vip: IpAddr) -> Option<HeldVip> {
 }
 
 /// Stops XDP's answers for a VIP.
-///
-/// # Errors
-/// The VIP has no entry.
 pub fn remove(maps: &mut Maps, vip: IpAddr) -> Result<(), MapsError> {
     match vip {
         IpAddr::V4(_) => maps.held4.remove(&address(vip).words[0]).map_err(written("HELD_VIPS4")),
@@ -91,9 +79,6 @@ pub fn remove(maps: &mut Maps, vip: IpAddr) -> Result<(), MapsError> {
 }
 
 /// Lets XDP answer for a VIP.
-///
-/// # Errors
-/// The map is full.
 pub fn write(maps: &mut Maps, vip: IpAddr, held: HeldVip) -> Result<(), MapsError> {
     match vip {
         IpAddr::V4(_) => maps.held4.insert(address(vip).words[0], held.0, 0).map_err(written("HELD_VIPS4")),
@@ -102,9 +87,6 @@ pub fn write(maps: &mut Maps, vip: IpAddr, held: HeldVip) -> Result<(), MapsErro
 }
 
 /// Delays the eviction from floating VIPs, so that a slow start of this agent moves none. `pins` may have no maps yet.
-///
-/// # Errors
-/// A map of held VIPs cannot be written.
 pub fn note_restart(pins: &Path, config: &Config) -> Result<(), MapsError> {
     let mut floating = config.vips.iter().filter(|vip| vip.advertise == Advertise::Floating).peekable();
     if floating.peek().is_none() {

@@ -25,9 +25,6 @@ use super::update::update;
 use super::{Maps, name_of, overlay, read, written};
 
 /// Writes the desired tables to the maps.
-///
-/// # Errors
-/// [`MapsError`] if the kernel rejects a write.
 pub fn install(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     install_after(maps, desired, None)
 }
@@ -147,9 +144,6 @@ fn write_alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError
 }
 
 /// Checks the sizes of the maps in which one object may need several entries. The [`Registry`] only counts objects.
-///
-/// # Errors
-/// [`MapsError::Full`] if there are too many port ranges, VIP prefixes, VLANs, client prefixes or NAT ports.
 pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
     // These sizes are fixed in the BPF program.
     let limits = [
@@ -190,9 +184,6 @@ fn clear_counters(maps: &mut Maps, NameKey { kind, id }: NameKey) -> Result<(), 
 }
 
 /// Writes the names of nodes, which are part of the cluster's state.
-///
-/// # Errors
-/// [`MapsError::Use`] if a name cannot be added to the map or removed from it.
 pub fn node_names(maps: &mut Maps, registry: &mut Registry, names: &BTreeMap<NodeId, String>) -> Result<(), MapsError> {
     let named = |id: u32| u8::try_from(id).ok().and_then(|id| names.get(&NodeId(id))).map(String::as_str);
     let old: Vec<u32> =
@@ -263,9 +254,6 @@ pub struct GcStats {
 }
 
 /// Releases the ids that nothing uses any more, after changes.
-///
-/// # Errors
-/// Fails if the map entries of an unused id, a former member or a next hop cannot be read or cleared.
 pub fn collect_garbage(maps: &mut Maps, desired: &mut DesiredTables, scan: &ScanResult) -> Result<GcStats, MapsError> {
     let released = release(maps, desired, &scan.unused)?;
     if desired.catalog.backends.len() != desired.registry.backends.len() {
@@ -346,9 +334,6 @@ fn release_id(maps: &mut Maps, registry: &mut Registry, kind: u32, id: u32) -> R
 
 /// Writes a next hop's MAC address. If the next hop is another node, also writes the source address that identifies its
 /// forwarded packets. `word` is the address, with [`PERMANENT`] if the operator has set it.
-///
-/// # Errors
-/// [`MapsError::Use`] if `id` is beyond the map, or the kernel rejects a write.
 pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) -> Result<(), MapsError> {
     let before = maps.neighbours.get(&id, 0).map_err(read("NEIGHBOURS"))?;
     if before != word | RESOLVED {

@@ -45,7 +45,6 @@ pub use super::bpf::pinned::{open, open_array, read, written};
 use super::flows::FlowTables;
 
 /// All maps of a node.
-#[expect(missing_docs, reason = "each is the map of its name; redirector-ebpf documents its content")]
 pub struct Maps {
     pub node: Array<MapData, LocalNode>,
     pub interfaces: Array<MapData, XdpInterface>,
@@ -107,9 +106,6 @@ pub struct Maps {
 }
 
 /// Returns the owner of each used cell in the table of fragments that is pinned in `directory`.
-///
-/// # Errors
-/// Fails if the map is not pinned there, or cannot be mapped into memory.
 pub fn fragment_owners(directory: &FilePath) -> Result<Vec<u16>, MapsError> {
     let sets = crate::bpf::mmap::Mapped::<FragmentSet>::open(directory, "FRAGMENTS")?;
     Ok((0..sets.count).flat_map(|set| sets.shared(set).owners()).collect())
@@ -117,9 +113,6 @@ pub fn fragment_owners(directory: &FilePath) -> Result<Vec<u16>, MapsError> {
 
 impl Maps {
     /// Opens the maps that are pinned in `directory`.
-    ///
-    /// # Errors
-    /// Fails if a map is not pinned there, has another layout, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
             node: open(directory, "LOCAL_NODE", Map::Array)?,
@@ -178,9 +171,6 @@ impl Maps {
     }
 
     /// Returns the number of denied packets, by service, kind and reason.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the counters cannot be listed.
     pub fn denied(&self) -> Result<Vec<(DeniedKey, u64)>, MapsError> {
         let counts = self.denied.iter().map(|entry| entry.map(|(key, cpus)| (DeniedKey(key), cpus.iter().sum())));
         let mut counts: Vec<(DeniedKey, u64)> = counts.collect::<Result<_, _>>().map_err(read("DENIED"))?;
@@ -194,34 +184,22 @@ impl Maps {
     }
 
     /// Returns the path that packets to another node use now. All zeros if the node is not a member.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the peer's interface or path cannot be read.
     pub fn peer(&self, node: NodeId) -> Result<Path, MapsError> {
         let interface = self.peer_egress.get(&u32::from(node.0), 0).map_err(read("PEER_EGRESS"))?;
         self.peers.get(&link(node.0, interface as u8), 0).map_err(read("PEER_PATHS"))
     }
 
     /// Reads the registry: all names, and the map entries of backends and paths.
-    ///
-    /// # Errors
-    /// Fails if the names, paths or backends cannot be read.
     pub fn registry(&self) -> Result<Registry, MapsError> {
         read_registry(&self.all_names, &self.all_backends, &self.all_paths)
     }
 
     /// Returns the alive words of all paths, by id.
-    ///
-    /// # Errors
-    /// Fails if the array cannot be mapped into memory or read.
     pub fn alive_paths(&self) -> Result<Vec<u64>, MapsError> {
         whole_array(&self.all_path_alive, "PATH_ALIVE")
     }
 
     /// Returns the current Maglev table of a pool; empty if it has none yet.
-    ///
-    /// # Errors
-    /// Fails if the table that the pool names is missing or cannot be read.
     pub fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
         if pool.maglev_entries == 0 {
             return Ok(Vec::new());
@@ -232,9 +210,6 @@ impl Maps {
 
     /// Returns the kernel's id of a pool's current Maglev table. A table in use is never written, so the id stands for
     /// its entries. `None` if the pool has no table yet.
-    ///
-    /// # Errors
-    /// Fails if the table that the pool names is missing or cannot be read.
     pub fn maglev_table_id(&self, pool: &Pool) -> Result<Option<u32>, MapsError> {
         if pool.maglev_entries == 0 {
             return Ok(None);
@@ -244,9 +219,6 @@ impl Maps {
     }
 
     /// Returns the entries of all services.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the services or the port ranges cannot be listed.
     pub fn services(&self) -> Result<Vec<Service>, MapsError> {
         let single = self.services.iter().map(|entry| entry.map(|(_, service)| service));
         let mut services: Vec<Service> = single.collect::<Result<_, _>>().map_err(read("SERVICES"))?;
@@ -257,9 +229,6 @@ impl Maps {
     }
 
     /// Returns the current service cache; empty if there is none yet.
-    ///
-    /// # Errors
-    /// Fails if the cache exists but cannot be read.
     pub fn service_cache(&self) -> Result<Vec<ServiceCacheSet>, MapsError> {
         match current_table(|| self.service_cache.get(&0, 0)) {
             Ok(table) => batch::read_array(&table, SETS as u32, "SERVICE_CACHE"),
@@ -269,9 +238,6 @@ impl Maps {
     }
 
     /// Returns the current slot table; empty if there is none yet.
-    ///
-    /// # Errors
-    /// Fails if the slot table exists but cannot be read.
     pub fn slots(&self) -> Result<Vec<Slot>, MapsError> {
         match current_table(|| self.slots.get(&0, 0)) {
             Ok(table) => whole_array(&table, "SLOTS"),
@@ -336,9 +302,6 @@ pub struct ReasonCounts(Vec<u64>);
 
 impl ReasonCounts {
     /// Reads all counters at once.
-    ///
-    /// # Errors
-    /// The map cannot be read.
     pub fn read(maps: &Maps) -> Result<Self, MapsError> {
         maps.all_reasons.sums(|cpus| cpus.iter().sum()).map(Self)
     }

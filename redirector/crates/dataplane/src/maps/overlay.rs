@@ -16,9 +16,6 @@ use super::update::update;
 use super::{Maps, read, written};
 
 /// Reads the state that an earlier agent has left in the maps, so that new tables can inherit it.
-///
-/// # Errors
-/// A map cannot be read.
 pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
     let mut present = DesiredTables { registry: maps.registry()?, ..DesiredTables::default() };
     let overlay = &mut present.overlay;
@@ -54,9 +51,6 @@ pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
 }
 
 /// Reads the services that are closed on each backend.
-///
-/// # Errors
-/// The kernel refuses to read the map.
 pub fn read_closed(maps: &Maps) -> Result<ClosedServices, MapsError> {
     let mut closed = ClosedServices::new();
     for key in maps.closed_services.keys() {
@@ -67,9 +61,6 @@ pub fn read_closed(maps: &Maps) -> Result<ClosedServices, MapsError> {
 }
 
 /// Reads the outages of services.
-///
-/// # Errors
-/// The kernel refuses to read the map.
 pub fn read_outages(maps: &Maps) -> Result<BTreeMap<ServiceId, Outage>, MapsError> {
     let outages = maps.outages.iter().map(|entry| entry.map(|(id, outage)| (ServiceId(id), outage)));
     outages.collect::<Result<_, _>>().map_err(read("OUTAGES"))
@@ -103,9 +94,6 @@ pub fn write_changes(maps: &mut Maps, desired: &DesiredTables, before: &Overlay)
 }
 
 /// Writes the whole desired overlay.
-///
-/// # Errors
-/// The kernel refuses a write.
 pub fn write_all(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     write_outages(maps, &desired.overlay.outages)?;
     write_closed(maps, &desired.overlay)?;

@@ -31,9 +31,6 @@ pub struct PathMaps {
 
 impl PathMaps {
     /// Opens the maps that are pinned in `directory`.
-    ///
-    /// # Errors
-    /// Fails if a map is not pinned there, is smaller than this version needs, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
             config: open_array(directory, "MONITOR_CONF")?,
@@ -48,9 +45,6 @@ impl PathMaps {
     }
 
     /// Returns the configuration of path monitors.
-    ///
-    /// # Errors
-    /// [`MapsError::Use`] if the kernel rejects the lookup.
     pub fn monitor_config(&self) -> Result<PathMonitorConfig, MapsError> {
         self.config.get(&0, 0).map_err(read("MONITOR_CONF"))
     }

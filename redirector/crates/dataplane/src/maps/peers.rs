@@ -31,9 +31,6 @@ pub struct LivenessMaps {
 
 impl LivenessMaps {
     /// Opens the maps that are pinned in `directory`.
-    ///
-    /// # Errors
-    /// Fails if a map is not pinned there, is smaller than this version needs, or cannot be mapped into memory.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
         Ok(Self {
             heartbeat_config: open_array(directory, "HEARTBEAT_CONF")?,

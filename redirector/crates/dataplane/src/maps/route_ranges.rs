@@ -42,9 +42,6 @@ pub struct RangeWatch {
 
 impl RangeWatch {
     /// Starts the thread for the data plane with these pins, in this thread's network namespace.
-    ///
-    /// # Errors
-    /// A map cannot be opened, or the thread cannot start.
     pub fn start(directory: &Path) -> Result<Self> {
         let alive = Arc::new(());
         let writer = Writer {

@@ -31,9 +31,6 @@ pub struct ArpFluxWatch {
 
 impl ArpFluxWatch {
     /// Sends the probes. An interface with an address in the subnet of a listed one is found without them.
-    ///
-    /// # Errors
-    /// The interfaces cannot be listed, or a packet socket cannot be opened.
     pub async fn probe(&mut self, listed: &Links) -> Result<()> {
         let all = netlink::interfaces().await?;
         // Ports of a bridge or bond have no ARP of their own, and the VLANs of a listed NIC are other segments.

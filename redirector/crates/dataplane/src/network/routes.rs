@@ -83,9 +83,6 @@ impl RouteWatch {
     }
 
     /// Completes the paths of a configuration that replaces the one of `before`.
-    ///
-    /// # Errors
-    /// The kernel cannot be asked.
     pub async fn complete<'a>(
         &'a self,
         config: &'a Config,
@@ -110,9 +107,6 @@ impl RouteWatch {
 }
 
 /// Returns this host's interfaces, with their addresses in the order of preference.
-///
-/// # Errors
-/// The kernel cannot be asked.
 pub async fn interfaces(config: &Config, before: &DesiredTables) -> Result<Vec<Interface>, netlink::Error> {
     let mut interfaces = netlink::interfaces().await?;
     order_addresses(&mut interfaces, config, before);
@@ -120,9 +114,6 @@ pub async fn interfaces(config: &Config, before: &DesiredTables) -> Result<Vec<I
 }
 
 /// Rejects a new path whose route cannot carry its packets. A path without any route is accepted, and `status` names it.
-///
-/// # Errors
-/// [`CompileError::Route`].
 pub fn check(errors: &[RouteError]) -> Result<(), CompileError> {
     match errors.iter().find(|error| error.reason != UnusableReason::NoRoute) {
         Some(error) => Err(CompileError::Route(error.clone())),

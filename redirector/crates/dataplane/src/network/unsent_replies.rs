@@ -36,7 +36,6 @@ const SEND_BUFFER_BYTES: usize = 8 << 20;
 
 /// The host's configuration has stopped a reply.
 #[derive(Clone, Copy, Debug)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Rejection {
     pub at: Time,
     pub vip: IpAddr,
@@ -58,9 +57,6 @@ pub struct ReplySender(Arc<Mutex<Option<Rejection>>>);
 
 impl ReplySender {
     /// Starts the thread for the data plane with these pins.
-    ///
-    /// # Errors
-    /// The ring buffer cannot be opened, or the thread cannot start.
     pub fn start(directory: &Path) -> Result<Self> {
         let map = MapData::from_pin(directory.join("UNSENT_REPLIES"));
         let ring = map.and_then(|map| RingBuf::try_from(Map::RingBuf(map))).context("cannot open UNSENT_REPLIES")?;

@@ -45,18 +45,12 @@ pub fn withdrawn(config: &Config, down_services: &BTreeSet<String>) -> BTreeSet<
 }
 
 /// Removes this program's routes from the table.
-///
-/// # Errors
-/// The first error of the kernel.
 pub async fn withdraw_all() -> Result<(), netlink::Error> {
     replace_all(&BTreeSet::new()).await.map(drop)
 }
 
 /// Replaces this program's routes in the table. Returns how many were added and removed. If one change fails, the
 /// others still happen.
-///
-/// # Errors
-/// The first error of the kernel.
 pub async fn replace_all(wanted: &BTreeSet<Prefix>) -> Result<(usize, usize), netlink::Error> {
     let present: BTreeSet<Prefix> = netlink::owned_routes(TABLE, PROTOCOL)
         .await?

@@ -259,9 +259,6 @@ fn remember_offloads(directory: &Path, interface: &str, index: u32, offloads: Bi
 }
 
 /// Returns whether the data plane pinned in `directory` is attached to any interface.
-///
-/// # Errors
-/// [`LoadError::Directory`] if the directory cannot be listed.
 pub fn is_attached(directory: &Path) -> Result<bool, LoadError> {
     Ok(pins(directory)?.iter().any(|pin| is_link(pin)))
 }
@@ -288,9 +285,6 @@ pub fn run_count(directory: &Path, interface: &Interface) -> Option<u64> {
 }
 
 /// Returns the program that is attached to an interface, so that test packets can pass it.
-///
-/// # Errors
-/// The interface has no program of the data plane.
 pub fn attached_program(directory: &Path, interface: &str) -> io::Result<Xdp> {
     let info = program(&Link::open(&link_pin(directory, interface))?).ok_or(io::ErrorKind::NotFound)?;
     Xdp::from_program_info(info, "redirector".into(), XdpAttachType::Interface).map_err(io::Error::other)
@@ -325,9 +319,6 @@ pub fn reattach(directory: &Path, interface: &Interface, mode: Mode) -> Result<(
 }
 
 /// Detaches the program from all interfaces but these.
-///
-/// # Errors
-/// Fails if the directory cannot be listed, or a BPF link cannot be removed.
 pub fn detach_others(directory: &Path, keep: &[&Interface]) -> Result<(), LoadError> {
     for pin in pins(directory)?.into_iter().filter(|pin| is_link(pin)) {
         if !keep.iter().any(|interface| link_pin(directory, &interface.name) == pin) {

@@ -11,7 +11,6 @@ use redirector_ebpf::abi::ABI_VERSION;
 
 /// The data plane cannot be loaded, attached or adopted.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum LoadError {
     #[error(
         "{path} holds the data plane of another version of redirector ({found}, this one is v{ABI_VERSION}): use that \

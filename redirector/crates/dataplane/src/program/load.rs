@@ -120,11 +120,6 @@ pub fn is_permitted() -> bool {
 }
 
 /// Creates the directory of pins, which only its owner can use.
-///
-/// # Errors
-/// - [`LoadError::Exposed`] if another user can replace the pins.
-/// - [`LoadError::OtherVersion`] if another version's pins exist.
-/// - [`LoadError::Directory`] if the directory cannot be listed or created.
 pub fn prepare(pins: &Path) -> Result<PathBuf, LoadError> {
     let own = directory(pins);
     private_directory::create(pins)?;
@@ -196,9 +191,6 @@ fn without_fragments(object: &[u8]) -> Vec<u8> {
 
 /// Removes the pin of the tail-call array. The kernel allows only programs of one type in it, and native and generic
 /// mode need different ones.
-///
-/// # Errors
-/// [`LoadError::Directory`] if the pin exists and cannot be removed.
 pub fn remove_program_array(directory: &Path) -> Result<(), LoadError> {
     let path = directory.join("PROGRAMS");
     match fs::remove_file(&path) {
@@ -211,9 +203,6 @@ pub fn remove_program_array(directory: &Path) -> Result<(), LoadError> {
 
 /// Creates and pins the maps that `directory` lacks. Returns the object for native XDP and [`EVERY_INTERFACE`], without
 /// any loaded program.
-///
-/// # Errors
-/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
 pub fn open(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, LoadError> {
     let mut sizes = sizes(config);
     for (name, size) in &mut sizes {
@@ -265,9 +254,6 @@ fn loader<'a>() -> EbpfLoader<'a> {
 
 /// Loads the object for the decap program, whose maps are pinned in `directory`. The node's maps are made as small as
 /// possible, and disappear with the loader.
-///
-/// # Errors
-/// Fails if the kernel cannot create or pin a map, or if a pinned map cannot be reused.
 pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
     let mut loader = loader();
     let of_a_node = ["SERVICE_TRAFFIC", "BACKEND_TRAFFIC", "SOURCE_LIMITS", "PATHS", "FRAGMENTS"];
@@ -288,10 +274,6 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
 }
 
 /// Loads a program of the object into the kernel.
-///
-/// # Errors
-/// - [`LoadError::Rejected`] if the kernel rejects the program. The error has the end of the verifier's log.
-/// - [`LoadError::Program`] if the object has no such XDP program, or loading fails for another reason.
 pub fn program<'a>(ebpf: &'a mut Ebpf, name: &'static str) -> Result<&'a mut Xdp, LoadError> {
     let error = |source| LoadError::Program { program: name, source };
     let program = ebpf.program_mut(name).ok_or_else(|| error(ProgramError::NotLoaded))?;

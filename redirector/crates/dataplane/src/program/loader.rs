@@ -47,9 +47,6 @@ pub struct Loader<'a> {
 impl<'a> Loader<'a> {
     /// Creates a loader for the maps in `directory`. If [`load::open`] has just opened them, `opened` saves parsing the
     /// object again.
-    ///
-    /// # Errors
-    /// [`LoadError::Pinned`] if a map is not pinned.
     pub fn new(object: &'a [u8], directory: &'a Path, mode: Mode, opened: Option<Ebpf>) -> Result<Self, LoadError> {
         let mut fingerprint = DefaultHasher::new();
         (object, mode == Mode::Native).hash(&mut fingerprint);
@@ -80,33 +77,21 @@ impl<'a> Loader<'a> {
     }
 
     /// Returns the fast path for the interface with this number.
-    ///
-    /// # Errors
-    /// The kernel rejects the program, or it cannot be pinned.
     pub fn fast_path(&mut self, interface: u32) -> Result<ProgramFd, LoadError> {
         self.file_descriptor("redirector", interface)
     }
 
     /// Returns the program that passes all packets.
-    ///
-    /// # Errors
-    /// The kernel rejects the program, or it cannot be pinned.
     pub fn passing(&mut self) -> Result<ProgramFd, LoadError> {
         self.file_descriptor("redirector_pass", EVERY_INTERFACE)
     }
 
     /// Returns the timer, without starting it.
-    ///
-    /// # Errors
-    /// The kernel rejects the program, or it cannot be pinned.
     pub fn timer(&mut self) -> Result<Timer, LoadError> {
         self.program("redirector_timer", EVERY_INTERFACE).map(Timer)
     }
 
     /// Removes the pins of programs with another fingerprint, which would keep their memory and their maps.
-    ///
-    /// # Errors
-    /// [`LoadError::Directory`] if the directory cannot be listed, or a pin cannot be removed.
     pub fn unpin_outdated(self) -> Result<(), LoadError> {
         for pin in attach::pins(self.directory)? {
             let name = pin.file_name().unwrap_or_default().to_string_lossy();
@@ -158,9 +143,6 @@ pub struct Timer(Xdp);
 
 impl Timer {
     /// Starts the timer. One that is running already continues with this program.
-    ///
-    /// # Errors
-    /// Fails if the program cannot be run, or if the kernel creates no timer.
     pub fn start(&self) -> Result<(), LoadError> {
         let frame = [0; 64];
         for _ in 0..TIMER_TRIES {
@@ -177,9 +159,6 @@ impl Timer {
 }
 
 /// Adds those of the programs that a running data plane lacks. It blocks while the kernel verifies them.
-///
-/// # Errors
-/// As [`Loader::new`] and [`Loader::install`].
 pub fn add(directory: &Path, mode: Mode, programs: ProgramSet) -> Result<(), LoadError> {
     // Two changes may need the same program at once, and only one could pin it.
     static LOADING: Mutex<()> = Mutex::new(());
@@ -194,9 +173,6 @@ pub fn add(directory: &Path, mode: Mode, programs: ProgramSet) -> Result<(), Loa
 
 /// Loads a data plane with these shared programs, and attaches nothing. Returns the object with the loaded fast path of
 /// interface 0.
-///
-/// # Errors
-/// Fails if a map cannot be created or reused, or if the kernel rejects a program.
 pub fn single(object: &[u8], directory: &Path, config: &Config, programs: ProgramSet) -> Result<Ebpf, LoadError> {
     let opened = load::open(object, directory, config)?;
     Loader::new(object, directory, Mode::Native, Some(opened))?.install(programs)?;
@@ -207,9 +183,6 @@ pub fn single(object: &[u8], directory: &Path, config: &Config, programs: Progra
 
 /// Lets the kernel verify this binary's version of each program that a node runs. They get maps of their own for that
 /// time, and are not attached.
-///
-/// # Errors
-/// Fails if the kernel rejects a map or a program, or if the temporary pins cannot be created or removed.
 pub fn verify(config: &Config) -> Result<(), LoadError> {
     let running = ProgramSet::installed(&load::directory(&config.node.pin_dir));
     // Verify all programs if the running ones are unknown, as with a release that has another map layout.

@@ -39,9 +39,6 @@ struct Ends {
 }
 
 /// Creates the veth pair unless it exists. No packet enters it before [`keep`]. `directory` has the pins.
-///
-/// # Errors
-/// The kernel has no veth driver, or the pinned record of the host setup cannot be used.
 pub fn create_veth(directory: &Path) -> Result<(), HostSetupError> {
     host_setup::note_change(directory)?;
     if interface::index(CLIENT_END).is_err() {
@@ -51,9 +48,6 @@ pub fn create_veth(directory: &Path) -> Result<(), HostSetupError> {
 }
 
 /// Adds what the host lacks of the setup, and removes what is no longer wanted.
-///
-/// # Errors
-/// The kernel rejects a change. The call can be repeated.
 pub fn keep(directory: &Path, wanted: &LocalClients, written: &mut WrittenRules) -> Result<(), HostSetupError> {
     create_veth(directory)?;
     let ends = Ends {
@@ -78,9 +72,6 @@ pub fn keep(directory: &Path, wanted: &LocalClients, written: &mut WrittenRules)
 }
 
 /// Removes the whole setup, if an agent with these pins may have made it.
-///
-/// # Errors
-/// The kernel rejects a change.
 pub fn remove(directory: &Path) -> Result<(), HostSetupError> {
     if !host_setup::is_changed(directory)? {
         return Ok(());

@@ -10,9 +10,6 @@ pub struct BpfLog(EbpfLogger<&'static dyn log::Log>);
 
 impl BpfLog {
     /// Opens the ring buffer of a loaded object.
-    ///
-    /// # Errors
-    /// If the object has none, or it cannot be mapped.
     pub fn open(ebpf: &mut Ebpf) -> Result<Self, aya_log::Error> {
         EbpfLogger::init(ebpf).map(Self)
     }

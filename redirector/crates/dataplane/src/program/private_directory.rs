@@ -15,9 +15,6 @@ const OTHERS_CAN_WRITE: u32 = 0o022;
 const STICKY: u32 = 0o1000;
 
 /// Creates a directory with mode 700, or gives that mode to one that exists.
-///
-/// # Errors
-/// [`LoadError::Exposed`] if another user can replace it or its entries, or may have done so.
 pub(super) fn create(path: &Path) -> Result<(), LoadError> {
     let error = |source| LoadError::Directory { doing: "making", path: path.to_owned(), source };
     DirBuilder::new().recursive(true).mode(PRIVATE).create(path).map_err(error)?;

@@ -30,7 +30,6 @@ const SHARED_PROGRAMS: [(u32, &str); program::COUNT] = [
 pub struct ProgramSet(u32);
 
 impl ProgramSet {
-    /// All shared programs.
     pub const ALL: Self = Self((1 << program::COUNT) - 1);
     /// The programs that every node needs.
     pub(super) const BASE: Self = Self(1 << program::OWNER | 1 << program::SLOW_PATH | 1 << program::TRANSMIT);

@@ -129,9 +129,6 @@ impl PacketTest {
 
     /// Sends `count` packets of different flows to each service, at most [`BLOCK`]. It blocks until the responses
     /// arrive.
-    ///
-    /// # Errors
-    /// The program or a socket cannot be used.
     pub fn run(&self, count: u16) -> io::Result<Reaches> {
         let program = attach::attached_program(&self.directory, &self.ingress.0)?;
         let ports = ReservedPorts::reserve()?;

@@ -127,9 +127,6 @@ pub struct Tickler {
 
 impl Tickler {
     /// Starts a thread for the tracked connections of these backends. `directory` has the pinned maps.
-    ///
-    /// # Errors
-    /// The thread cannot start.
     pub fn start(directory: &FilePath, desired: &DesiredTables, backends: &[BackendId]) -> io::Result<PendingResets> {
         let (sender, returned) = mpsc::channel::<BackendId>();
         if backends.is_empty() {
@@ -157,9 +154,6 @@ impl Tickler {
     }
 
     /// As [`Self::start`], for connections that a scan of the flow table has ended.
-    ///
-    /// # Errors
-    /// The thread cannot start.
     pub fn reset(directory: &FilePath, desired: &DesiredTables, resets: Vec<Reset>) -> io::Result<()> {
         if resets.is_empty() {
             return Ok(());
@@ -173,9 +167,6 @@ impl Tickler {
 
     /// Starts a thread that asks whether connections still exist: the clients of `idle` ones, and both ends of
     /// `unanswered` ones.
-    ///
-    /// # Errors
-    /// The thread cannot start.
     pub fn ask(
         directory: &FilePath,
         desired: &DesiredTables,

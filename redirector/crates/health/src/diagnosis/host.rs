@@ -42,7 +42,6 @@ impl HostWatch {
 }
 
 /// The parts that observe this host.
-#[expect(missing_docs, reason = "the types say it")]
 pub struct HostDiagnosis<'a> {
     pub config: &'a Config,
     pub desired: &'a DesiredTables,

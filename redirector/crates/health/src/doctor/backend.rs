@@ -17,7 +17,6 @@ const DECAP_PROGRAM: &str = "redirector_deca";
 /// Facts about a backend, not yet evaluated.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Facts {
-    /// The interface's name.
     pub name: String,
     /// The interface that receives tunnel packets, or why it cannot be checked.
     pub interface: Result<Interface, String>,
@@ -32,9 +31,6 @@ pub struct Facts {
 }
 
 /// Gathers the facts about an interface, in the calling thread's network namespace.
-///
-/// # Errors
-/// [`Error`] if netlink fails.
 pub fn gather(name: &str) -> Result<Facts, Error> {
     let (interface, addresses, routes) = super::block_on(async || {
         let mut addresses = Vec::new();

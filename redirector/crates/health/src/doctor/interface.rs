@@ -31,7 +31,6 @@ pub struct Interface {
     pub mtu: u32,
     /// Size of a memory page, which limits the MTU of some drivers.
     pub page: u32,
-    /// The veth's peer.
     pub far_end: Option<VethPeer>,
     /// Whether the veth's peer leaves checksums unfinished.
     pub far_end_tx_checksum: Option<bool>,
@@ -70,7 +69,6 @@ pub struct Interface {
 /// The bond or bridge above an interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Controller {
-    /// Its name.
     pub name: String,
     /// Its kind: `bond`, `bridge`, `team`.
     pub kind: Option<String>,
@@ -83,7 +81,6 @@ pub struct Program {
     pub id: u32,
     /// Its name, truncated to 15 characters by the kernel.
     pub name: Option<String>,
-    /// Its XDP mode.
     pub mode: AttachedMode,
     /// The processes that have it open, each as name and pid.
     pub holders: Vec<String>,

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::WakeupLatency;
 
-/// A saved measurement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Measured {
     /// Time of the measurement, in ms since the Unix epoch.
@@ -39,7 +38,6 @@ pub enum LatencyCheckError {
     Late {
         /// 99th percentile, in microseconds.
         p99_us: u64,
-        /// Maximum, in microseconds.
         max_us: u64,
         /// Share of CPU time that the hypervisor gave to other virtual machines.
         steal_percent: f64,
@@ -65,9 +63,6 @@ fn boot_id() -> String {
 }
 
 /// Saves a measurement in a data directory. After a crash, the file holds the old or the new one.
-///
-/// # Errors
-/// Fails if the directory cannot be created, or the file cannot be written.
 pub fn save(data: &Path, wakeups: WakeupLatency) -> io::Result<()> {
     let at_ms = wall_clock_ms();
     let measured = Measured { at_ms, boot_id: boot_id(), wakeups };
@@ -81,9 +76,6 @@ pub(crate) fn is_required(config: &Config) -> bool {
 }
 
 /// Checks that this host is precise enough for the configured heartbeats.
-///
-/// # Errors
-/// Fails if there is no measurement since the last boot, its file is unreadable or damaged, or timers fire too late.
 pub fn evaluate(config: &Config) -> Result<(), LatencyCheckError> {
     if !is_required(config) {
         return Ok(());

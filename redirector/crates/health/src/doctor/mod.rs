@@ -38,13 +38,11 @@ pub use wakeup_latency::WakeupLatency;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// No problem.
     Ok,
     /// Matters only in some setups.
     Note,
     /// Works, but slower or with limits.
     Warning,
-    /// Does not work.
     Error,
 }
 
@@ -120,9 +118,6 @@ pub enum Error {
 /// Gathers the facts in the calling thread's network namespace. Blocks for a quarter of a second. Without a name,
 /// covers all interfaces that are up, except the loopback and veths in a bridge, which belong to containers.
 /// A VLAN stands for the interface below it.
-///
-/// # Errors
-/// Fails if the named interface does not exist, or if netlink fails.
 pub fn gather(interface: Option<&str>, mode: TestMode) -> Result<Facts, Error> {
     let interfaces = block_on(async || {
         let all = netlink::interfaces().await?;

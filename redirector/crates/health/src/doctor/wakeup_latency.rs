@@ -19,11 +19,8 @@ const STEAL_PERCENT_MAX: f64 = 0.5;
 /// How late a thread wakes up from 200 sleeps of one millisecond, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WakeupLatency {
-    /// Median.
     pub p50_us: u64,
-    /// 99th percentile.
     pub p99_us: u64,
-    /// Maximum.
     pub max_us: u64,
     /// Whether the thread had real-time priority.
     pub realtime: bool,

@@ -60,9 +60,6 @@ pub type Watcher = Box<dyn Fn(&LivenessMaps) + Send>;
 
 impl HeartbeatSender {
     /// Starts the thread in the current network namespace. It sends nothing before it has a plan.
-    ///
-    /// # Errors
-    /// Fails if the pinned maps cannot be opened, the kernel provides no random numbers, or the thread cannot start.
     pub fn start(directory: &FilePath) -> Result<Self> {
         let maps = LivenessMaps::open(directory)?;
         let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
@@ -109,7 +106,6 @@ impl HeartbeatSender {
         *self.shared.watcher.lock() = Some(watcher);
     }
 
-    /// Returns the statistics.
     pub fn stats(&self) -> HeartbeatStats {
         self.shared.stats.lock().clone()
     }

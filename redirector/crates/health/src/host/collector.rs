@@ -44,9 +44,6 @@ pub struct HostCollector {
 
 impl HostCollector {
     /// Starts to check the data directory. Its circuit breaker is added to `breakers`.
-    ///
-    /// # Errors
-    /// The thread cannot be started.
     pub fn start(data: &Path, breakers: &Breakers) -> io::Result<Self> {
         let storage = Storage::start(data, breakers)?;
         Ok(Self { storage, cpus: Vec::new(), receive_drops: ReceiveDrops::default(), clocks: None })

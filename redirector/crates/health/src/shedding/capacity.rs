@@ -32,7 +32,6 @@ const FORMAT: &str = "1";
 pub struct Reading {
     /// When they were read.
     pub at: Time,
-    /// Packets received.
     pub packets: u64,
     /// The time of each CPU.
     pub cpus: Vec<CpuTime>,
@@ -79,10 +78,6 @@ pub enum CapacityError {
 }
 
 /// Calculates the capacity from two readings.
-///
-/// # Errors
-/// - [`CapacityError::Stolen`] if CPU steal time distorts the readings.
-/// - [`CapacityError::Idle`] if there was too little traffic to extrapolate from.
 pub fn extrapolate(before: &Reading, after: &Reading, interfaces: Vec<String>) -> Result<Capacity, CapacityError> {
     let seconds = (after.at - before.at).as_secs_f64();
     let spent = after.cpus.iter().zip(&before.cpus).map(|(after, before)| after.since(*before));
@@ -116,9 +111,6 @@ impl Capacity {
     }
 
     /// Stores it in a data directory. After a crash, either the old file or the new one exists.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be created, or the file cannot be written.
     pub fn save(&self, data: &Path) -> io::Result<()> {
         fs::create_dir_all(data)?;
         file::replace(&path(data), file::seal(FORMAT, self)?.as_bytes(), PUBLIC)

@@ -101,9 +101,6 @@ impl KernelShedder {
     }
 
     /// Reads the counters. `queue` is the number of flow events that wait for replication, and how many may.
-    ///
-    /// # Errors
-    /// Fails if a map cannot be read.
     pub fn sample(
         &mut self,
         maps: &Maps,

@@ -118,7 +118,6 @@ pub enum LinkSymptom {
 /// A fault, for `status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkFinding {
-    /// What is wrong.
     pub symptom: LinkSymptom,
     /// A description for the operator.
     pub cause: String,

@@ -57,7 +57,6 @@ const FAILING_HEALTH: u8 = 50;
 /// What this node knows about itself.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnCondition {
-    /// This node's id.
     pub node: NodeId,
     /// Its health score, 0 to 100.
     pub health: u8,
@@ -72,7 +71,6 @@ pub struct OwnCondition {
 /// What a peer that serves, or drains, has last said about itself.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerCondition {
-    /// The peer's id.
     pub node: NodeId,
     /// Its health score, 0 to 100.
     pub health: u8,

@@ -29,7 +29,6 @@ pub const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The hold-down after the first suspicion.
 const HOLD_DOWN: Duration = Duration::from_millis(250);
-/// The longest hold-down.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(30);
 /// How long a suspected peer must reply before it becomes alive. Other nodes send it missing flows after its first
 /// replies, and this node cannot see how far they are.
@@ -93,7 +92,6 @@ pub enum PeerAction {
 /// What the detector knows of one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its current state.
     pub state: PeerState,
     /// When it entered this state, on the agent's clock.
     pub since: Time,

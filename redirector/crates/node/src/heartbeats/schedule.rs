@@ -48,9 +48,7 @@ pub struct LinkPlan {
 /// Which peers get heartbeats, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeartbeatPlan {
-    /// This node's id.
     pub node: NodeId,
-    /// The cluster's id.
     pub cluster: u32,
     /// The heartbeat configuration, as stored in the map.
     pub heartbeat_config: HeartbeatConfig,
@@ -93,7 +91,6 @@ impl HeartbeatScheduler {
         }
     }
 
-    /// Replaces the plan.
     pub fn set_plan(&mut self, maps: &impl LivenessTables, plan: HeartbeatPlan, time: u64) {
         for link in &plan.links {
             let tx = maps.link_tx(link.node, link.path.interface);

@@ -24,7 +24,6 @@ pub trait MapTypes {
 
 /// What the caller lends to a node for one call.
 pub struct Context<'a, M: MapTypes> {
-    /// The running configuration.
     pub config: &'a Config,
     /// The version of that configuration.
     pub running: RunningVersion,

@@ -192,9 +192,6 @@ impl Node {
     }
 
     /// Applies a configuration to the heartbeats, as part of [`Output::ConfigureChecks`].
-    ///
-    /// # Errors
-    /// See [`LivenessController::configure`].
     pub fn configure_heartbeats(
         &mut self,
         maps: &mut impl LivenessTables,

@@ -74,7 +74,6 @@ pub enum Output {
     Resign,
     /// Fetch the committed state from this node again.
     Refetch(NodeId),
-    /// Publish an event.
     Event(Event),
     /// Run the caller's own periodic tasks. Sharing the node's timers saves wake-ups.
     Timer(Timer),

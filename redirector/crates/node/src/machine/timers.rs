@@ -10,7 +10,6 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(40);
 /// A timer keeps its phase if it fires at most this late. Otherwise each wake-up's latency would lower its rate.
 const JITTER: Duration = Duration::from_millis(5);
 
-/// A periodic timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Timer {
     /// Every [`TICK_INTERVAL`].

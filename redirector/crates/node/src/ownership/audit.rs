@@ -115,9 +115,6 @@ pub struct AuditResult {
 
 impl Audit {
     /// Reads the slots and some pools from the maps, and compares them with the committed state.
-    ///
-    /// # Errors
-    /// [`MapsError`] if a map cannot be read.
     pub(crate) fn check(
         &mut self,
         reconciler: &Reconciler,
@@ -209,9 +206,6 @@ impl Audit {
     }
 
     /// Rewrites the maps from the committed state.
-    ///
-    /// # Errors
-    /// Fails if the slots or Maglev entries cannot be written to the maps.
     pub(crate) fn repair(
         &mut self,
         reconciler: &Reconciler,

@@ -31,9 +31,6 @@ use crate::heartbeats::detector::PeerState as Peer;
 
 /// Prepares the desired tables when the agent starts. `present` are the slots in the maps. With committed state, the
 /// slots and Maglev entries in the maps stay until a newer state arrives. Otherwise both follow from the configuration.
-///
-/// # Errors
-/// Fails if the incarnation must be cleared, and the heartbeat configuration cannot be read or written.
 pub fn adopt(
     committed: bool,
     desired: &mut DesiredTables,
@@ -409,9 +406,6 @@ impl Reconciler {
 
     /// Records from a scan which migrating Maglev entries may have flows that are not on the current backend. Ignores
     /// pools that have changed since the scan began.
-    ///
-    /// # Errors
-    /// Fails if a pool cannot be read from the maps.
     pub(crate) fn set_old_flows(
         &mut self,
         scan: &ScanResult,

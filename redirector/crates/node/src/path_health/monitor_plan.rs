@@ -24,9 +24,7 @@ pub struct MonitorTarget {
 /// Which path monitors send requests, and how.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PathMonitorPlan {
-    /// This node's id.
     pub node: NodeId,
-    /// The cluster's id.
     pub cluster: u32,
     /// This host's boot id.
     pub boot_id: u64,

@@ -77,7 +77,6 @@ pub enum PathAction {
 /// The state of one path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathStateMachine {
-    /// The current state.
     pub state: PathState,
     /// When it entered this state, on the agent's clock.
     pub since: Time,

@@ -54,7 +54,6 @@ impl CpuSample {
 pub struct Sample {
     /// When they were read.
     pub at: Time,
-    /// Packets received.
     pub packets: u64,
     /// The counters of each CPU, by its number.
     pub cpus: Vec<CpuSample>,

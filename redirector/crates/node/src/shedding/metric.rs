@@ -52,7 +52,6 @@ impl MetricValue {
 
 /// The status of a metric, for display.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct MetricStatus {
     pub area: Area,
     pub name: String,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// What a metric is about. Each area is worth 25 points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Area {
     Cpu,
     Memory,
@@ -16,7 +15,6 @@ pub enum Area {
 }
 
 impl Area {
-    /// All areas.
     pub const ALL: [Self; 4] = [Self::Cpu, Self::Memory, Self::Network, Self::Storage];
 }
 
@@ -46,7 +44,6 @@ impl Metric {
     pub const LOOP_DELAY: Self = Self::new(Area::Cpu, "loop-delay-ms", 500.0, 5000.0);
     /// Step of the wall clock. Only certificates depend on it.
     pub const CLOCK_STEP: Self = Self::new(Area::Cpu, "clock-step-ms", 1000.0, 3_600_000.0);
-    /// Available memory.
     pub const AVAILABLE: Self = Self::new(Area::Memory, "memory-available-%", 5.0, 1.0);
     /// Time in which all tasks waited for memory.
     pub const PRESSURE: Self = Self::new(Area::Memory, "memory-pressure-%", 20.0, 80.0);

@@ -24,15 +24,12 @@ pub struct ServiceId(pub u16);
 /// What the backend policy needs to know about the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// The configured services.
     pub services: BTreeMap<ServiceId, ServiceSpec>,
-    /// The configured pools.
     pub pools: BTreeMap<PoolId, PoolSpec>,
     /// The configured backends, and the removed ones that may still have flows.
     pub backends: BTreeMap<BackendId, BackendSpec>,
 }
 
-/// A configured service.
 #[derive(Clone, Debug)]
 pub struct ServiceSpec {
     /// The name in the configuration.
@@ -58,7 +55,6 @@ pub struct Canary {
     pub share: u16,
 }
 
-/// A configured pool.
 #[derive(Clone, Debug)]
 pub struct PoolSpec {
     /// The name in the configuration.

@@ -27,7 +27,6 @@ pub enum PathFault {
     /// Its interface has no carrier.
     #[error("its interface is missing or has no carrier")]
     NoCarrier,
-    /// The probe fails.
     #[error("its probes fail")]
     ProbesFail,
     /// The passive check fails.
@@ -45,7 +44,6 @@ pub enum PathFault {
 }
 
 impl PathFault {
-    /// All faults.
     pub const ALL: [Self; 7] = [
         Self::Unreachable,
         Self::NoCarrier,

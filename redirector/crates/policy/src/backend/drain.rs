@@ -113,15 +113,10 @@ pub struct DrainScan {
     pub has_expired_pickups: bool,
 }
 
-/// Input of [`BackendDrains::step`].
 pub struct DrainInput<'a> {
-    /// The running configuration.
     pub catalog: &'a Catalog,
-    /// The installed overlay.
     pub overlay: &'a Overlay,
-    /// The committed state.
     pub state: &'a ClusterState,
-    /// This node's id.
     pub me: NodeId,
     /// The other nodes that are alive.
     pub peers: &'a [NodeId],

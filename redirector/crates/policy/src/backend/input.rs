@@ -7,7 +7,6 @@ use super::findings::{CheckResults, ClusterView};
 use super::overlay::Overlay;
 use crate::state::ClusterState;
 
-/// Input of [`BackendPolicy::step`](super::BackendPolicy::step).
 #[derive(Clone, Copy)]
 pub struct PolicyInput<'a> {
     /// The running configuration. Changes are detected by comparing the `Arc`'s pointer.

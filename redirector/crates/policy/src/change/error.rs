@@ -48,7 +48,6 @@ pub enum UnsafeChange {
 
 /// Why the history has no version for a request.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum HistoryError {
     #[error("the history has no version {0}: see `redirector get history`")]
     Unknown(ConfigVersion),

@@ -18,9 +18,6 @@ pub struct Target {
 }
 
 /// Selects what a rollback to `version` applies. `None` undoes the last change, and never falls back to an earlier one.
-///
-/// # Errors
-/// The history has no such version, or the last change cannot be undone.
 pub fn select(saved: &SavedConfig, running: &Config, version: Option<ConfigVersion>) -> Result<Target, HistoryError> {
     let last = before_last_change(saved, running);
     let is_last = last.as_ref().is_ok_and(|last| version.is_none_or(|version| version == *last));

@@ -8,7 +8,6 @@ use super::EventKind;
 /// A counter whose increase is logged. Its message follows the number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum ErrorCounter {
     #[error("consensus messages with a wrong checksum")]
     RaftChecksums,

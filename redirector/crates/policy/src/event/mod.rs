@@ -34,7 +34,6 @@ use crate::summary::summary;
 /// A change, as this node sees it. In a message, "it" is the [peer](Event::peer).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum Event {
     // The agent.
     #[error("the agent has started")]

@@ -10,7 +10,6 @@ use crate::state::LogIndex;
 /// A change of a member's part in consensus.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum RaftEvent {
     #[error("{role:?} in term {term}")]
     Role { role: Role, term: u64 },

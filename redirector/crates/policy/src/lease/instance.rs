@@ -67,7 +67,6 @@ pub enum Activity {
 /// A standby that has all changes, and whose acknowledgements the holder waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Follower {
-    /// Its copy.
     pub copy: CopyId,
     /// Whether its application could be promoted.
     pub is_eligible: bool,
@@ -76,7 +75,6 @@ pub struct Follower {
 /// What the supervisor knows about its own host.
 #[derive(Clone, Debug, Default)]
 pub struct Local {
-    /// Its copy.
     pub copy: CopyId,
     /// Its replicated directory, if it has one.
     pub files: Option<FileState>,

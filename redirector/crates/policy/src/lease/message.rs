@@ -38,7 +38,6 @@ pub struct Renewal {
     pub is_established: bool,
 }
 
-/// A voter's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Response {
     /// Log index of the voter's state.
@@ -58,7 +57,6 @@ pub struct Response {
 /// What an instance says about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Its copy.
     pub copy: CopyId,
     /// Its replicated directory, if it has one.
     pub files: Option<FileState>,
@@ -97,24 +95,20 @@ pub struct Progress {
 }
 
 impl Request {
-    /// Encodes it.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("all its parts have known lengths")
     }
 
-    /// Decodes it.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
 }
 
 impl Response {
-    /// Encodes it.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("all its parts have known lengths")
     }
 
-    /// Decodes it.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }

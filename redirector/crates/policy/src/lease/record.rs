@@ -25,7 +25,6 @@ impl CopyId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Holder {
-    /// Its node.
     pub node: NodeId,
     /// Identifies its claim. An instance that has given up a claim never uses it again.
     pub claim: u64,
@@ -35,7 +34,6 @@ pub struct Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Successor {
-    /// Its node.
     pub node: NodeId,
     /// What the operator accepts.
     pub force: Force,
@@ -98,13 +96,11 @@ pub struct GroupRecord {
 pub struct Change {
     /// The change fails unless the record has this revision.
     pub revision: u64,
-    /// What changes.
     pub step: Step,
 }
 
 /// A change of the record. Any instance may take the first three steps, and only the holder's node the others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are those of the record")]
 #[serde(deny_unknown_fields)]
 pub enum Step {
     /// Makes the instance the holder, with a new fencing token.
@@ -126,7 +122,6 @@ pub enum Step {
 
 /// Why a record rejects a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum Refusal {
     #[error("the group has changed since this was proposed")]
     Outdated,

@@ -12,7 +12,6 @@ use super::record::GroupRecord;
 /// What an instance needs from the committed state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The group's record.
     pub record: GroupRecord,
     /// Length of the lease.
     pub lease: Duration,
@@ -27,9 +26,7 @@ pub struct View {
 /// A node that runs an instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
-    /// Its name.
     pub name: String,
-    /// Its address.
     pub address: IpAddr,
     /// Whether it drains or does not serve. Its instance is active only if no other one can be.
     pub is_last_resort: bool,

@@ -69,27 +69,15 @@ pub enum Goal {
 /// The processes of an application and of its hooks. Errors say what has failed, for the user.
 pub trait Runner {
     /// Starts the application. With a fencing token, it is active at once.
-    ///
-    /// # Errors
-    /// Fails if the process cannot be started.
     fn start(&mut self, token: Option<Token>) -> Result<(), String>;
 
     /// Begins a promotion by event or hook.
-    ///
-    /// # Errors
-    /// Fails if the hook cannot be started, or the promotion cannot be recorded for the next supervisor.
     fn promote(&mut self, token: Token) -> Result<(), String>;
 
     /// Begins a demotion by event or hook. A hook also runs without the application.
-    ///
-    /// # Errors
-    /// Fails if the hook cannot be started.
     fn demote(&mut self) -> Result<(), String>;
 
     /// Returns whether the last promotion or demotion is done.
-    ///
-    /// # Errors
-    /// Fails if the hook has failed.
     fn has_changed(&mut self) -> Result<bool, String>;
 
     /// Returns whether there was a keepalive since the last call.
@@ -101,7 +89,6 @@ pub trait Runner {
     /// Asks the application to stop.
     fn terminate(&mut self);
 
-    /// Kills all processes.
     fn kill(&mut self);
 
     /// Returns whether all killed processes have ended.

@@ -177,9 +177,7 @@ impl ProposalKind {
     ];
 }
 
-/// Input of [`Planner::plan`].
 pub struct PlannerInput<'a> {
-    /// The committed state.
     pub state: &'a ClusterState,
     /// Status of the Raft node.
     pub status: &'a RaftStatus,

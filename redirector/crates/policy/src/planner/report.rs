@@ -207,15 +207,10 @@ impl NodeReport {
         failing.map(|(pool, _)| pool)
     }
 
-    /// Encodes the report.
     pub fn seal(&self, cluster: u32) -> Vec<u8> {
         codec::seal(Kind::Report, cluster.into(), self)
     }
 
-    /// Decodes a report.
-    ///
-    /// # Errors
-    /// The frame is damaged, or is of another kind, cluster or version.
     pub fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
         codec::open(Kind::Report, cluster.into(), bytes)
     }

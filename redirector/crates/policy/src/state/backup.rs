@@ -91,9 +91,6 @@ impl Backup {
     }
 
     /// Encodes the backup for a file.
-    ///
-    /// # Errors
-    /// Does not fail in practice, since all fields can be written as JSON.
     pub fn seal(&self) -> Result<Vec<u8>, serde_json::Error> {
         let stored = Stored { format: FORMAT, crc32c: self.checksum()?, backup: self.clone() };
         let mut bytes = serde_json::to_vec_pretty(&stored)?;
@@ -102,11 +99,6 @@ impl Backup {
     }
 
     /// Reads a backup file.
-    ///
-    /// # Errors
-    /// - [`BackupError::Foreign`] if the bytes are not the JSON of a backup.
-    /// - [`BackupError::Newer`] if the format number is unknown.
-    /// - [`BackupError::Damaged`] if the checksum is wrong.
     pub fn open(bytes: &[u8]) -> Result<Self, BackupError> {
         match serde_json::from_slice(bytes).map_err(not_a_backup)? {
             Format { format: FORMAT } => {}

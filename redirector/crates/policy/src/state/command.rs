@@ -18,7 +18,6 @@ use crate::version::{ClusterVersion, SupportedVersions};
 
 /// A proposed change. The log stores the names of variants and fields, so they must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the fields are those that the text names")]
 #[serde(deny_unknown_fields)]
 pub enum Command {
     /// Changes the configuration.
@@ -128,7 +127,6 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ActiveStep {
-    /// The pool's name.
     pub pool: String,
     /// Log index of the step before this one.
     pub since: LogIndex,
@@ -150,7 +148,6 @@ pub struct ConfigChange {
 
 /// The next [`PreviousPool`](super::PreviousPool) of a service in [`Command::SetPreviousPools`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 #[serde(deny_unknown_fields)]
 pub struct PreviousPoolUpdate {
     pub pool: String,
@@ -161,7 +158,6 @@ pub struct PreviousPoolUpdate {
 
 /// A step of one pool in [`Command::PoolSteps`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 #[serde(deny_unknown_fields)]
 pub struct PoolStep {
     pub pool: String,
@@ -197,10 +193,6 @@ impl Command {
         }
     }
 
-    /// Decodes a command.
-    ///
-    /// # Errors
-    /// Fails if the frame is damaged, was written by a newer version, or holds no command.
     pub fn open(bytes: &[u8]) -> Result<Self, FrameError> {
         codec::open(Kind::Command, 0, bytes)
     }

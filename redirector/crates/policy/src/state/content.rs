@@ -32,9 +32,6 @@ impl Content {
     }
 
     /// Returns the configuration of a node whose other tables are those of `own`. Errors call the content `name`.
-    ///
-    /// # Errors
-    /// Fails if the content is invalid on this node, for example if it names an interface that the node lacks.
     pub fn for_node(&self, own: &Config, name: &str) -> Result<Config, Diagnostics> {
         self.objects.for_node(own, name, &self.text)
     }

@@ -7,9 +7,7 @@ use crate::codec;
 /// A selection of a table's entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntrySelection {
-    /// All entries.
     All,
-    /// These entries.
     Some(EntrySet),
 }
 
@@ -32,7 +30,6 @@ impl EntrySet {
         self.0.get(entry / 8).is_some_and(|byte| byte >> (entry % 8) & 1 == 1)
     }
 
-    /// Adds an entry.
     pub(crate) fn insert(&mut self, entry: usize) {
         if self.0.len() <= entry / 8 {
             self.0.resize(entry / 8 + 1, 0);

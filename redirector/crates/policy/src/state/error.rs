@@ -9,7 +9,6 @@ use crate::version::{ClusterVersion, SupportedVersions};
 
 /// Why a command is invalid and changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum CommandError {
     #[error("the active version is {present}, not {expected}: check `redirector apply FILE --dry-run` again")]
     Version { present: ConfigVersion, expected: ConfigVersion },

@@ -48,7 +48,6 @@ pub enum ServingState {
 /// A node's state as shown to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum MemberState {
     Up,
     /// It serves packets, and its slots move to other nodes.

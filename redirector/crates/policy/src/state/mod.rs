@@ -80,7 +80,6 @@ pub struct ClusterState {
     pub rollout: Option<Rollout>,
     /// The members of the cluster, by id.
     pub members: BTreeMap<NodeId, Member>,
-    /// The shared configuration.
     pub config: SharedConfig,
     /// The backends that DNS names have given.
     pub resolved: ResolvedBackends,
@@ -147,7 +146,6 @@ pub struct VipMove {
     pub index: LogIndex,
 }
 
-/// The shared configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SharedConfig {

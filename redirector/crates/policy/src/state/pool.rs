@@ -41,7 +41,6 @@ pub struct PoolWeights(
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pool {
-    /// The configured backends.
     pub configured: PoolWeights,
     /// Backends that are down on a majority of the nodes. They get no new flows, like draining ones, unless no other
     /// backend is left. Removed backends may be among them: then their old flows leave them.

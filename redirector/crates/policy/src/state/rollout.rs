@@ -123,7 +123,6 @@ pub enum Step {
 /// What an operator asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutRequest {
-    /// Starts an upgrade.
     Start(RolloutOptions),
     /// Starts the last one again. Members that run the new binary are not restarted.
     Resume,

@@ -56,7 +56,6 @@ pub enum Reach {
     Passed,
     /// XDP sent it to a backend. This is the best result for UDP, since no request is answered by every UDP service.
     Sent,
-    /// A backend responded.
     Answered,
 }
 

@@ -126,9 +126,6 @@ pub fn changes_layout(build: &Build, condition: &Condition) -> bool {
 
 /// Returns whether to drain the node first. With the same map layout that is optional, since an agent's restart loses
 /// nothing.
-///
-/// # Errors
-/// Why connections would break.
 fn needs_drain(build: &Build, condition: &Condition, force: bool) -> Result<bool, String> {
     if !changes_layout(build, condition) {
         return Ok(condition.can_drain && condition.drain_impact.is_none());

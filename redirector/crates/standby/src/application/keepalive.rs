@@ -62,9 +62,6 @@ enum ReadResult {
 
 impl KeepaliveListener {
     /// Opens both sockets. Replaces files that an earlier supervisor left there.
-    ///
-    /// # Errors
-    /// Another supervisor listens there, or a socket cannot be created; the error names its path.
     pub(crate) fn listen(datagrams: &Path, lines: &Path) -> io::Result<Self> {
         // The other supervisor would miss all keepalives, kill its healthy application, and drain the node.
         if UnixDatagram::unbound()?.connect(datagrams).is_ok() {

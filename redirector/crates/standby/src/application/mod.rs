@@ -65,9 +65,6 @@ struct GroupParts {
 impl Application {
     /// Creates an application without a standby group. This needs no privileges. Other children of this process are
     /// killed whenever the application ends.
-    ///
-    /// # Errors
-    /// Its sockets cannot be opened, or this process cannot become a subreaper.
     pub fn alone(program: Program, liveness: Box<dyn LivenessCheck>) -> Result<Self, Error> {
         set_child_subreaper(Some(getpid())).map_err(Into::into).map_err(Error::system("adopt orphans"))?;
         Self::new(program, liveness, None)

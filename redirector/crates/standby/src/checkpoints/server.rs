@@ -64,7 +64,6 @@ struct Options {
     mode: Mode,
 }
 
-/// Serves clients forever.
 pub(crate) async fn serve(listener: UnixListener, checkpoints: Arc<Checkpoints>) {
     let router = Router::new()
         .route("/sections", get(get_sections))

@@ -23,7 +23,6 @@ const BATCH_MAX: usize = 64;
 
 /// One `fsync` that waits for its batch.
 pub(super) struct SyncRequest {
-    /// The inode number.
     number: u64,
     is_data_only: bool,
     /// Receives the batch's sequence number once the batch is durable on this host.

@@ -66,10 +66,6 @@ struct Supervisor {
 /// Runs an instance of a standby group until SIGTERM or SIGINT. Then an active one hands over.
 ///
 /// The calling thread gets the priority of the heartbeats, so that a busy application does not end its own lease.
-///
-/// # Errors
-/// The host cannot be set up, its mount is lost, the kill timer cannot be set,
-/// the cluster has no such group, or this node is not in it.
 pub async fn run(
     settings: Settings,
     credentials: Arc<SupervisorCredentials>,

@@ -31,7 +31,6 @@ pub struct Survey<'a> {
 
 /// A node or a witness, as the asking node sees it.
 pub struct SurveyedNode {
-    /// Its configured name.
     pub name: String,
     /// The address at which it receives packets from other nodes.
     pub address: Option<IpAddr>,
@@ -57,7 +56,6 @@ pub struct SurveyedVip {
 pub struct SurveyedBackend {
     /// Its name with its pool, such as `web/b1`.
     pub name: String,
-    /// Its configured address.
     pub address: IpAddr,
     /// Whether it passes its checks, and has its full weight.
     pub is_alive: bool,

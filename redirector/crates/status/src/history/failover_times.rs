@@ -35,7 +35,6 @@ impl Default for TimeHistogram {
 }
 
 impl TimeHistogram {
-    /// Counts one time.
     pub fn record(&mut self, time_ms: u64) {
         self.buckets.iter_mut().filter(|(bound, _)| time_ms <= *bound).for_each(|(_, count)| *count += 1);
         self.count += 1;

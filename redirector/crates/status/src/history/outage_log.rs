@@ -51,7 +51,6 @@ pub struct OffTime {
 
 /// A time in which the agent ran without a pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct ObservedSpan {
     pub start: Moment,
     pub length_ms: u64,

@@ -27,9 +27,7 @@ use crate::snapshot::NodeSnapshot;
 
 /// A node at one moment.
 pub struct NodeFacts<'a> {
-    /// Its state machine.
     pub node: &'a Node,
-    /// Its running configuration.
     pub config: &'a Config,
     /// The tables in its maps.
     pub desired: &'a DesiredTables,

@@ -47,7 +47,6 @@ pub enum Threat {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberReport {
-    /// The running version.
     pub version: ConfigVersion,
     /// Why the node cannot run the configuration, or why a newer version is not applied.
     pub problem: Option<String>,
@@ -63,7 +62,6 @@ pub struct MemberReport {
 
 /// What one node or witness knows about its cluster.
 pub struct ClusterFacts<'a> {
-    /// Its id.
     pub me: NodeId,
     /// The status of its Raft node.
     pub raft: &'a RaftStatus,

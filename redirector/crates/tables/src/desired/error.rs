@@ -9,7 +9,6 @@ use super::routes;
 
 /// A valid configuration cannot run on this host.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum CompileError {
     #[error("interface `{0}` does not exist on this host; run `ip link` to list interfaces")]
     NoInterface(String),

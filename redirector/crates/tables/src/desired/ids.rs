@@ -102,7 +102,6 @@ impl Registry {
         }
     }
 
-    /// Returns all names.
     pub fn names(&self) -> impl Iterator<Item = (NameKey, &str)> {
         self.names.iter().map(|(&(kind, id), name)| (NameKey { kind, id }, name.as_str()))
     }

@@ -130,7 +130,6 @@ pub type DesiredPools = Arc<BTreeMap<u16, DesiredPool>>;
 
 /// The desired content of the maps.
 #[derive(Clone, Debug, Default)]
-#[expect(missing_docs, reason = "each field is the content of the map of its name")]
 pub struct DesiredTables {
     pub node: LocalNode,
     pub table_needs: TableNeeds,
@@ -218,9 +217,6 @@ pub fn compile(
 }
 
 /// As [`compile`], for a configuration that replaces the one of `before`. Reuses the entries of unchanged pools.
-///
-/// # Errors
-/// Fails in the same cases as [`compile`].
 pub fn compile_after(
     config: &Config,
     key: [u8; 16],

@@ -110,7 +110,6 @@ pub struct NodeWelcome {
 
 /// Why a host has not joined.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum JoinError {
     #[error("cannot connect to {0}: check that its agent runs, and that no firewall blocks this TCP port")]
     Connect(SocketAddr, #[source] io::Error),
@@ -153,17 +152,11 @@ async fn connect(own: IpAddr, node: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Gives work a time limit.
-///
-/// # Errors
-/// The work fails, or exceeds the limit (`TimedOut`).
 pub async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(limit, work).await?
 }
 
 /// Sends a message: its length in four bytes, then JSON.
-///
-/// # Errors
-/// The message cannot be serialized as less than 4 GiB of JSON, or the stream fails.
 pub async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_vec(message)?;
     stream.write_u32(u32::try_from(json.len()).map_err(io::Error::other)?).await?;
@@ -172,9 +165,6 @@ pub async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Seriali
 }
 
 /// Receives a message of [`send`].
-///
-/// # Errors
-/// The stream fails or ends early, or the message is longer than `bytes_max` or not the JSON of a `T`.
 pub async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin), bytes_max: u32) -> io::Result<T> {
     let length = stream.read_u32().await?;
     if length > bytes_max {

@@ -15,9 +15,7 @@ use crate::pki::MemberRole;
 /// The member that a host becomes.
 #[derive(Debug)]
 pub struct Place {
-    /// Its id.
     pub id: NodeId,
-    /// Its name.
     pub name: String,
     /// Adds the member, or changes its address. `None` if the configuration has it.
     pub edit: Option<ObjectEdit>,
@@ -25,7 +23,6 @@ pub struct Place {
 
 /// Why a host with a valid join token cannot join.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum PlaceError {
     #[error("{0} is the address of this node: run the command on the new host")]
     OwnAddress(IpAddr),
@@ -60,9 +57,6 @@ pub enum PlaceError {
 }
 
 /// Returns the place of the host at `address`. A new member gets none of the ids `in_use`.
-///
-/// # Errors
-/// The host conflicts with a member, or lacks what the configuration needs.
 pub fn find(
     config: &Config,
     in_use: &BTreeSet<NodeId>,

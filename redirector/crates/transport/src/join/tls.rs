@@ -20,9 +20,6 @@ use crate::pki::Token;
 const PROTOCOL: &[u8] = b"redirector-join/1";
 
 /// Returns the node's side. `chain` ends with the CA's certificate, of which the host knows only the hash.
-///
-/// # Errors
-/// The key is invalid, or does not match the first certificate.
 pub fn acceptor(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,

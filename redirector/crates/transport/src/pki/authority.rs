@@ -29,9 +29,6 @@ pub struct Authority {
 
 impl Authority {
     /// Reads its two files. During a change of authority, `certificate` holds several. The one with this key signs.
-    ///
-    /// # Errors
-    /// A file cannot be read, other users can read the key, or the files do not fit together.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, Error> {
         for path in [certificate, key] {
             if !path.exists() {
@@ -66,9 +63,6 @@ impl Authority {
 
     /// Returns a member's certificate for the key in a signing request. It ignores the names and rights that the request
     /// asks for.
-    ///
-    /// # Errors
-    /// The request is not signed by its key, or the authority is not valid now.
     pub fn sign(&self, request: &str, name: NodeName, lifetime: Duration) -> Result<String, Error> {
         // A host with a wrong clock would replace a good certificate by one that all peers reject.
         if !self.certificate.is_valid_at(SystemTime::now()) {
@@ -79,9 +73,6 @@ impl Authority {
     }
 
     /// Returns a new key with its chain of certificates, for one connection of a host that joins.
-    ///
-    /// # Errors
-    /// The key cannot be generated, or its certificate cannot be signed.
     pub fn join_server(&self, cluster: u32) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Error> {
         let name = join_server_name(cluster);
         let mut wanted = params(&name, &name, CLOCK_SKEW_MAX)?;
@@ -102,25 +93,16 @@ impl Authority {
 }
 
 /// Creates a member's private key, unless the file exists.
-///
-/// # Errors
-/// The file cannot be written.
 pub fn create_key(path: &Path) -> Result<(), Error> {
     if path.exists() { Ok(()) } else { write(path, &new_key()?.serialize_pem(), SECRET) }
 }
 
 /// Returns a signing request (RFC 2986) for the key in a file. It has the public key only.
-///
-/// # Errors
-/// The file cannot be read, or has no key in PKCS #8.
 pub fn signing_request(key: &Path) -> Result<String, Error> {
     Ok(CertificateParams::default().serialize_request(&read_key(key)?)?.pem()?)
 }
 
 /// Identifies the key in a signing request.
-///
-/// # Errors
-/// The request is malformed, or not signed by its key.
 pub fn requested_key(request: &str) -> Result<KeyHash, Error> {
     Ok(hash_of(&CertificateSigningRequestParams::from_pem(request)?.public_key))
 }

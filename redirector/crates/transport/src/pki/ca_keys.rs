@@ -33,9 +33,6 @@ impl CaKeys {
     }
 
     /// Creates the next CA of a cluster, and stores its key.
-    ///
-    /// # Errors
-    /// The key cannot be written.
     pub fn create_next(&self, cluster: u32) -> Result<NewCa, Error> {
         let key = new_key()?;
         write(&self.new, &key.serialize_pem(), SECRET)?;
@@ -43,9 +40,6 @@ impl CaKeys {
     }
 
     /// Stores the key of the next CA, which another node has sent in PEM.
-    ///
-    /// # Errors
-    /// It is not the key of that CA, or cannot be written.
     pub fn store_next(&self, ca: KeyHash, key: &str) -> Result<(), Error> {
         if hash_of(&KeyPair::from_pem(key)?) != ca {
             return Err(Error::Content { path: self.new.clone(), what: "the peer has sent another key".to_owned() });
@@ -66,9 +60,6 @@ impl CaKeys {
     }
 
     /// Makes a CA the one that signs. It can be repeated after a crash at any point.
-    ///
-    /// # Errors
-    /// This node lacks its key, or a file cannot be written.
     pub fn sign_with(&self, ca: KeyHash) -> Result<(), Error> {
         let current = read_key(&self.current)?;
         if hash_of(&current) == ca {

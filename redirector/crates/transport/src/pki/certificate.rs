@@ -36,9 +36,6 @@ pub struct Certificate {
 
 impl Certificate {
     /// Reads the DER form (RFC 5280).
-    ///
-    /// # Errors
-    /// Why this is not a certificate.
     pub(crate) fn from_der(der: &[u8]) -> Result<Self, String> {
         let (rest, parsed) = X509Certificate::from_der(der).map_err(|error| format!("no certificate: {error}"))?;
         if !rest.is_empty() {
@@ -67,9 +64,6 @@ impl Certificate {
     }
 
     /// Reads all certificates of a PEM file. Returns at least one.
-    ///
-    /// # Errors
-    /// The file cannot be read, or its content is invalid.
     pub fn read(path: &Path) -> Result<Vec<Self>, Error> {
         let ders = pem(path)?;
         let content = |what| Error::Content { path: path.to_owned(), what };

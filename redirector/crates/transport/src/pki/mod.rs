@@ -38,7 +38,6 @@ pub use token::{MemberRole, Token, TokenError, revoke_tokens};
 
 /// Why a certificate cannot be created or read.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum Error {
     #[error("directory {} does not exist: create it with `mkdir -m 700 {}`", .0.display(), .0.display())]
     NoDirectory(PathBuf),

@@ -35,9 +35,6 @@ impl NextKey {
     }
 
     /// Generates the next key. An existing one is replaced, since it may have been stolen along with the current key.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn create(&self) -> Result<(), Error> {
         write(&self.next, &new_key()?.serialize_pem(), SECRET)
     }
@@ -48,9 +45,6 @@ impl NextKey {
     }
 
     /// Replaces the key in use by the next one, if the certificate is for the next one. Returns whether it did.
-    ///
-    /// # Errors
-    /// A file cannot be read or written.
     pub fn adopt(&self, certificate: &Path) -> Result<bool, Error> {
         let Ok(key) = read_key(&self.next) else { return Ok(false) };
         if Certificate::read(certificate)?.first().is_none_or(|leaf| leaf.key != hash_of(&key)) {
@@ -61,9 +55,6 @@ impl NextKey {
     }
 
     /// Deletes the next key.
-    ///
-    /// # Errors
-    /// The file does not exist, or cannot be removed.
     pub fn remove(&self) -> Result<(), Error> {
         fs::remove_file(&self.next).map_err(|source| Error::File { path: self.next.clone(), source })
     }

@@ -63,7 +63,6 @@ pub struct Token {
 
 /// Why a join token is not accepted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum TokenError {
     #[error("the token is incomplete: copy the whole command that `redirector pki token` prints")]
     Malformed,
@@ -80,9 +79,6 @@ pub enum TokenError {
 
 impl Token {
     /// Makes a token that the node with this data directory accepts. The first call creates its salt.
-    ///
-    /// # Errors
-    /// The salt cannot be written.
     pub fn new(
         data: &Path,
         role: MemberRole,
@@ -121,9 +117,6 @@ impl Token {
     }
 
     /// Records that the token has been used. Returns `false` if it was used before.
-    ///
-    /// # Errors
-    /// The list of spent tokens cannot be read or written.
     pub fn spend(&self, data: &Path) -> Result<bool, Error> {
         let path = data.join("spent-tokens");
         let spent = match fs::read_to_string(&path) {
@@ -184,9 +177,6 @@ impl FromStr for Token {
 }
 
 /// Makes all tokens invalid that the node with this data directory has made.
-///
-/// # Errors
-/// Their salt cannot be removed.
 pub fn revoke_tokens(data: &Path) -> Result<(), Error> {
     match fs::remove_file(salt_file(data)) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::File { path: salt_file(data), source }),

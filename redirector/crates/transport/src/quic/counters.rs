@@ -24,7 +24,6 @@ pub struct Counters {
 
 /// Counters of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct PeerCounters {
     pub connected: bool,
     /// Whether the peer said at the last attempt to connect that this node is not a member.

@@ -72,9 +72,6 @@ impl Drop for ShutdownGuard {
 
 /// Starts listening, and dials all members. It has its own thread, so that a busy agent cannot delay Raft heartbeats.
 /// The socket is opened in the calling thread's network namespace. With port 0, the kernel chooses a port.
-///
-/// # Errors
-/// The identity is for another node or TLS rejects it, the port cannot be bound, or the thread cannot be started.
 pub fn start(
     identity: Identity,
     own: NodeId,
@@ -158,9 +155,6 @@ async fn wait_until_closed(ended: oneshot::Receiver<()>, endpoint: &Endpoint) {
 
 /// Opens a socket on all addresses of the host. So peers can still reach an agent whose address was changed while it
 /// was down.
-///
-/// # Errors
-/// The port is in use.
 pub fn bind(port: u16) -> io::Result<UdpSocket> {
     match Socket::new(Domain::IPV6, Type::DGRAM, None) {
         Ok(socket) => {
@@ -382,7 +376,6 @@ impl Transport {
         self.shared.port
     }
 
-    /// Returns all counters.
     pub fn counters(&self) -> Counters {
         let peers = self.shared.peers.read();
         let mut unlisted = self.shared.unlisted.lock();

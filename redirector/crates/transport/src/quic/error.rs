@@ -8,7 +8,6 @@ use super::FrameError;
 
 /// The transport cannot start, or cannot use an identity.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum StartError {
     #[error(
         "the certificate is for {}, this is {own}: run `redirector pki issue --node {own}`",
@@ -28,7 +27,6 @@ pub enum StartError {
 
 /// Why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum RequestError {
     #[error("{} is not a member", name(*.0))]
     Unknown(NodeId),

@@ -30,7 +30,6 @@ const MAGIC: [u8; 4] = *b"RDTP";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// One-way message.
     OneWay,
     /// Message that needs a response.
     Request,
@@ -44,7 +43,6 @@ pub(super) enum Kind {
 
 /// Why a frame was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum FrameError {
     #[error("the data starts with {0:02x?} instead of \"RDTP\"")]
     Magic([u8; 4]),

@@ -67,7 +67,6 @@ pub struct Identity {
 
 /// Why an identity cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum IdentityError {
     #[error(transparent)]
     File(#[from] pki::Error),
@@ -88,9 +87,6 @@ impl Identity {
     ///
     /// An expired or not yet valid certificate is loaded too, because clocks may be wrong. But peers reject it: see
     /// [`Identity::validity`].
-    ///
-    /// # Errors
-    /// A file cannot be read, the files do not fit together, or they are for another cluster.
     pub fn load(cluster: &ClusterConfig) -> Result<Option<Self>, IdentityError> {
         let Some(files) = &cluster.identity else { return Ok(None) };
         let identity = Self::read(files)?;
@@ -103,9 +99,6 @@ impl Identity {
     }
 
     /// Reads an identity of any cluster.
-    ///
-    /// # Errors
-    /// A file cannot be read, or the files do not fit together.
     pub fn read(files: &IdentityFiles) -> Result<Self, IdentityError> {
         let IdentityFiles { ca, certificate, private_key } = files;
         let roots = read_authorities(ca)?;
@@ -158,9 +151,6 @@ pub fn member_keys_file(certificate: &Path) -> PathBuf {
 }
 
 /// Stores the accepted keys, for the next start and for the supervisors of this host.
-///
-/// # Errors
-/// The file cannot be written.
 pub fn store_member_keys(certificate: &Path, keys: &MemberKeys) -> Result<(), pki::Error> {
     let path = member_keys_file(certificate);
     let text = serde_json::to_vec_pretty(keys).map_err(io::Error::from);

@@ -88,7 +88,6 @@ impl Member {
     }
 }
 
-/// A received message.
 #[derive(Debug)]
 pub struct Incoming {
     /// Node id of the sender, from its certificate.
@@ -104,7 +103,6 @@ pub struct Incoming {
 
 /// Receivers for messages, one per channel. If one is dropped, messages of its channel are discarded.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the field names say the channel")]
 pub struct Inboxes {
     pub consensus: mpsc::Receiver<Incoming>,
     pub flows: mpsc::Receiver<Incoming>,

@@ -23,9 +23,6 @@ pub struct SupervisorCredentials {
 
 impl SupervisorCredentials {
     /// Creates the credentials from the node's identity.
-    ///
-    /// # Errors
-    /// TLS rejects the identity.
     pub fn new(identity: &Identity) -> Result<Self, StartError> {
         Ok(Self {
             cluster: identity.name.cluster,
@@ -58,9 +55,6 @@ impl SupervisorCredentials {
     }
 
     /// Returns the member at the other end of a connection.
-    ///
-    /// # Errors
-    /// The peer is of another cluster, or its key is not that of a member.
     pub fn peer(&self, connection: &Connection) -> io::Result<NodeId> {
         self.keys.check(connection).map_err(io::Error::other)?;
         let (name, _) = identify(connection).map_err(io::Error::other)?;

@@ -4,10 +4,8 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-/// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Interface {
-    /// Its name.
     pub name: String,
     /// The kernel's interface index.
     pub index: u32,
@@ -50,7 +48,6 @@ impl Interface {
 /// An XDP program on an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Attached {
-    /// Its XDP mode.
     pub mode: AttachedMode,
     /// The kernel's id of the program.
     pub program: u32,

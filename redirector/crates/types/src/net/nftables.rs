@@ -6,9 +6,7 @@ use std::ops::RangeInclusive;
 /// The version of IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
-    /// IPv4.
     V4,
-    /// IPv6.
     V6,
 }
 
@@ -44,7 +42,6 @@ pub enum Match {
     LaterFragment,
     /// The transport protocol. It must precede the conditions below.
     Protocol(u8),
-    /// The destination port.
     Port(RangeInclusive<u16>),
     /// The type of an ICMP or ICMPv6 message.
     IcmpType(RangeInclusive<u8>),
@@ -59,7 +56,6 @@ pub enum Match {
 pub enum Action {
     /// Leaves the packet to the host's other tables.
     Accept,
-    /// Drops it.
     Drop,
     /// Sets its `fwmark`, and accepts it.
     Mark(u32),
@@ -78,6 +74,5 @@ pub struct Rule {
     pub family: Family,
     /// All of them must hold.
     pub matches: Vec<Match>,
-    /// What happens then.
     pub action: Action,
 }

@@ -11,7 +11,6 @@ pub const TABLE_MAIN: u32 = 254;
 /// A host whose route is wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Destination {
-    /// Its address.
     pub address: IpAddr,
     /// Index of the interface that the route must use. `None`: any.
     pub interface: Option<u32>,
@@ -44,7 +43,6 @@ pub struct RoutingRule {
 pub enum RouteTarget {
     /// Out of an interface.
     Interface {
-        /// Its index.
         index: u32,
         /// The source address for sockets that have none yet.
         source: Option<IpAddr>,

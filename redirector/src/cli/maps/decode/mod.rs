@@ -37,7 +37,6 @@ use crate::cli::target::Target;
 /// Maximum number of index ranges that a collapsed entry lists.
 const RANGES_SHOWN: usize = 3;
 
-/// Decodes one map.
 pub(super) type Decode = fn(&Decoder) -> Result<Contents<'_>>;
 
 /// A node's maps, and the names of the objects in them.

@@ -74,7 +74,6 @@ impl Args {
 struct Row {
     workload: &'static str,
     balancer: &'static str,
-    /// Number of rounds.
     samples: usize,
     /// What `rate` counts per second.
     unit: &'static str,

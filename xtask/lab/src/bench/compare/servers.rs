@@ -7,7 +7,6 @@ use anyhow::Result;
 use crate::testbed::Lab;
 use crate::traffic::HTTP_PORT;
 
-/// The backend.
 pub(super) const HOST: &str = "b1";
 pub(super) const IPERF_PORT: u16 = 5201;
 pub(super) const DNS_PORT: u16 = 53;

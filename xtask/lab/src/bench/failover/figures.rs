@@ -50,7 +50,6 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    /// Summarises these results.
     pub(super) fn of(scenario: Scenario, profile: Profile, each: Vec<Kill>) -> Self {
         let sum = |of: fn(&Kill) -> u64| each.iter().map(of).sum();
         let counts = |of: fn(&Kill) -> u64| Percentiles::of(each.iter().map(|kill| of(kill) as f64));

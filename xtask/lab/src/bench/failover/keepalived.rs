@@ -21,7 +21,6 @@ const TWO_BACKENDS: [u8; 6] = [1, 2, 1, 2, 1, 2];
 /// The same with a third backend. It moves as few flows as any stateless hash can.
 const THREE_BACKENDS: [u8; 6] = [1, 2, 1, 2, 3, 3];
 
-/// Timing of VRRP.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Vrrp {
     /// An advertisement each second.

@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-/// A measurement's rows.
 #[derive(Debug)]
 pub(crate) struct Shape {
     pub(crate) name: &'static str,

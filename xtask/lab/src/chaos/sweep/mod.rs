@@ -60,9 +60,6 @@ impl Args {
 }
 
 /// Runs the cases, and prints the result of each.
-///
-/// # Errors
-/// A case fails, a filter matches none, or the lab does not start.
 pub fn command(args: &Args) -> Result<()> {
     let mut results = Results::default();
     for &layout in Layout::value_variants().iter().filter(|layout| args.has_site(&layout.to_string())) {

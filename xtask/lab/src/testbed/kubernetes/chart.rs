@@ -18,9 +18,6 @@ const REQUIRED_VALUES: [&str; 2] = [
 
 impl Kubernetes {
     /// Runs `helm install` or `helm upgrade` with further arguments. Waits for nothing.
-    ///
-    /// # Errors
-    /// Helm fails.
     pub fn helm(&self, action: &str, arguments: &[&str]) -> Result<()> {
         let mut helm = self.command(CONTROL_PLANE, "helm")?;
         helm.args([action, "redirector"]).arg(package::chart(self.lab.directory())?).arg("--namespace=kube-system");
@@ -28,18 +25,12 @@ impl Kubernetes {
     }
 
     /// Runs `helm uninstall`, and waits until the pods have ended.
-    ///
-    /// # Errors
-    /// Helm fails, or a pod remains.
     pub fn uninstall(&self) -> Result<()> {
         step::read(self.command(CONTROL_PLANE, "helm")?.args(["uninstall", "redirector", "--namespace=kube-system"]))?;
         self.kubectl("wait --namespace=kube-system --for=delete pods --all --timeout=90s").map(drop)
     }
 
     /// Waits until all pods of the chart are current and ready.
-    ///
-    /// # Errors
-    /// They are not in time. The error has the Events.
     pub fn wait_for_chart(&self) -> Result<()> {
         // The DaemonSet has no pods until the Deployment has labelled Nodes.
         let result = self.kubectl("rollout status deployments,daemonsets --namespace=kube-system --timeout=180s");
@@ -47,9 +38,6 @@ impl Kubernetes {
     }
 
     /// Returns `pod/NAME` of the DaemonSet's pod on a worker.
-    ///
-    /// # Errors
-    /// It has none.
     pub fn chart_pod(&self, worker: &str) -> Result<String> {
         let filter = format!("--selector=app.kubernetes.io/name=redirector --field-selector=spec.nodeName={worker}");
         let pods = self.kubectl(&format!("get pods --namespace=kube-system {filter} -o name"))?;
@@ -57,9 +45,6 @@ impl Kubernetes {
     }
 
     /// Runs `redirector` with the words of a line, in the pod on a worker. Returns its output.
-    ///
-    /// # Errors
-    /// It fails. The error has its output.
     pub fn redirector(&self, worker: &str, line: &str) -> Result<String> {
         let mut exec = self.command(CONTROL_PLANE, "kubectl")?;
         exec.args(["exec", "--namespace=kube-system", &self.chart_pod(worker)?, "--", "redirector"]);
@@ -74,9 +59,6 @@ impl Kubernetes {
     }
 
     /// Waits until exactly these workers are members, and `status` finds no problem.
-    ///
-    /// # Errors
-    /// That does not happen in time.
     pub fn wait_for_members(&self, workers: &[&str]) -> Result<()> {
         retry(|| {
             let nodes: Vec<Value> = serde_json::from_str(&self.redirector(workers[0], "get nodes -o json")?)?;
@@ -90,9 +72,6 @@ impl Kubernetes {
     }
 
     /// Returns the worker whose pod runs the controller.
-    ///
-    /// # Errors
-    /// The API server does not respond, or no pod takes the Lease.
     pub fn lease_holder(&self) -> Result<String> {
         retry(|| {
             let holder =
@@ -103,9 +82,6 @@ impl Kubernetes {
     }
 
     /// Returns the worker to which the client sends the packets of a VIP.
-    ///
-    /// # Errors
-    /// The client has no neighbour entry of a worker for it.
     pub fn holder(&self, vip: IpAddr) -> Result<String> {
         let entry = step::read(self.lab.client().command("ip").args(["neighbour", "show", &vip.to_string()]))?;
         let has_mac = |worker: &String| self.lab.member(worker).is_ok_and(|role| entry.contains(&role.mac()));

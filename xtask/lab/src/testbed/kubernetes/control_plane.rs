@@ -49,9 +49,6 @@ impl Kubernetes {
     }
 
     /// Starts an API server with the label `HOST-apiserver`, and waits until it is ready.
-    ///
-    /// # Errors
-    /// It exits, or does not become ready in time.
     pub fn start_api_server(&self, host: &str) -> Result<Process> {
         let address = self.lab.member(host)?.v4();
         let mut server = self.command(host, "kube-apiserver")?;
@@ -72,9 +69,6 @@ impl Kubernetes {
     }
 
     /// Checks that a ready API server responds at an address.
-    ///
-    /// # Errors
-    /// None does.
     pub fn check_api_server(&self, address: Ipv4Addr) -> Result<()> {
         let server = format!("--server=https://{address}:{API_PORT} --tls-server-name=kubernetes");
         self.kubectl(&format!("get --raw /readyz --request-timeout=5s {server}")).map(drop)

@@ -43,9 +43,6 @@ pub struct Kubernetes {
 impl Kubernetes {
     /// Installs and builds what is missing, and starts the control plane. The topology's nodes are the workers, which
     /// are still off.
-    ///
-    /// # Errors
-    /// A program is missing, or does not become ready.
     pub fn up(topology: Topology) -> Result<Self> {
         install_programs()?;
         let controller = controller::build(Profile::Dev, Arch::HOST)?;
@@ -90,26 +87,17 @@ impl Kubernetes {
     }
 
     /// Runs `kubectl` with the words of a line, and returns its output.
-    ///
-    /// # Errors
-    /// It fails.
     pub fn kubectl(&self, line: &str) -> Result<String> {
         step::read(self.command(CONTROL_PLANE, "kubectl")?.args(line.split_whitespace()))
     }
 
     /// Runs `kubectl apply` with a manifest in YAML or JSON.
-    ///
-    /// # Errors
-    /// It fails.
     pub fn apply(&self, manifest: &str) -> Result<()> {
         self.lab.write_file("manifest", manifest)?;
         self.kubectl("apply --validate=false -f manifest").map(drop)
     }
 
     /// Waits until the status of a Service has addresses, and returns them.
-    ///
-    /// # Errors
-    /// It gets none in time.
     pub fn addresses(&self, service: &str) -> Result<Vec<IpAddr>> {
         const INGRESS: &str = ".status.loadBalancer.ingress";
         let wait = format!("wait service/{service} --timeout=90s --for=jsonpath={{{INGRESS}}}");
@@ -118,9 +106,6 @@ impl Kubernetes {
     }
 
     /// Opens connections from the client's addresses in turn, and sends one request on each.
-    ///
-    /// # Errors
-    /// A request fails.
     pub fn connect(&self, targets: &[SocketAddr], count: usize) -> Result<Vec<KeptConnection>> {
         let open = |number| {
             let mut connection = KeptConnection::open(targets, number, RESPONSE_TIMEOUT)?;
@@ -132,9 +117,6 @@ impl Kubernetes {
     }
 
     /// Waits until 100 requests in a row work, and reach each of these pods.
-    ///
-    /// # Errors
-    /// That does not happen in time.
     pub fn wait_until_served(&self, targets: &[SocketAddr], pods: &[Pod]) -> Result<()> {
         retry(|| {
             let connections = self.connect(targets, 100)?;

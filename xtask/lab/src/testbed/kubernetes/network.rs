@@ -37,9 +37,6 @@ impl PodNetwork {
 
 impl Kubernetes {
     /// Does what the daemon of a CNI plugin does when it starts. A second call restores what is missing.
-    ///
-    /// # Errors
-    /// `ip` fails, or the plugin's configuration cannot be written.
     pub fn start_cni(&self, worker: &str) -> Result<()> {
         let own: u8 = worker.trim_start_matches('n').parse()?;
         let peers = (1..=self.lab.topology().nodes).filter(|number| *number != own);

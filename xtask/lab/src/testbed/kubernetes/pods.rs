@@ -27,9 +27,6 @@ pub struct Pod {
 
 impl Kubernetes {
     /// Creates or updates a Deployment with the label `app` and one pod on each of these workers. Waits for its rollout.
-    ///
-    /// # Errors
-    /// The pods are not ready in time.
     pub fn deploy(&self, app: &str, workers: &[&str]) -> Result<Vec<Pod>> {
         let template = json!({ "metadata": { "labels": { "app": app } }, "spec": pod_spec(app, workers) });
         let spec =
@@ -41,9 +38,6 @@ impl Kubernetes {
     }
 
     /// Waits until a Deployment has only current and ready pods, and returns them.
-    ///
-    /// # Errors
-    /// That does not happen in time.
     pub fn wait_for_pods(&self, app: &str) -> Result<Vec<Pod>> {
         self.kubectl(&format!("rollout status deployment/{app} --timeout=120s"))?;
         retry(|| {
@@ -53,9 +47,6 @@ impl Kubernetes {
     }
 
     /// Returns the network of a pod as a host of the lab. Call it once for a pod.
-    ///
-    /// # Errors
-    /// Its server does not run.
     pub fn enter(&self, pod: &Pod) -> Result<Host> {
         let mut processes = procfs::process::all_processes()?.flatten();
         let server =

@@ -51,9 +51,6 @@ impl EvictionWatcher {
 
 /// Runs the watcher. The end of standard input means that the agent has ended. After that, it returns when the host has no
 /// floating VIP left, or when the next agent runs.
-///
-/// # Errors
-/// The maps cannot be read, for example because the data plane was unloaded.
 pub fn watch_evictions(pin_dir: &Path) -> Result<()> {
     let directory = load::directory(pin_dir);
     let agent = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));

@@ -58,7 +58,6 @@ const fn filter(code: u32, jt: u8, jf: u8, k: u32) -> SockFilter {
 /// A frame by which another host has claimed an address.
 #[derive(Clone, Copy, Debug)]
 pub struct AddressClaim {
-    /// The claimed address.
     pub address: IpAddr,
     /// The MAC address that the frame came from.
     pub sender: Mac,
@@ -82,9 +81,6 @@ pub struct Segment {
 
 impl Segment {
     /// Opens the sockets of an interface with this MAC address.
-    ///
-    /// # Errors
-    /// The interface does not exist, or this process lacks `CAP_NET_RAW`.
     pub fn open(name: &str, mac: Mac) -> io::Result<Self> {
         let index = interface::index(name)?;
         let arp = packet_socket::open_bound(index, libc::ETH_P_ARP, &[])?;
@@ -105,9 +101,6 @@ impl Segment {
 
     /// Lets the kernel drop most frames that claim none of these addresses, so that they wake no reader. It does nothing
     /// if the addresses are many.
-    ///
-    /// # Errors
-    /// The kernel has no memory for the filter.
     pub fn ignore_claims_except(&self, addresses: &[IpAddr]) -> io::Result<()> {
         if addresses.len() > FILTERED_MAX {
             return Ok(());
@@ -124,42 +117,25 @@ impl Segment {
     }
 
     /// Sends the frame with this index among those of [`packet::announcement`]. Does nothing if there are fewer.
-    ///
-    /// # Errors
-    /// The frame cannot be sent, for example since the interface is down or gone.
     pub fn announce(&self, vip: IpAddr, frame: usize) -> io::Result<()> {
         packet::announcement(vip, self.mac, self.is_router).get(frame).map_or(Ok(()), |frame| self.send(frame))
     }
 
     /// Asks whether another node answers for a VIP.
-    ///
-    /// # Errors
-    /// The frame cannot be sent, for example since the interface is down or gone.
     pub fn probe(&mut self, vip: IpAddr) -> io::Result<()> {
         self.probes = self.probes.wrapping_add(1);
         self.send(&packet::probe(vip, self.mac, self.probes))
     }
 
-    /// Sends a [`packet::marked_probe`].
-    ///
-    /// # Errors
-    /// As [`Segment::probe`].
     pub fn send_marked_probe(&self, vip: IpAddr, mark: [u8; 6]) -> io::Result<()> {
         self.send(&packet::marked_probe(vip, self.mac, mark))
     }
 
-    /// Sends a [`packet::release_request`].
-    ///
-    /// # Errors
-    /// As [`Segment::probe`].
     pub fn request_release(&self, vip: IpAddr, holder: Mac) -> io::Result<()> {
         self.send(&packet::release_request(vip, self.mac, holder))
     }
 
     /// Asks a neighbour with a known MAC address to confirm its address.
-    ///
-    /// # Errors
-    /// As [`Segment::probe`].
     pub fn ask_neighbour(&self, source: IpAddr, neighbour: IpAddr, mac: Mac) -> io::Result<()> {
         self.send(&packet::request(source, self.mac, neighbour, Some(mac)).ok_or(io::ErrorKind::InvalidInput)?)
     }

@@ -25,7 +25,6 @@ const NFTA_IMMEDIATE_DATA: u16 = 2;
 const NFTA_META_KEY: u16 = 2;
 const NFT_META_IIFKIND: i32 = 26;
 
-/// Encoded attributes.
 #[derive(Default)]
 struct Attributes(Vec<u8>);
 

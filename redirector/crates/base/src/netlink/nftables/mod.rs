@@ -46,9 +46,6 @@ pub fn replace(table: Table, chains: &Chains) -> Result<(), Error> {
 }
 
 /// Removes a table if it exists.
-///
-/// # Errors
-/// The kernel rejects the change.
 pub fn remove(table: Table) -> Result<(), Error> {
     match fingerprint(table) {
         Ok(Some(_)) | Err(Error::Inconsistent(_)) => replace(table, &Chains::default()),
@@ -58,9 +55,6 @@ pub fn remove(table: Table) -> Result<(), Error> {
 }
 
 /// Returns a hash of the table's rules as the kernel has them. `None` if it has none.
-///
-/// # Errors
-/// The kernel has no nftables.
 pub fn fingerprint(table: Table) -> Result<Option<u64>, Error> {
     // Skip each message's header: its generation number changes whenever any table of the host does.
     let rules = query_blocking_in(NETLINK_NETFILTER, &batch::list_rules(table), |message| {

@@ -19,9 +19,6 @@ const HEADER_BYTES: usize = 4;
 
 /// Returns a forward chain that probably drops the packets of `address`: its policy is `drop`, and no rule of its table
 /// mentions the address. The result has the syntax of `nft`, such as `ip filter FORWARD`.
-///
-/// # Errors
-/// The kernel has no nftables.
 pub fn dropping_forward_chain(address: IpAddr) -> Result<Option<String>, Error> {
     let (own_family, octets) = match address {
         IpAddr::V4(address) => ((libc::NFPROTO_IPV4, "ip"), address.octets().to_vec()),

@@ -54,7 +54,6 @@ pub struct SendLimits {
 
 /// A batch to send to a peer.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Outgoing {
     pub to: NodeId,
     /// Sequence number, counted per peer.

@@ -22,7 +22,6 @@ use crate::raft::log::disk::Disk;
 use crate::raft::node::{Action, Event, ProposalId, RaftConfig, RaftNode};
 
 /// An output of the coordinator. `A` identifies the proposer that waits for a response.
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Effect<A> {
     /// Send a message to a node, if it is reachable.
     Send {

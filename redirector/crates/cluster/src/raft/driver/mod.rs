@@ -75,7 +75,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Creates the first state of a cluster, from the UUID of the first node's disk.
 pub type Genesis = Box<dyn FnOnce(u128) -> ClusterState + Send>;
 
-/// Settings for [`start`].
 pub struct ConsensusSettings {
     /// Configuration of the Raft node.
     pub machine: RaftConfig,
@@ -89,7 +88,6 @@ pub struct ConsensusSettings {
 
 /// Status of consensus on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct ConsensusOverview {
     pub me: NodeId,
     pub status: RaftStatus,
@@ -114,9 +112,6 @@ pub struct Handle {
 
 /// Starts the consensus thread. It stops when all handles and the transport are dropped, or by [`Handle::end`]. `peers`
 /// is `None` on a node without peers.
-///
-/// # Errors
-/// Fails if the thread cannot start, or if the log cannot be used: see [`RaftNode::new`].
 pub fn start(
     settings: ConsensusSettings,
     peers: Option<(Transport, mpsc::Receiver<Incoming>)>,
@@ -320,10 +315,6 @@ impl Handle {
 
     /// Creates a cluster with this node as its only member, unless a peer is in a cluster already. `clustered_peers`
     /// report a cluster in their heartbeats. They do not count if they have lost their Raft logs and ask to join.
-    ///
-    /// # Errors
-    /// Fails if this node or a peer is in a cluster already, [`wait_for_peers`] fails, the log cannot be written, or
-    /// the consensus thread has stopped.
     pub async fn bootstrap(&self, genesis: Genesis, clustered_peers: Vec<NodeId>) -> Result<(), BootstrapError> {
         if let Some(transport) = &self.transport {
             wait_for_peers(transport).await?;

@@ -25,25 +25,15 @@ pub struct Batch {
     pub puts: Vec<(Key, Vec<u8>)>,
 }
 
-/// Storage for records.
 pub trait Disk {
     /// Reads all records. Unreadable content is `InvalidData`.
-    ///
-    /// # Errors
-    /// Fails if the disk cannot be read, or if its content is corrupt.
     fn read(&mut self) -> io::Result<BTreeMap<Key, Vec<u8>>>;
 
     /// Writes a batch. After success it survives a power failure. After an error either all or nothing was written, and
     /// the caller may write the same batch again.
-    ///
-    /// # Errors
-    /// Fails if the batch cannot be written and synced, for example on a full disk.
     fn write(&mut self, batch: &Batch) -> io::Result<()>;
 
     /// Moves the present content aside for inspection, and starts empty.
-    ///
-    /// # Errors
-    /// Fails if the disk cannot move the content.
     fn set_aside(&mut self) -> io::Result<()>;
 }
 

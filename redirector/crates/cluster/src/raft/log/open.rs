@@ -25,7 +25,6 @@ pub enum OpenedLog<D> {
 
 /// Why a disk cannot be used. It is left unchanged.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum OpenError {
     #[error("cannot start consensus")]
     Io(#[from] io::Error),

@@ -11,7 +11,6 @@ use super::COMMAND_BYTES;
 
 /// Configuration of a Raft node.
 #[derive(Clone, Debug, Default)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct RaftConfig {
     pub cluster: u32,
     pub node: NodeId,
@@ -38,7 +37,6 @@ pub struct ProposalId(pub u64);
 
 /// Output of a Raft node.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum Action {
     /// Send a message to a node, if it is reachable.
     Send { to: NodeId, bytes: Vec<u8> },
@@ -52,9 +50,7 @@ pub enum Action {
     Event(Event),
 }
 
-/// A committed change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct CommitResult {
     /// Version of the configuration after the change.
     pub version: ConfigVersion,
@@ -66,7 +62,6 @@ pub struct CommitResult {
 
 /// Why a proposal failed or has an unknown result. Unless that is unknown, it will not take effect later either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum ProposeError {
     #[error("{0}")]
     Rejected(CommandError),
@@ -80,7 +75,6 @@ pub enum ProposeError {
 
 /// Why a proposal was not committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum ProposalError {
     #[error("{} is the leader", name(*.0))]
     NotLeader(NodeId),
@@ -118,7 +112,6 @@ impl ProposalError {
 
 /// Why a cluster cannot be created.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum BootstrapError {
     #[error("this node is already in a cluster, and a cluster is initialized only once")]
     Begun,
@@ -150,7 +143,6 @@ pub enum BootstrapError {
 
 /// Why an unsafe recovery is not possible.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum RecoverError {
     #[error("this node is not in a cluster: `redirector init` creates one, with `--from` from a backup")]
     NotBegun,

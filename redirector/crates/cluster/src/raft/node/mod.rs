@@ -81,7 +81,6 @@ const NEWER_FORMAT_INTERVAL: u64 = 3000;
 /// Maximum length of a command in bytes. It fits into a message with room to spare.
 const COMMAND_BYTES: usize = 8 << 20;
 
-/// A Raft node.
 pub struct RaftNode<D: Disk> {
     own: NodeCommon,
     phase: Phase<D>,

@@ -10,7 +10,6 @@ use crate::raft::log::disk::Disk;
 
 /// Rejected input and failures since the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct Counters {
     pub bad_checksums: u64,
     pub newer_formats: u64,

@@ -74,7 +74,6 @@ pub struct MemoryTables {
     pub now: Cell<u64>,
     /// The service cache, computed when these tables were created.
     pub service_cache: ServiceCache,
-    /// Emitted flow events.
     pub flow_events: RefCell<Vec<FlowEvent>>,
     /// Counted reasons, in order.
     pub counted: RefCell<Vec<Reason>>,
@@ -92,7 +91,6 @@ pub struct MemoryTables {
     pub link_tx: Arc<[LinkTx]>,
     /// Heartbeats received, by link.
     pub link_rx: Arc<[LinkRx]>,
-    /// Both flow tables.
     pub flows: Arc<FlowTables>,
     /// Configuration of path monitors.
     pub monitor_rules: PathMonitorConfig,

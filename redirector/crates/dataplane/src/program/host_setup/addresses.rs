@@ -23,9 +23,6 @@ const PROTOCOL_FLOATING: u8 = 203;
 pub(super) const PROTOCOL_BACKEND: u8 = 204;
 
 /// Lets the kernel accept exactly these VIPs for backends on this node. `directory` has the pins.
-///
-/// # Errors
-/// Fails if a sysctl cannot be changed or its former value recorded, or if netlink cannot list, add or remove a VIP.
 pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
     if vips.is_empty() && !has_undo_log(directory) {
         return Ok(());
@@ -36,9 +33,6 @@ pub fn keep_local_vips(directory: &Path, vips: &BTreeSet<Prefix>) -> Result<(), 
 }
 
 /// Keeps local routes for the floating VIPs that this node holds, and for no others. `all` are the configured ones.
-///
-/// # Errors
-/// Fails if a sysctl cannot be changed or its former value recorded, or if netlink cannot list, add or remove a VIP.
 pub fn keep_floating_vips(
     directory: &Path,
     all: &BTreeSet<Prefix>,
@@ -55,9 +49,6 @@ pub fn keep_floating_vips(
 }
 
 /// Keeps exactly these floating VIPs on their interfaces: as host addresses, unless their subnet has no other address.
-///
-/// # Errors
-/// Fails if netlink cannot list, add or remove an address.
 pub fn sync_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), HostSetupError> {
     if !has_undo_log(directory) {
         return Ok(());
@@ -81,9 +72,6 @@ pub fn sync_subnets(directory: &Path, held: &[SubnetAddress]) -> Result<(), Host
 }
 
 /// Removes these floating VIPs from the host. Returns the number of addresses and routes that the other ones have.
-///
-/// # Errors
-/// Fails if netlink cannot list or remove an address or a route.
 pub fn remove_floating_vips(directory: &Path, vips: &BTreeSet<IpAddr>) -> Result<usize, HostSetupError> {
     let mut addresses = subnet::addresses()?.vips;
     addresses.retain(|address| !vips.contains(&address.address));
@@ -106,9 +94,6 @@ fn with_needed_length(vip: &SubnetAddress, others: &[SubnetAddress]) -> SubnetAd
 }
 
 /// Keeps interfaces, by their indices, in the multicast groups of exactly these VIPs, also without an agent.
-///
-/// # Errors
-/// Fails if the pinned record of the host setup cannot be used, or if a multicast group cannot be joined or left.
 pub fn keep_multicast_groups(directory: &Path, vips: &BTreeSet<(u32, Ipv6Addr)>) -> Result<(), HostSetupError> {
     if vips.is_empty() && !has_undo_log(directory) {
         return Ok(());

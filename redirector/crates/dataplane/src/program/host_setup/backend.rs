@@ -13,9 +13,6 @@ use super::sysctl::{ARP_ANNOUNCE, ARP_IGNORE, ARP_IGNORE_HOST_SCOPE, Sysctl, int
 pub type FormerSettings = BTreeMap<String, u32>;
 
 /// Adds the settings to `former` that [`add_backend_vips`] will change. Changes nothing on the host.
-///
-/// # Errors
-/// Fails if this host's agent has added one of the VIPs, or if the host's addresses or sysctls cannot be read.
 pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSettings) -> Result<(), HostSetupError> {
     let of_agent = local_prefixes()?
         .into_iter()
@@ -32,9 +29,6 @@ pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSetting
 }
 
 /// Lets the kernel of a backend accept these VIPs, without answering ARP for them.
-///
-/// # Errors
-/// Fails if a sysctl cannot be read or written, or if netlink cannot list, add or remove a VIP.
 pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
     for setting in missing_sysctls(vips)? {
         setting.write(setting.values[0])?;
@@ -43,9 +37,6 @@ pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
 }
 
 /// Removes VIPs of a backend. Restores the settings if neither the `remaining` VIPs nor those of an agent need them.
-///
-/// # Errors
-/// Fails if netlink cannot list or remove a VIP, or if a sysctl cannot be restored.
 pub fn remove_backend_vips(
     removed: &BTreeSet<Prefix>,
     remaining: &BTreeSet<Prefix>,

@@ -10,9 +10,6 @@ use super::undo_log::{has_undo_log, note_change, record_repair};
 
 /// Writes the rules of the [host filter](redirector_tables::desired::host_filter), unless the kernel's still have the fingerprint
 /// `written`. Returns their fingerprint.
-///
-/// # Errors
-/// Fails if the pinned record of the host setup cannot be used, or if the nftables table cannot be read or changed.
 pub fn sync_filter(directory: &Path, rules: &[Rule], written: Option<u64>) -> Result<Option<u64>, HostSetupError> {
     if rules.is_empty() {
         if has_undo_log(directory) {

@@ -40,7 +40,6 @@ use self::undo_log::{key_of, open_undo_log};
 
 /// The host cannot be prepared for a VIP.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum HostSetupError {
     /// An address, a route, a multicast group or the filter cannot be changed.
     #[error("cannot set up the kernel for the VIPs")]

@@ -14,9 +14,6 @@ use super::undo_log::{CHANGING, apply_sysctls, has_undo_log, open_undo_log};
 use crate::program::offloads::namespace;
 
 /// Keeps the kernel from answering ARP for the VIPs on `lo`, on these interfaces only. Call it before VIPs are added.
-///
-/// # Errors
-/// Fails if a sysctl cannot be changed or its former value recorded.
 pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
     if interfaces.is_empty() {
         return Ok(());
@@ -37,9 +34,6 @@ pub fn keep_arp_settings(directory: &Path, interfaces: &[String]) -> Result<(), 
 }
 
 /// Lets exactly these interfaces accept packets from this host's own addresses, for the checks of its backends.
-///
-/// # Errors
-/// Fails if a sysctl cannot be changed or its former value recorded.
 pub fn keep_accept_local(directory: &Path, interfaces: &[String]) -> Result<(), HostSetupError> {
     apply_only_on(directory, ACCEPT_LOCAL, interfaces)
 }
@@ -77,9 +71,6 @@ fn apply_only_on(directory: &Path, setting: Sysctl<'_>, interfaces: &[String]) -
 }
 
 /// Lets XDP look up the routes of replies in the families of these source addresses. The host does not become a router.
-///
-/// # Errors
-/// Fails if a sysctl cannot be changed or its former value recorded.
 pub fn keep_route_lookups(directory: &Path, sources: &SnatSources) -> Result<(), HostSetupError> {
     if sources.is_empty() {
         return Ok(());

@@ -35,9 +35,6 @@ pub struct Paths {
 
 impl Paths {
     /// Creates a checker for the maps that are pinned in `directory`.
-    ///
-    /// # Errors
-    /// If a map cannot be opened.
     pub fn open(directory: &FilePath) -> Result<Self> {
         Ok(Self {
             states: PathSet::new(PathMaps::open(directory)?, boot_id()),
@@ -48,9 +45,6 @@ impl Paths {
     }
 
     /// Applies a configuration. Returns the plan for the heartbeats to path ends. `None`: nothing about paths has changed.
-    ///
-    /// # Errors
-    /// A thread for checks cannot start, the timer has no room for a path, or a map cannot be written.
     pub fn configure(&mut self, config: &Config, desired: &DesiredTables) -> Result<Option<PathMonitorPlan>> {
         let input = PathsInput::of(config, desired);
         if self.input.as_ref().is_some_and(|last| last.is_same(&input)) {

@@ -78,9 +78,6 @@ impl L4Checker {
     }
 
     /// Replaces the checks, which are given by path id. Checks that stay the same keep their results.
-    ///
-    /// # Errors
-    /// Fails if the thread or its sockets are needed for the first time, and cannot be created.
     pub(crate) fn configure<'a>(
         &mut self,
         checks: impl Iterator<Item = (u16, &'a L4Checks)>,

@@ -72,7 +72,6 @@ pub(super) async fn close(mut stream: Box<dyn Stream>, deadline: Deadline) {
 
 /// Where the packets of a probe go, and how.
 pub(super) struct Route<'a> {
-    /// The destination.
     pub(super) address: IpAddr,
     origin: Origin<'a>,
 }

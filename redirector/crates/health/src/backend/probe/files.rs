@@ -22,7 +22,6 @@ const PASSWORD_BYTES_MAX: u64 = 4 << 10;
 #[error("`{key}` of a probe: {}: {reason}: copy the file to every node", .file.display())]
 pub struct ProbeFileError {
     key: &'static str,
-    /// Its path.
     pub file: PathBuf,
     reason: String,
 }
@@ -34,10 +33,6 @@ pub struct ProbeFiles {
 }
 
 impl ProbeFiles {
-    /// Reads the files.
-    ///
-    /// # Errors
-    /// A file cannot be read, or has no valid content.
     pub fn read(login: &ProbeLogin) -> Result<Self, ProbeFileError> {
         Ok(Self {
             authorities: read_optional("ca", login.ca.as_deref(), read_authorities)?.map(Arc::new),
@@ -47,9 +42,6 @@ impl ProbeFiles {
 }
 
 /// Checks that this host has the files that probes need.
-///
-/// # Errors
-/// Fails for the first file that [`ProbeFiles::read`] rejects.
 pub fn check(config: &Config) -> Result<(), ProbeFileError> {
     let of_pools = config.pools.iter().flat_map(|pool| pool.probes());
     let of_vips = config.vips.iter().filter_map(|vip| vip.probe.as_ref());
@@ -80,9 +72,6 @@ fn read_password(file: &Path) -> Result<String, String> {
 }
 
 /// Reads the authorities in a PEM file.
-///
-/// # Errors
-/// Fails if the file cannot be read, is not valid PEM, or has an invalid certificate or none.
 pub fn read_authorities(file: &Path) -> Result<Authorities, String> {
     let pem = read_regular(file, FILE_BYTES_MAX).map_err(|error| error.to_string())?;
     // The error of the parser may quote the file.

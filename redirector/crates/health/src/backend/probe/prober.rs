@@ -57,9 +57,6 @@ impl Prober {
     }
 
     /// Replaces the targets, which are given by path id. Paths with the same target share a probe.
-    ///
-    /// # Errors
-    /// The thread cannot be started, or this host cannot send probes to VIPs.
     pub fn configure(
         &mut self,
         targets: BTreeMap<u16, Target>,

@@ -14,7 +14,6 @@ const HEADER: &str = "n,,";
 /// Limits the CPU time that a server can demand. PostgreSQL's default is 4,096.
 const MAX_ITERATIONS: u32 = 1 << 20;
 
-/// One login.
 pub(super) struct Scram {
     nonce: String,
 }

@@ -9,7 +9,6 @@ use crate::doctor::{Finding, Host, WakeupLatency};
 const PRESETS: [(&str, HeartbeatTiming); 3] =
     [("extreme", HeartbeatTiming::EXTREME), ("fast", HeartbeatTiming::FAST), ("standard", HeartbeatTiming::STANDARD)];
 
-/// Evaluates the host.
 pub(crate) fn host(host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
     if !host.can_load {

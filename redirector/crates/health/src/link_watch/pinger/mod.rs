@@ -66,9 +66,6 @@ pub(super) struct Pinger {
 
 impl Pinger {
     /// Opens the sockets of the node `me`.
-    ///
-    /// # Errors
-    /// This process lacks `CAP_NET_RAW`, or the kernel gives no random number.
     pub(super) fn open(me: NodeId) -> io::Result<Self> {
         let secret = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
         let icmp = IcmpSockets::open(secret as u16)?;
@@ -84,9 +81,6 @@ impl Pinger {
     }
 
     /// Sets this member's address. Peers reply to link echoes from no other one.
-    ///
-    /// # Errors
-    /// No socket can be bound to it.
     pub(super) fn set_own_address(&mut self, address: IpAddr) -> io::Result<()> {
         if self.echo.as_ref().and_then(|socket| socket.local_addr().ok()).is_none_or(|bound| bound.ip() != address) {
             self.echo = Some(open_echo_socket(address)?);

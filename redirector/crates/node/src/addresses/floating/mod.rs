@@ -104,7 +104,6 @@ pub enum HostEligibility {
 /// What a node knows at one step.
 #[derive(Clone, Copy)]
 pub struct Situation<'a> {
-    /// This node's id.
     pub me: NodeId,
     /// The VIP group to decide about.
     pub group: &'a FloatingGroup,

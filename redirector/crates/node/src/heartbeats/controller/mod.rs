@@ -111,7 +111,6 @@ pub struct Host<F> {
     /// Returns an incarnation greater than all earlier ones. Called only if the maps are new, so that this node has
     /// lost its flows.
     pub next_incarnation: F,
-    /// The current time.
     pub time: Time,
 }
 
@@ -128,9 +127,6 @@ impl LivenessController {
 
     /// Applies a configuration, and returns which peers get heartbeats. The first of the `keys` signs them; the first
     /// two are accepted.
-    ///
-    /// # Errors
-    /// Fails if a map cannot be read or written, or if there is no new incarnation.
     pub fn configure(
         &mut self,
         maps: &mut impl LivenessTables,

@@ -38,9 +38,6 @@ pub struct RunningChecks<P> {
 
 impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
     /// Applies a configuration, and returns the plan for heartbeats. Paths that stay keep their states.
-    ///
-    /// # Errors
-    /// The timer has no room for a path, or a map cannot be written.
     pub fn configure(
         &mut self,
         config: &Config,

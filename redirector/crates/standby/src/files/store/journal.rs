@@ -147,7 +147,6 @@ impl Journal {
         self.end > 2 * self.rewritten_end + 4 * PREALLOCATED_BYTES
     }
 
-    /// Replaces all records.
     pub(super) fn rewrite(&mut self, records: &[Record]) -> io::Result<()> {
         *self = Self::write_new(&self.path, records)?;
         self.sync_directory()

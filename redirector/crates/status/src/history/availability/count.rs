@@ -65,9 +65,6 @@ impl<'a> NodeRecords<'a> {
 }
 
 /// Returns the availability of the services that this node knows.
-///
-/// # Errors
-/// The query has an invalid target or date, or an unknown service.
 pub fn count(
     history: &ClusterHistory,
     incidents: &[Incident],

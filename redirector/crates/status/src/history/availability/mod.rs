@@ -20,7 +20,6 @@ pub struct AvailabilityQuery {
 
 /// Why a query is rejected.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
 pub enum QueryError {
     #[error("the target {0} is not between 0 and 100 per cent")]
     Target(f64),
@@ -43,7 +42,6 @@ pub struct Availability {
 
 /// The downtime of one service. Days, months and years are those of the calendar, in UTC.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[expect(missing_docs, reason = "the names say it")]
 pub struct ServiceAvailability {
     pub name: String,
     pub day: Period,

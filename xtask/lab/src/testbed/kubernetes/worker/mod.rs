@@ -17,9 +17,6 @@ const UNSHARE: &str = r#"echo $$ > "$0/cgroup.procs" &&
 
 impl Kubernetes {
     /// Switches workers on, and waits until their Nodes are ready. They keep their disks from an earlier boot.
-    ///
-    /// # Errors
-    /// A program of a worker cannot be started, or exits.
     pub fn boot(&self, workers: &[&str]) -> Result<()> {
         workers.iter().try_for_each(|worker| self.start_cni(worker))?;
         self.boot_without_cni(workers)?;
@@ -27,9 +24,6 @@ impl Kubernetes {
     }
 
     /// Switches new workers on, as they are before [`Self::start_cni`].
-    ///
-    /// # Errors
-    /// As [`Self::boot`].
     pub fn boot_without_cni(&self, workers: &[&str]) -> Result<()> {
         for worker in workers {
             self.start_worker(worker, self.lab.member(worker)?.addresses())?;
@@ -38,9 +32,6 @@ impl Kubernetes {
     }
 
     /// Moves a worker to a subnet of its own, and switches it on.
-    ///
-    /// # Errors
-    /// As [`Self::boot`].
     pub fn boot_behind_router(&self, worker: &str) -> Result<()> {
         self.start_cni(worker)?;
         let gateway = Role::Fabric.addresses_behind_router();
@@ -81,9 +72,6 @@ impl Kubernetes {
     }
 
     /// Starts kube-proxy with further arguments, in place of a running one.
-    ///
-    /// # Errors
-    /// The worker's Node does not appear, or kube-proxy cannot be started.
     pub fn start_kube_proxy(&self, worker: &str, arguments: &[&str]) -> Result<()> {
         let init = self.lab.process(&format!("{worker}-init"))?;
         init.wait_until("its Node exists", || {
@@ -103,9 +91,6 @@ impl Kubernetes {
     }
 
     /// Cuts the power of workers. Their links go silent first, so that they send no resets.
-    ///
-    /// # Errors
-    /// A link cannot be cut, or a process does not end.
     pub fn power_off(&self, workers: &[&str]) -> Result<()> {
         for worker in workers {
             self.lab.cut(&link(worker)?)?;
@@ -119,9 +104,6 @@ impl Kubernetes {
     }
 
     /// Runs a line of shell on a worker, with its file systems. Returns the output.
-    ///
-    /// # Errors
-    /// The worker is off, or the line fails.
     pub fn shell(&self, worker: &str, line: &str) -> Result<String> {
         let pid = self.lab.process(&format!("{worker}-init"))?.pid;
         let namespaces = [format!("--mount=/proc/{pid}/ns/mnt"), format!("--pid=/proc/{pid}/ns/pid_for_children")];

@@ -76,7 +76,6 @@ pub(super) struct VipProber {
     shared: Arc<Shared>,
     /// Sockets by interface.
     sockets: BTreeMap<u32, Arc<PacketSocket>>,
-    /// The namespace's addresses.
     addresses: BTreeSet<IpAddr>,
 }
 
