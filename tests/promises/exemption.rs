@@ -30,8 +30,12 @@ macro_rules! exemptions {
 }
 
 exemptions! {
+    // The bounds of the promise itself.
+    FAILOVER: "the promised time since the last fault has not passed",
+    NO_GOOD_NODE: "a fault or a drain touches each node, or the service lacks its quorum or a backend",
+    YOUNG_CONNECTION: "the connection was not 100 ms old at a single fault, or a second old at the first of several",
+
     // Of all checkers.
-    FAILOVER: "the fault is younger than the outage that the guides allow for it",
     BACKEND_FAILED: "the connection's own backend has failed",
     NO_BACKEND: "no backend can serve",
     NO_NODE: "no node can serve",

@@ -1,4 +1,4 @@
-//! For how long new requests may fail after a fault. A test compares this table with the one in `failures.md`.
+//! For how long new requests may fail after a fault that comes alone. A test compares this table with the one in `failures.md`.
 
 use std::time::Duration;
 
@@ -23,7 +23,11 @@ outages! {
     BACKEND_LINK_FLAP = 700 ms: "A backend's link fails for a second",
     SWITCHOVER = 2_000 ms: "A floating VIP or a pool with one active backend moves to another server",
     PARTIAL_FAILURE = 8_000 ms: "A host loses an address, a route or its large frames, and another host can serve",
-    BACKEND_LINK_FLAP_IN_PARTITION = 2_400 ms: "The nodes are partitioned, and a backend's link fails for a second",
-    BACKEND_FAILURE_WITHOUT_AGENT = 1_300 ms: "A backend dies while an agent is stopped",
-    LAST_PEER_WITHOUT_AGENT = 2_300 ms: "A node without an agent loses its last peer, and has no address to take over",
 }
+
+/// The nodes are partitioned, and a backend's link fails for a second.
+pub const BACKEND_LINK_FLAP_IN_PARTITION: Duration = Duration::from_millis(2_400);
+/// A backend dies while an agent is stopped.
+pub const BACKEND_FAILURE_WITHOUT_AGENT: Duration = Duration::from_millis(1_300);
+/// A node without an agent loses its last peer.
+pub const LAST_PEER_WITHOUT_AGENT: Duration = Duration::from_millis(2_300);
