@@ -287,7 +287,7 @@ impl World {
         };
         // The format of the log: term, vote, commit, base, snapshot, last.
         type Position = (u64, u64, u64, (u64, u64), (u64, u64), u64);
-        let Ok((term, vote, ..)) = codec::open::<Position>(Kind::Position, 0, &position) else { return };
+        let Ok((term, vote, ..)) = codec::open_packed::<Position>(Kind::Position, 0, &position) else { return };
         let before = self.checks.votes.insert((*id, identity), (term, vote)).unwrap_or_default();
         if term < before.0 || term == before.0 && before.1 != 0 && vote != before.1 {
             let what = format!("n{id} changed its vote from {before:?} to {:?}", (term, vote));

@@ -23,7 +23,7 @@ fn flip_bit(cluster: &Cluster, node: &str, kind: Kind) -> Result<()> {
         let index = codec::key(frame)?;
         let is_whole = match kind {
             Kind::Snapshot => codec::open::<Snapshot>(kind, index, frame).is_ok(),
-            _ => codec::open::<Entry>(kind, index, frame).is_ok(),
+            _ => codec::open_packed::<Entry>(kind, index, frame).is_ok(),
         };
         is_whole.then_some((index, at + 16 + length / 2))
     };

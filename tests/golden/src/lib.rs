@@ -40,6 +40,14 @@ impl Golden {
         self.frame(format_args!("{kind:?}"), &frame);
     }
 
+    /// As [`Self::message`], for a kind without field names.
+    pub fn packed_message<T: Serialize + DeserializeOwned + Debug>(&mut self, kind: Kind, message: &T) {
+        let frame = codec::seal_packed(kind, CLUSTER.into(), message);
+        let read: T = codec::open_packed(kind, CLUSTER.into(), &frame).unwrap();
+        assert_eq!(format!("{read:?}"), format!("{message:?}"));
+        self.frame(format_args!("{kind:?}"), &frame);
+    }
+
     /// Compares the text with a file. With `REWRITE_GOLDEN` in the environment, it writes the file first.
     pub fn check(self, file: &str) {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);

@@ -12,7 +12,7 @@
 //! before they are committed.
 //!
 //! A payload that will get new fields is JSON. Bulk data whose layout is frozen is `postcard`, which has no field names.
-//! [`Kind::has_named_fields`] says which is which.
+//! [`Kind::has_named_fields`] says which is which. Each has its own functions, so that no type is compiled for both.
 
 use std::borrow::Cow;
 
@@ -110,26 +110,57 @@ const PAYLOAD_BYTES: usize = 256 << 20;
 /// Length of the checksum at a frame's end, in bytes.
 pub const CHECKSUM: usize = 4;
 
-/// Encodes a payload that every version can read.
+/// Encodes a payload as JSON that every version can read.
 pub fn seal(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
     seal_for(ClusterVersion::FIRST, kind, key, payload)
 }
 
-/// Encodes a payload whose reader must support `version`.
+/// Encodes a payload as JSON whose reader must support `version`.
 pub fn seal_for(version: ClusterVersion, kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
+    debug_assert!(kind.has_named_fields());
+    let mut frame = header(version, kind, key);
+    serde_json::to_writer(&mut frame, payload).expect("all keys of maps are strings or numbers");
+    finish(compress(frame))
+}
+
+/// Encodes a payload as `postcard`.
+pub fn seal_packed(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
+    debug_assert!(!kind.has_named_fields());
+    let frame = header(ClusterVersion::FIRST, kind, key);
+    finish(postcard::to_extend(payload, frame).expect("all payload types have known lengths"))
+}
+
+/// Checks a frame and decodes its JSON.
+pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
+    debug_assert!(kind.has_named_fields());
+    serde_json::from_slice(&payload(kind, key, frame)?).map_err(|_| FrameError::Foreign)
+}
+
+/// Checks a frame and decodes its `postcard`.
+pub fn open_packed<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
+    debug_assert!(!kind.has_named_fields());
+    unpack(&payload(kind, key, frame)?).ok_or(FrameError::Foreign)
+}
+
+/// Starts a frame. [`finish`] fills in its length.
+fn header(version: ClusterVersion, kind: Kind, key: u64) -> Vec<u8> {
     let mut frame = vec![kind as u8, version.0, 0, 0, 0, 0, 0, 0];
     frame.extend(key.to_le_bytes());
-    if kind.has_named_fields() {
-        serde_json::to_writer(&mut frame, payload).expect("all keys of maps are strings or numbers");
-    } else {
-        frame = postcard::to_extend(payload, frame).expect("all payload types have known lengths");
+    frame
+}
+
+fn compress(mut frame: Vec<u8>) -> Vec<u8> {
+    if frame.len() <= HEADER + PLAIN_BYTES {
+        return frame;
     }
-    if kind.has_named_fields() && frame.len() > HEADER + PLAIN_BYTES {
-        frame[FLAGS] = COMPRESSED;
-        let compressed = lz4_flex::compress_prepend_size(&frame[HEADER..]);
-        frame.truncate(HEADER);
-        frame.extend(compressed);
-    }
+    frame[FLAGS] = COMPRESSED;
+    let compressed = lz4_flex::compress_prepend_size(&frame[HEADER..]);
+    frame.truncate(HEADER);
+    frame.extend(compressed);
+    frame
+}
+
+fn finish(mut frame: Vec<u8>) -> Vec<u8> {
     let length = (frame.len() - HEADER) as u32;
     frame[4..8].copy_from_slice(&length.to_le_bytes());
     let checksum = crc32c::crc32c(&frame);
@@ -137,8 +168,8 @@ pub fn seal_for(version: ClusterVersion, kind: Kind, key: u64, payload: &impl Se
     frame
 }
 
-/// Checks a frame and decodes its payload.
-pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
+/// Checks a frame, and returns its payload without compression.
+fn payload(kind: Kind, key: u64, frame: &[u8]) -> Result<Cow<'_, [u8]>, FrameError> {
     let payload = verified_payload(frame)?;
     if !has_kind(frame, kind) || self::key(frame) != Some(key) {
         return Err(FrameError::Foreign);
@@ -146,12 +177,10 @@ pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T
     if frame[1] > VERSION {
         return Err(FrameError::Newer { found: frame[1], known: VERSION });
     }
-    let payload = match frame[FLAGS] & COMPRESSED {
-        0 => Cow::Borrowed(payload),
-        _ => Cow::Owned(decompress(payload).ok_or(FrameError::Foreign)?),
-    };
-    let decoded = if kind.has_named_fields() { serde_json::from_slice(&payload).ok() } else { unpack(&payload) };
-    decoded.ok_or(FrameError::Foreign)
+    if frame[FLAGS] & COMPRESSED == 0 {
+        return Ok(Cow::Borrowed(payload));
+    }
+    decompress(payload).map(Cow::Owned).ok_or(FrameError::Foreign)
 }
 
 /// Decodes `postcard` that fills all of `bytes`.
@@ -214,11 +243,11 @@ mod tests {
 
     #[test]
     fn opened_frame_equals_the_sealed_payload() {
-        let frame = seal(Kind::Entry, 7, &(1u8, "text".to_owned()));
-        assert_eq!(open(Kind::Entry, 7, &frame), Ok((1u8, "text".to_owned())));
-        assert_eq!(open::<(u8, String)>(Kind::Entry, 8, &frame), Err(FrameError::Foreign));
-        assert_eq!(open::<(u8, String)>(Kind::Mark, 7, &frame), Err(FrameError::Foreign));
-        assert_eq!(open::<u8>(Kind::Entry, 7, &frame), Err(FrameError::Foreign));
+        let frame = seal_packed(Kind::Entry, 7, &(1u8, "text".to_owned()));
+        assert_eq!(open_packed(Kind::Entry, 7, &frame), Ok((1u8, "text".to_owned())));
+        assert_eq!(open_packed::<(u8, String)>(Kind::Entry, 8, &frame), Err(FrameError::Foreign));
+        assert_eq!(open_packed::<(u8, String)>(Kind::Mark, 7, &frame), Err(FrameError::Foreign));
+        assert_eq!(open_packed::<u8>(Kind::Entry, 7, &frame), Err(FrameError::Foreign));
     }
 
     #[test]
@@ -237,14 +266,14 @@ mod tests {
 
     #[test]
     fn flipped_bits_and_truncation_are_detected() {
-        let frame = seal(Kind::Position, 0, &[3u64, 300, 70_000]);
+        let frame = seal_packed(Kind::Position, 0, &[3u64, 300, 70_000]);
         for bit in 0..frame.len() * 8 {
             let mut damaged = frame.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(open::<[u64; 3]>(Kind::Position, 0, &damaged), Err(FrameError::Damaged), "bit {bit}");
+            assert_eq!(open_packed::<[u64; 3]>(Kind::Position, 0, &damaged), Err(FrameError::Damaged), "bit {bit}");
         }
         for length in 0..frame.len() {
-            assert_eq!(open::<[u64; 3]>(Kind::Position, 0, &frame[..length]), Err(FrameError::Damaged));
+            assert_eq!(open_packed::<[u64; 3]>(Kind::Position, 0, &frame[..length]), Err(FrameError::Damaged));
         }
     }
 

@@ -191,7 +191,7 @@ impl Batch {
         if bytes.len() > BATCH_BYTES_MAX {
             return Err(BatchError::Invalid("length"));
         }
-        let mut batch: Self = codec::open(Kind::Flows, cluster.into(), bytes)?;
+        let mut batch: Self = codec::open_packed(Kind::Flows, cluster.into(), bytes)?;
         batch.header.cluster = cluster;
         let services = batch.services.len();
         let backends = batch.backends.len();
@@ -217,12 +217,12 @@ impl Batch {
 impl Response {
     /// Decodes a response of this cluster.
     pub fn read(bytes: &[u8], cluster: u32) -> Result<Self, BatchError> {
-        let response: Self = codec::open(Kind::FlowsResponse, cluster.into(), bytes)?;
+        let response: Self = codec::open_packed(Kind::FlowsResponse, cluster.into(), bytes)?;
         if response.node.is_valid() { Ok(Self { cluster, ..response }) } else { Err(BatchError::Invalid("node id")) }
     }
 
     pub(crate) fn write(&self) -> Vec<u8> {
-        codec::seal(Kind::FlowsResponse, self.cluster.into(), self)
+        codec::seal_packed(Kind::FlowsResponse, self.cluster.into(), self)
     }
 }
 
@@ -311,6 +311,6 @@ impl BatchWriter {
     pub fn finish(self) -> Vec<u8> {
         let Self { header, services, backends, flows, .. } = self;
         let batch = Batch { header, services: services.names, backends: backends.names, flows };
-        codec::seal(Kind::Flows, header.cluster.into(), &batch)
+        codec::seal_packed(Kind::Flows, header.cluster.into(), &batch)
     }
 }

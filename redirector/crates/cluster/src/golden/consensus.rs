@@ -264,7 +264,7 @@ fn raft_messages_keep_their_format() {
         Body::Removed(2),
         Body::Unsupported(ClusterVersion(2)),
     ] {
-        golden.message(Kind::Message, &Envelope { disk: DISK, body });
+        golden.packed_message(Kind::Message, &Envelope { disk: DISK, body });
     }
     golden.check("raft-messages.txt");
 }

@@ -79,7 +79,7 @@ fn flow_batches_keep_their_format() {
         BatchStatus::UnknownNames,
     ] {
         let response = Response { status, node: NodeId(2), cluster: 0, incarnation: 4, sequence: 3, missed: vec![1] };
-        golden.message(Kind::FlowsResponse, &response);
+        golden.packed_message(Kind::FlowsResponse, &response);
     }
     golden.check("flow-batches.txt");
 }

@@ -121,12 +121,12 @@ pub(crate) fn node_of(raft_id: u64) -> NodeId {
 
 impl Envelope {
     pub(crate) fn seal(&self, cluster: u32) -> Vec<u8> {
-        codec::seal(Kind::Message, cluster.into(), self)
+        codec::seal_packed(Kind::Message, cluster.into(), self)
     }
 
     /// Decodes a message. One of another cluster fails with [`FrameError::Foreign`].
     pub(crate) fn open(cluster: u32, bytes: &[u8]) -> Result<Self, FrameError> {
-        codec::open(Kind::Message, cluster.into(), bytes)
+        codec::open_packed(Kind::Message, cluster.into(), bytes)
     }
 }
 

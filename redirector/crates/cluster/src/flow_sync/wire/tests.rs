@@ -206,7 +206,7 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
     for (field, change) in cases {
         let mut batch = Batch::read(&bytes, CLUSTER).unwrap();
         change(&mut batch, udp);
-        let changed = codec::seal(Kind::Flows, CLUSTER.into(), &batch);
+        let changed = codec::seal_packed(Kind::Flows, CLUSTER.into(), &batch);
         assert_eq!(Batch::read(&changed, CLUSTER), Err(BatchError::Invalid(field)), "{batch:?}");
     }
     assert_eq!(Batch::read(&vec![0; BATCH_BYTES_MAX + 1], CLUSTER), Err(BatchError::Invalid("length")));

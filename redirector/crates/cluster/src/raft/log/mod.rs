@@ -82,7 +82,7 @@ pub struct EntryChecksum {
 
 impl EntryChecksum {
     pub(crate) fn of(entry: &Entry) -> Self {
-        Self { term: entry.term, checksum: crc32c::crc32c(&codec::seal(Kind::Entry, entry.index, entry)) }
+        Self { term: entry.term, checksum: crc32c::crc32c(&codec::seal_packed(Kind::Entry, entry.index, entry)) }
     }
 }
 
@@ -136,7 +136,7 @@ impl<D: Disk> Log<D> {
         let position = Position::default();
         let mut log = Self::new(disk, identity, position);
         let mut batch = Batch::default();
-        batch.puts.push((key(Kind::Identity, 0), codec::seal(Kind::Identity, 0, &identity)));
+        batch.puts.push((key(Kind::Identity, 0), codec::seal_packed(Kind::Identity, 0, &identity)));
         match log.write(batch, position) {
             Ok(()) => Ok(log),
             Err(error) => Err((log.disk, error)),
@@ -291,7 +291,7 @@ impl<D: Disk> Log<D> {
     pub(crate) fn reset_to_snapshot(&mut self, identity: Identity, snapshot: Snapshot) -> io::Result<()> {
         let mut batch = Batch::default();
         let position = replaced_by(&snapshot, self.position, &mut batch);
-        batch.puts.push((key(Kind::Identity, 0), codec::seal(Kind::Identity, 0, &identity)));
+        batch.puts.push((key(Kind::Identity, 0), codec::seal_packed(Kind::Identity, 0, &identity)));
         self.write(batch, position)?;
         self.identity = identity;
         self.entries.clear();
@@ -301,7 +301,7 @@ impl<D: Disk> Log<D> {
     }
 
     fn write(&mut self, mut batch: Batch, position: Position) -> io::Result<()> {
-        batch.puts.push((key(Kind::Position, 0), codec::seal(Kind::Position, 0, &position)));
+        batch.puts.push((key(Kind::Position, 0), codec::seal_packed(Kind::Position, 0, &position)));
         self.disk.write(&batch)?;
         self.position = position;
         Ok(())
@@ -328,13 +328,13 @@ fn drop_entries(batch: &mut Batch, from: u64, to: u64) {
 
 fn records_of(entry: &eraftpb::Entry) -> [(Key, Vec<u8>); 2] {
     let entry = Entry::from(entry);
-    let sealed = codec::seal(Kind::Entry, entry.index, &entry);
+    let sealed = codec::seal_packed(Kind::Entry, entry.index, &entry);
     let checksum = EntryChecksum { term: entry.term, checksum: crc32c::crc32c(&sealed) };
     [(key(Kind::Entry, entry.index), sealed), checksum_record(entry.index, &checksum)]
 }
 
 fn checksum_record(index: u64, checksum: &EntryChecksum) -> (Key, Vec<u8>) {
-    (key(Kind::Mark, index), codec::seal(Kind::Mark, index, checksum))
+    (key(Kind::Mark, index), codec::seal_packed(Kind::Mark, index, checksum))
 }
 
 impl<D: Disk> raft::Storage for Log<D> {

@@ -50,13 +50,13 @@ impl<D: Disk> OpenedLog<D> {
             return Ok(Self::Empty(disk));
         }
         let lost = |what: &str| format!("its {what} is missing or damaged");
-        let Some(identity) = record::<Identity>(&records, Kind::Identity, 0, "identity")? else {
+        let Some(identity) = record::<Identity>(&records, Kind::Identity, 0, "identity", codec::open_packed)? else {
             return Ok(Self::Lost(disk, lost("identity")));
         };
         if (identity.cluster, identity.node) != (cluster, node) {
             return Err(OpenError::Foreign(identity));
         }
-        let Some(position) = record::<Position>(&records, Kind::Position, 0, "vote")? else {
+        let Some(position) = record::<Position>(&records, Kind::Position, 0, "vote", codec::open_packed)? else {
             return Ok(Self::Lost(disk, lost("vote")));
         };
         if !position.is_valid() {
@@ -65,7 +65,7 @@ impl<D: Disk> OpenedLog<D> {
         let mut log = Log::new(disk, identity, position);
         let mut damage = Damage::default();
         if position.snapshot.index > 0 {
-            log.snapshot = record(&records, Kind::Snapshot, position.snapshot.index, "snapshot")?;
+            log.snapshot = record(&records, Kind::Snapshot, position.snapshot.index, "snapshot", codec::open)?;
             match &log.snapshot {
                 Some(snapshot) => log.sealed = snapshot.seal(),
                 None => damage.snapshot = Some(position.snapshot.index),
@@ -73,8 +73,8 @@ impl<D: Disk> OpenedLog<D> {
         }
         let mut repair = Batch::default();
         for index in position.base.index + 1..=position.last {
-            let entry = record::<Entry>(&records, Kind::Entry, index, "entry")?;
-            match (entry, record::<EntryChecksum>(&records, Kind::Mark, index, "mark")?) {
+            let entry = record::<Entry>(&records, Kind::Entry, index, "entry", codec::open_packed)?;
+            match (entry, record::<EntryChecksum>(&records, Kind::Mark, index, "mark", codec::open_packed)?) {
                 (Some(entry), checksum) => {
                     let computed = EntryChecksum::of(&entry);
                     if checksum != Some(computed) {
@@ -101,13 +101,14 @@ impl<D: Disk> OpenedLog<D> {
 }
 
 /// Decodes a record. Returns `None` if it is missing or damaged.
-fn record<T: serde::de::DeserializeOwned>(
+fn record<T>(
     records: &BTreeMap<Key, Vec<u8>>,
     kind: Kind,
     index: u64,
     what: &'static str,
+    open: fn(Kind, u64, &[u8]) -> Result<T, FrameError>,
 ) -> Result<Option<T>, OpenError> {
-    match records.get(&key(kind, index)).map(|bytes| codec::open(kind, index, bytes)) {
+    match records.get(&key(kind, index)).map(|bytes| open(kind, index, bytes)) {
         Some(Ok(record)) => Ok(Some(record)),
         Some(Err(error @ FrameError::Newer { .. })) => Err(OpenError::Newer { what, error }),
         Some(Err(FrameError::Damaged | FrameError::Foreign)) | None => Ok(None),

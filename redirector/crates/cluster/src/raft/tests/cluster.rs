@@ -140,12 +140,12 @@ fn command_of_newer_format_stops_the_node() {
         .records
         .range((Kind::Entry as u8, 0)..)
         .find(|(key, record)| {
-            codec::open::<Entry>(Kind::Entry, key.1, record).is_ok_and(|entry| !entry.data.is_empty())
+            codec::open_packed::<Entry>(Kind::Entry, key.1, record).is_ok_and(|entry| !entry.data.is_empty())
         })
         .unwrap();
-    let mut entry: Entry = codec::open(Kind::Entry, index, record).unwrap();
+    let mut entry: Entry = codec::open_packed(Kind::Entry, index, record).unwrap();
     set_format(&mut entry.data, 9);
-    disk.records.insert((kind, index), codec::seal(Kind::Entry, index, &entry));
+    disk.records.insert((kind, index), codec::seal_packed(Kind::Entry, index, &entry));
     net.start(NodeId(1));
     assert_eq!(net.role(NodeId(1)), Role::Stopped);
     net.run(1);
