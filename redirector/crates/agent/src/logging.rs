@@ -11,8 +11,7 @@ use redirector_health::shedding::work;
 use redirector_health::shedding::work::Work;
 use tracing::{Level, Metadata};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::{FilterExt as _, dynamic_filter_fn};
+use tracing_subscriber::filter::{FilterExt as _, Targets, dynamic_filter_fn};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::prelude::*;
 
@@ -28,10 +27,11 @@ pub fn start(format: LogFormat) -> WorkerGuard {
     let queue = NonBlockingBuilder::default().lossy(true).buffered_lines_limit(QUEUE_LINES).thread_name("log");
     let (queue, guard) = queue.finish(io::stderr());
     DROPPED.get_or_init(|| queue.error_counter());
-    // fuser warns of each optional call that the kernel tries.
-    let chosen = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,fuser=error"));
+    let asked = std::env::var("RUST_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
     // Module names are only useful in JSON, and for writing a `RUST_LOG` filter.
-    let has_modules = format == LogFormat::Json || std::env::var_os(EnvFilter::DEFAULT_ENV).is_some();
+    let has_modules = format == LogFormat::Json || asked.is_some();
+    // fuser warns of each optional call that the kernel tries.
+    let chosen = asked.unwrap_or_else(|| Targets::new().with_default(Level::INFO).with_target("fuser", Level::ERROR));
     let shed = dynamic_filter_fn(|line, _| *line.level() <= Level::WARN || work::is_allowed(Work::Logs));
     let is_journal = is_journal();
     let lines = tracing_subscriber::fmt::layer().with_target(has_modules).with_writer(Log { queue, is_journal });
