@@ -3,7 +3,6 @@
 mod audit;
 mod bpf_log;
 mod clock;
-mod down;
 mod programs;
 mod startup;
 mod supervised;

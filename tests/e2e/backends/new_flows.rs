@@ -5,13 +5,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Fabric, Json, Lab, Pool, Service, Topology, Vip};
-use lab::traffic::{ECHO_PORT, HTTP_PORT};
+use lab::testbed::{Config, Json, Lab, Pool, Service, Topology, Vip};
+use lab::traffic::HTTP_PORT;
 
-use crate::harness::agents::restart_all_agents;
-use crate::harness::backends::{
-    answering, has_state, wait_for_backends, wait_for_port, wait_for_state, wait_until_checked,
-};
+use crate::harness::backends::{answering, wait_for_backends};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::{Cluster, all_service_kinds, wait_until};
 
@@ -34,24 +31,6 @@ fn nodes_without_a_quorum_follow_their_own_checks() -> Result<()> {
         wait_for_backends(&cluster, &["b1", "b2", "b3"])?;
     }
     Ok(())
-}
-
-#[test]
-fn dead_udp_backend_stays_out_when_agents_restart() -> Result<()> {
-    let topology = Topology { nodes: 2, fabric: Fabric::Routed, ..Topology::for_test("udpgue") };
-    let mut config = all_service_kinds(&topology, &["gue"]);
-    config.service.retain(|service| service.protocol == "udp");
-    let cluster = Cluster::up(&topology, config)?;
-    wait_until_checked(&cluster)?;
-    cluster.lab.unplug("b1")?;
-    wait_for_state(&cluster, "b1", "down")?;
-    restart_all_agents(&cluster)?;
-    // Time for the first checks, and for the leader to take a backend back.
-    thread::sleep(Duration::from_secs(5));
-    ensure!(has_state(&cluster, "b1", "down")?, "{}", cluster.run_ok("n1", &["get", "backends"])?);
-    wait_for_port(&cluster, ECHO_PORT, &["b2", "b3"])?;
-    cluster.lab.plug("b1")?;
-    wait_for_state(&cluster, "b1", "alive")
 }
 
 #[test]

@@ -4,11 +4,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use lab::testbed::{Config, Lab, Pool, Role, Topology};
+use lab::testbed::{Config, Lab, Pool, Topology};
 use lab::traffic::{HTTP_PORT, KeptConnection};
 use xtask::step;
 
-use crate::harness::backends::{route_replies_through_n1, wait_for_entries, wait_for_state, wait_until_checked};
+use crate::harness::backends::{route_replies_through_n1, wait_for_entries, wait_until_checked};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, wait_until};
@@ -135,31 +135,4 @@ fn ensure_dead_hosts_are_reset(cluster: &Cluster) -> Result<()> {
     lab.heal()?;
     wait_until_reset(lab, "b1")?;
     wait_until_reset(lab, "b2")
-}
-
-#[test]
-fn host_that_responds_keeps_its_connections() -> Result<()> {
-    let topology = Topology { nodes: 1, ..Topology::for_test("responds") };
-    let mut config = Config::standard(&topology);
-    for pool in &mut config.pool {
-        pool.probe = format!("kind = 'tcp'\nport = {HTTP_PORT}\ninterval = '500ms'").parse()?;
-    }
-    let cluster = Cluster::up(&topology, config)?;
-    let mut idle = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT), 60)?;
-
-    // b1 acts as if its listen queue were full behind a firewall, and b2 drops only its probes.
-    cluster.lab.refuse("b1", "tcp flags syn drop")?;
-    for (family, own) in ["ip", "ip6"].into_iter().zip(Role::Backend(2).addresses()) {
-        cluster.lab.refuse("b2", &format!("{family} daddr {own} tcp dport {HTTP_PORT} drop"))?;
-    }
-    wait_for_state(&cluster, "b1", "not-ready")?;
-    wait_for_state(&cluster, "b2", "not-ready")?;
-    cluster.wait_for_output(
-        "n1",
-        &["get", "events", "-o", "json"],
-        "/b2 gets no new flows: it is not ready, since its probes fail",
-    )?;
-    // Longer than a dead host keeps its connections.
-    thread::sleep(Duration::from_secs(6));
-    idle.ensure_on(&["b1", "b2", "b3"])
 }

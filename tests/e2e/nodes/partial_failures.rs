@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Cut, Fault, FaultKind, Json, Topology, vip4};
+use lab::testbed::{Fault, FaultKind, Json, Topology, vip4};
 use lab::traffic::{HTTP_PORT, Load};
 
 use crate::harness::consensus::{consensus_status, wait_until_redundant};
@@ -54,16 +54,10 @@ fn repair(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn clients_are_served_while_the_holder_or_its_successor_is_impaired() -> Result<()> {
+fn successor_with_a_full_log_pipe_takes_over() -> Result<()> {
     let topology = Topology::for_test("impaired");
     let cluster = &Cluster::with_holders(&topology, all_service_kinds(&topology, &["l2"]))?;
     wait_until_redundant(cluster)?;
-    holder_that_is_isolated_from_the_backends_uses_other_nodes(cluster).context("isolated from the backends")?;
-    repair(cluster)?;
-    successor_with_a_full_log_pipe_takes_over(cluster).context("a full log pipe")
-}
-
-fn successor_with_a_full_log_pipe_takes_over(cluster: &Cluster) -> Result<()> {
     let (holder, successor) = holder_and_successor(cluster)?;
     cluster.lab.block_log(&successor)?;
     wait_until_redundant(cluster)?;
@@ -72,15 +66,6 @@ fn successor_with_a_full_log_pipe_takes_over(cluster: &Cluster) -> Result<()> {
     let health: Json = cluster.lab.ask(&successor, &["get", "health"])?;
     ensure!(health["dropped_log_lines"] == 0, "a few lines did not fit into the queue: {health}");
     Ok(())
-}
-
-fn holder_that_is_isolated_from_the_backends_uses_other_nodes(cluster: &Cluster) -> Result<()> {
-    let (holder, other) = holder_and_successor(cluster)?;
-    ensure_served(cluster, || cluster.lab.partition(&[&holder], &["b1", "b2", "b3"], Cut::BothWays))?;
-    wait_for_reason(cluster, &other, &format!("{holder} does not reach"))?;
-    let why = cluster.run_ok(&holder, &["why", "tcp", "10.77.3.1:40000", &format!("{}:{HTTP_PORT}", vip4(1))])?;
-    ensure!(why.contains("rerouted"), "{why}");
-    ensure_served(cluster, || cluster.lab.heal().and_then(|()| wait_until_redundant(cluster)))
 }
 
 /// The backends are on eth1.

@@ -1,18 +1,20 @@
 //! The addresses of clients on two nodes: the source addresses that backends see, and MAC addresses that change.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::thread;
+use std::io::{self, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
+use std::{slice, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Lab, Role, client_addresses, source_addresses, vip4, vip6};
+use lab::testbed::{Host, Lab, Role, Topology, client_addresses, source_addresses, vip4, vip6};
+use socket2::{Domain, SockRef, Socket, Type};
 
-use super::servers::{read_greeting, start_greeter};
-use super::site::{self, Service, advertised, member, vip};
+use super::site::{Service, advertised, member, vip};
 use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;
-use crate::harness::examples::{apply_host_profiles, wait_until_all_is_well};
+use crate::harness::examples::{SiteFiles, apply_host_profiles, wait_until_all_is_well};
+use crate::harness::servers::{Worker, wait_for_connection};
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, shell, wait_at_most, wait_until};
 
 const SNAT_PORT: u16 = 8000;
@@ -37,15 +39,15 @@ fn gateways() -> [IpAddr; 2] {
 
 /// Returns a service for each mode and family.
 fn services() -> Vec<Service> {
-    let snat = Role::Backend(1).addresses().map(|backend| Service::new("tcp", backend, SNAT_PORT));
-    let nat = Role::Backend(2).addresses().map(|it| Service { mode: "nat", ..Service::new("tcp", it, NAT_PORT) });
+    let snat = Role::Backend(1).addresses().map(|backend| Service::new(backend, SNAT_PORT));
+    let nat = Role::Backend(2).addresses().map(|it| Service { mode: "nat", ..Service::new(it, NAT_PORT) });
     snat.into_iter().chain(nat).collect()
 }
 
 fn cluster_file() -> String {
     let [first, v6] = source_addresses(1);
     let second = source_addresses(11)[0];
-    let paired = |port| Service { hash: "client", ..Service::new("tcp", Role::Backend(1).v4().into(), port) };
+    let paired = |port| Service { hash: "client", ..Service::new(Role::Backend(1).v4().into(), port) };
     let mut text = member(1, &[first, second, v6]) + &member(2, &source_addresses(2));
     text.extend(vips().into_iter().chain(gateways()).map(|address| advertised(address, "arp")));
     text.extend(services().iter().chain(&PAIRED_PORTS.map(paired)).map(Service::tables));
@@ -54,13 +56,14 @@ fn cluster_file() -> String {
 
 #[test]
 fn clients_keep_their_source_address_and_may_change_their_mac_address() -> Result<()> {
-    let cluster = &site::build("snataddr", 2, cluster_file())?;
+    let files = SiteFiles { cluster: cluster_file(), ..SiteFiles::example("snat")? };
+    let cluster = &files.lab(&Topology { nodes: 2, backends: 2, mtu: 1500, ..Topology::for_test("snataddr") }, &[])?;
     apply_host_profiles(&cluster.lab, &[])?;
     cluster.lab.enable_forwarding()?;
     let lab = &cluster.lab;
-    let mut servers = vec![start_greeter(&lab.host("b2")?, NAT_PORT, 0)?];
+    let mut servers = vec![start_greeter(&lab.host("b2")?, NAT_PORT)?];
     for port in PAIRED_PORTS.into_iter().chain([SNAT_PORT]) {
-        servers.push(start_greeter(&lab.host("b1")?, port, 0)?);
+        servers.push(start_greeter(&lab.host("b1")?, port)?);
     }
     let clients = add_clients(lab)?;
     lab.start_agents()?;
@@ -82,9 +85,32 @@ fn clients_keep_their_source_address_and_may_change_their_mac_address() -> Resul
     idle_clients_are_served_without_agents_and_neighbour_entries(cluster, &snat_clients)
 }
 
+/// Starts a TCP server that sends its client's address, and closes the connection.
+fn start_greeter(host: &Host, port: u16) -> Result<Worker> {
+    const BACKLOG: i32 = 4096;
+
+    let listener = host.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)))??;
+    SockRef::from(&listener).listen(BACKLOG)?;
+    listener.set_nonblocking(true)?;
+    Ok(Worker::start(move || match listener.accept() {
+        // Clients report what they miss.
+        Ok((mut stream, client)) => drop(stream.write_all(client.ip().to_canonical().to_string().as_bytes())),
+        Err(_) => wait_for_connection(slice::from_ref(&listener)),
+    }))
+}
+
+/// Connects from an address of this network namespace. Returns the address that the backend sees.
+fn read_greeting(source: IpAddr, target: SocketAddr, timeout: Duration) -> Result<IpAddr> {
+    let socket = Socket::new(Domain::for_address(target), Type::STREAM, None)?;
+    socket.bind(&SocketAddr::new(source, 0).into())?;
+    socket.connect_timeout(&target.into(), timeout).with_context(|| format!("from {source} to {target}"))?;
+    socket.set_read_timeout(Some(timeout))?;
+    Ok(io::read_to_string(socket).with_context(|| format!("from {source} to {target}"))?.parse()?)
+}
+
 /// Returns the source addresses that the backend sees for connections of a client.
 fn seen_sources(lab: &Lab, client: IpAddr, ports: &[u16]) -> Result<BTreeSet<IpAddr>> {
-    let see = |port: &u16| Ok(read_greeting(client, vip(*port), REPLY_TIMEOUT)?.seen_source);
+    let see = |port: &u16| read_greeting(client, vip(*port), REPLY_TIMEOUT);
     lab.client().run(|| ports.iter().cycle().take(CONNECTIONS).map(see).collect())?
 }
 

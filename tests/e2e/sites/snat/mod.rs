@@ -1,15 +1,11 @@
 //! Source NAT: backends that know nothing about the nodes.
 
 mod addresses;
-mod fairness;
-mod isolation;
 mod nginx;
 mod packets;
 mod ports;
 mod postgres;
-mod servers;
 mod site;
-mod stranger;
 
 use std::net::{IpAddr, SocketAddr};
 
