@@ -70,29 +70,33 @@ fn decap_that_ends_while_starting_leaves_nothing(cluster: &Cluster) -> Result<()
     Ok(())
 }
 
-/// If a program ends while the lab waits for the cluster, the error must show its end, not that another one is not
-/// ready.
-#[test]
-fn error_names_the_program_that_ended_and_why() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("ended") };
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
-    let file = cluster.lab.config_file("n2");
-    let good = fs::read_to_string(&file)?;
-    fs::write(&file, format!("{good}\n[nonsense]\n"))?;
-    let error = format!("{:#}", cluster.lab.start_agents().err().context("an agent accepted an invalid file")?);
-    ensure!(error.contains("n2-agent has ended (exit status 1)") && error.contains("nonsense"), "{error}");
-    fs::write(&file, good)?;
+mod long {
+    use super::*;
 
-    cluster.lab.process("n1-agent")?.stop()?;
-    cluster.lab.start_agents()?;
-    cluster.lab.process("n2-agent")?.signal(libc::SIGKILL);
-    wait_until("n1 sees n2 without agent", || is_n2_not_alive(&cluster.lab))?;
-    let error =
-        format!("{:#}", cluster.lab.wait_until_healthy().err().context("a cluster without an agent is healthy")?);
-    ensure!(error.contains("n2-agent has ended (killed by signal 9)"), "{error}");
-    Ok(())
-}
+    /// If a program ends while the lab waits for the cluster, the error must show its end, not that another one is not
+    /// ready.
+    #[test]
+    fn error_names_the_program_that_ended_and_why() -> Result<()> {
+        let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("ended") };
+        let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+        let file = cluster.lab.config_file("n2");
+        let good = fs::read_to_string(&file)?;
+        fs::write(&file, format!("{good}\n[nonsense]\n"))?;
+        let error = format!("{:#}", cluster.lab.start_agents().err().context("an agent accepted an invalid file")?);
+        ensure!(error.contains("n2-agent has ended (exit status 1)") && error.contains("nonsense"), "{error}");
+        fs::write(&file, good)?;
 
-fn is_n2_not_alive(lab: &Lab) -> Result<bool> {
-    Ok(lab.node_views("n1")?.iter().any(|node| node.name == "n2" && node.state != "alive"))
+        cluster.lab.process("n1-agent")?.stop()?;
+        cluster.lab.start_agents()?;
+        cluster.lab.process("n2-agent")?.signal(libc::SIGKILL);
+        wait_until("n1 sees n2 without agent", || is_n2_not_alive(&cluster.lab))?;
+        let error =
+            format!("{:#}", cluster.lab.wait_until_healthy().err().context("a cluster without an agent is healthy")?);
+        ensure!(error.contains("n2-agent has ended (killed by signal 9)"), "{error}");
+        Ok(())
+    }
+
+    fn is_n2_not_alive(lab: &Lab) -> Result<bool> {
+        Ok(lab.node_views("n1")?.iter().any(|node| node.name == "n2" && node.state != "alive"))
+    }
 }

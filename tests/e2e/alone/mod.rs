@@ -4,7 +4,6 @@ mod chaos;
 mod false_suspicions;
 mod floods;
 mod long;
-mod million;
 mod overload;
 mod shedding;
 mod standby;

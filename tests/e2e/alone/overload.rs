@@ -97,47 +97,6 @@ fn send_syns_on(cluster: &Cluster, cpu: usize) -> Result<[u64; 2]> {
     Ok([count(Reason::Served)? - served, count(Reason::ShedNewFlow)? - denied])
 }
 
-/// Checks that the stateless service responds, and that no node has denied a flow.
-fn ensure_nothing_is_denied(cluster: &Cluster, cpu: usize) -> Result<()> {
-    send_syns_on(cluster, cpu)?;
-    let responds = || fetch(stateless_service(), "/", None, REPLY_TIMEOUT).is_ok();
-    wait_until("the stateless service responds", || cluster.lab.client().run(responds))?;
-    for node in cluster.lab.nodes() {
-        ensure!(cluster.count(&node, Reason::ShedNewFlow)? == 0, "{node} has denied new flows");
-    }
-    Ok(())
-}
-
-/// Leaves the thread that replicates n1's flows only what the flood leaves of its CPU. One sender cannot outrun it otherwise.
-fn slow_down_replication(cluster: &Cluster, cpu: usize) -> Result<()> {
-    let tasks = fs::read_dir(format!("/proc/{}/task", cluster.lab.process("n1-agent")?.pid))?;
-    let is_sender =
-        |task: &DirEntry| fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name == "flow-copies\n");
-    let thread = tasks.flatten().find(is_sender).context("no thread replicates flows")?.file_name();
-    step::read(Command::new("taskset").args(["--pid", "--cpu-list", &cpu.to_string()]).arg(&thread))?;
-    step::read(Command::new("renice").args(["19", "--pid"]).arg(&thread)).map(drop)
-}
-
-#[test]
-fn forged_handshakes_cost_only_the_redundancy_of_tracked_flows() -> Result<()> {
-    // This flood may saturate a CPU too, which would rightly deny flows.
-    let cluster = &start(&Topology { backends: 2, ..Topology::for_test("backlog") }, "count_softirq = false")?;
-    let [flooding, free] = two_cpus()?;
-    slow_down_replication(cluster, flooding)?;
-    let handshake = |number| {
-        let segment = || {
-            tcp_between(forged_client(number), (vip4(2), HTTP_PORT).into())
-                .to(NODE.mac_bytes())
-                .from(Role::Backend(1).mac_bytes())
-        };
-        [segment().syn().bytes(), segment().bytes(), segment().flags(|tcp| tcp.fin = true).bytes()]
-    };
-    with_flood(cluster, ("b1", "eth0"), (0..30_000).flat_map(handshake).collect(), || {
-        cluster.wait_for_output("n1", &["status", "-o", "wide"], "replicates tracked flows too late")?;
-        ensure_nothing_is_denied(cluster, free)
-    })
-}
-
 #[test]
 fn heavy_flow_denies_new_flows_only_on_its_own_cpu() -> Result<()> {
     let [free, saturated] = two_cpus()?;
@@ -159,24 +118,69 @@ fn heavy_flow_denies_new_flows_only_on_its_own_cpu() -> Result<()> {
     })
 }
 
-#[test]
-fn soft_interrupts_of_other_traffic_deny_nothing() -> Result<()> {
-    let [busy, _] = two_cpus()?;
-    let cluster = &start(&Topology { nodes: 1, backends: 2, ..Topology::for_test("busy") }, "")?;
-    // The node's own firewall takes long for each frame. On `lo` the sender waits for that, so no queue grows.
-    let rules: String = (1000..2000).map(|port| format!("tcp dport {port} drop; ")).collect();
-    let firewall = format!("table inet wall {{ chain in {{ type filter hook prerouting priority 0; {rules} }}; }}");
-    step::run(cluster.lab.host("n1")?.command("nft").arg(firewall))?;
-    let syn = tcp_between((Role::Backend(1).v4(), 9).into(), (NODE.v4(), 9).into()).syn();
-    let frame = syn.to([0; 6]).from(Role::Backend(1).mac_bytes()).bytes();
-    with_flood(cluster, ("n1", "lo"), vec![frame; BURST], || {
-        let before = CpuTime::per_cpu()?[busy];
-        thread::sleep(Duration::from_secs(2));
-        let time = CpuTime::per_cpu()?[busy].since(before);
-        let softirq = time.percent(time.softirq);
-        ensure!(softirq > 70.0, "inconclusive: soft interrupts take only {softirq:.0} % of the CPU");
-        let health: Json = cluster.lab.ask("n1", &["get", "health"])?;
-        ensure!(health["load"]["level"] == 0, "with {softirq:.0} % of soft interrupts: {}", health["load"]);
-        ensure_nothing_is_denied(cluster, busy)
-    })
+mod long {
+    use super::*;
+
+    /// Checks that the stateless service responds, and that no node has denied a flow.
+    fn ensure_nothing_is_denied(cluster: &Cluster, cpu: usize) -> Result<()> {
+        send_syns_on(cluster, cpu)?;
+        let responds = || fetch(stateless_service(), "/", None, REPLY_TIMEOUT).is_ok();
+        wait_until("the stateless service responds", || cluster.lab.client().run(responds))?;
+        for node in cluster.lab.nodes() {
+            ensure!(cluster.count(&node, Reason::ShedNewFlow)? == 0, "{node} has denied new flows");
+        }
+        Ok(())
+    }
+
+    /// Leaves the thread that replicates n1's flows only what the flood leaves of its CPU. One sender cannot outrun it otherwise.
+    fn slow_down_replication(cluster: &Cluster, cpu: usize) -> Result<()> {
+        let tasks = fs::read_dir(format!("/proc/{}/task", cluster.lab.process("n1-agent")?.pid))?;
+        let is_sender =
+            |task: &DirEntry| fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name == "flow-copies\n");
+        let thread = tasks.flatten().find(is_sender).context("no thread replicates flows")?.file_name();
+        step::read(Command::new("taskset").args(["--pid", "--cpu-list", &cpu.to_string()]).arg(&thread))?;
+        step::read(Command::new("renice").args(["19", "--pid"]).arg(&thread)).map(drop)
+    }
+
+    #[test]
+    fn forged_handshakes_cost_only_the_redundancy_of_tracked_flows() -> Result<()> {
+        // This flood may saturate a CPU too, which would rightly deny flows.
+        let cluster = &start(&Topology { backends: 2, ..Topology::for_test("backlog") }, "count_softirq = false")?;
+        let [flooding, free] = two_cpus()?;
+        slow_down_replication(cluster, flooding)?;
+        let handshake = |number| {
+            let segment = || {
+                tcp_between(forged_client(number), (vip4(2), HTTP_PORT).into())
+                    .to(NODE.mac_bytes())
+                    .from(Role::Backend(1).mac_bytes())
+            };
+            [segment().syn().bytes(), segment().bytes(), segment().flags(|tcp| tcp.fin = true).bytes()]
+        };
+        with_flood(cluster, ("b1", "eth0"), (0..30_000).flat_map(handshake).collect(), || {
+            cluster.wait_for_output("n1", &["status", "-o", "wide"], "replicates tracked flows too late")?;
+            ensure_nothing_is_denied(cluster, free)
+        })
+    }
+
+    #[test]
+    fn soft_interrupts_of_other_traffic_deny_nothing() -> Result<()> {
+        let [busy, _] = two_cpus()?;
+        let cluster = &start(&Topology { nodes: 1, backends: 2, ..Topology::for_test("busy") }, "")?;
+        // The node's own firewall takes long for each frame. On `lo` the sender waits for that, so no queue grows.
+        let rules: String = (1000..2000).map(|port| format!("tcp dport {port} drop; ")).collect();
+        let firewall = format!("table inet wall {{ chain in {{ type filter hook prerouting priority 0; {rules} }}; }}");
+        step::run(cluster.lab.host("n1")?.command("nft").arg(firewall))?;
+        let syn = tcp_between((Role::Backend(1).v4(), 9).into(), (NODE.v4(), 9).into()).syn();
+        let frame = syn.to([0; 6]).from(Role::Backend(1).mac_bytes()).bytes();
+        with_flood(cluster, ("n1", "lo"), vec![frame; BURST], || {
+            let before = CpuTime::per_cpu()?[busy];
+            thread::sleep(Duration::from_secs(2));
+            let time = CpuTime::per_cpu()?[busy].since(before);
+            let softirq = time.percent(time.softirq);
+            ensure!(softirq > 70.0, "inconclusive: soft interrupts take only {softirq:.0} % of the CPU");
+            let health: Json = cluster.lab.ask("n1", &["get", "health"])?;
+            ensure!(health["load"]["level"] == 0, "with {softirq:.0} % of soft interrupts: {}", health["load"]);
+            ensure_nothing_is_denied(cluster, busy)
+        })
+    }
 }

@@ -145,31 +145,35 @@ fn names_resolve_as_for_other_programs() -> Result<()> {
     Ok(())
 }
 
-/// One backend by name. The nodes' own name servers do not know it.
-fn pool_with_named_backend() -> String {
-    let resolver = Role::Client.v4();
-    format!(
-        "[[pool]]\nname = 'stateless4'\nresolver = '{resolver}'\nbackend = [{{ name = 'app', address = 'web.example.org', weight = 7 }}]\n"
-    )
-}
+mod long {
+    use super::*;
 
-#[test]
-fn named_backend_keeps_its_identity_at_a_new_address() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("onename") };
-    let mut config = Config { pool: Vec::new(), more: pool_with_named_backend(), ..Config::standard(&topology) };
-    config.vip.truncate(1);
-    config.service.truncate(1);
-    let cluster = Cluster::without_agents(&topology, config)?;
-    let targets = cluster.config.targets(HTTP_PORT);
-    let move_to = |number| {
-        serve_zone(&cluster, &format!("web A {}\n", Role::Backend(number).v4()))?;
-        wait_for_hosts(&cluster.lab, &targets, &[&format!("b{number}")], Instant::now())?;
-        wait_for_pool(&cluster, "stateless4", &["app 7"])
-    };
+    /// One backend by name. The nodes' own name servers do not know it.
+    fn pool_with_named_backend() -> String {
+        let resolver = Role::Client.v4();
+        format!(
+            "[[pool]]\nname = 'stateless4'\nresolver = '{resolver}'\nbackend = [{{ name = 'app', address = 'web.example.org', weight = 7 }}]\n"
+        )
+    }
 
-    cluster.lab.start_agents()?;
-    move_to(1)?;
-    let mut idle = Idle::open(&cluster, &targets, 16)?;
-    move_to(2)?;
-    idle.ensure_on(&["b1"])
+    #[test]
+    fn named_backend_keeps_its_identity_at_a_new_address() -> Result<()> {
+        let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("onename") };
+        let mut config = Config { pool: Vec::new(), more: pool_with_named_backend(), ..Config::standard(&topology) };
+        config.vip.truncate(1);
+        config.service.truncate(1);
+        let cluster = Cluster::without_agents(&topology, config)?;
+        let targets = cluster.config.targets(HTTP_PORT);
+        let move_to = |number| {
+            serve_zone(&cluster, &format!("web A {}\n", Role::Backend(number).v4()))?;
+            wait_for_hosts(&cluster.lab, &targets, &[&format!("b{number}")], Instant::now())?;
+            wait_for_pool(&cluster, "stateless4", &["app 7"])
+        };
+
+        cluster.lab.start_agents()?;
+        move_to(1)?;
+        let mut idle = Idle::open(&cluster, &targets, 16)?;
+        move_to(2)?;
+        idle.ensure_on(&["b1"])
+    }
 }

@@ -86,34 +86,6 @@ fn only_host_that_returns_gets_all_new_flows(cluster: &Cluster) -> Result<()> {
     wait_for_state(cluster, "b3", "down")
 }
 
-/// The decapsulator also responds to the heartbeats of paths without a tunnel, whose packets do not need it.
-#[test]
-fn dead_decapsulator_ends_only_the_flows_of_its_tunnels() -> Result<()> {
-    let topology = Topology { nodes: 2, between: true, ..Topology::for_test("nodecap") };
-    let mut config = all_service_kinds(&topology, &["l2", "ipip"]).with_fabrics(&topology);
-    config.heartbeat = Some("50ms x 3".into());
-    for pool in config.pool.iter_mut().filter(|pool| pool.mode == "ipip") {
-        // The probes go to the backends' own addresses, so they bypass the tunnel.
-        pool.health.l4_check = Some("off".into());
-        pool.probe = format!("kind = 'tcp'\nport = {HTTP_PORT}").parse()?;
-    }
-    let cluster = Cluster::up(&topology, config)?;
-    cluster.lab.wait_for_paths()?;
-    let web = cluster.config.targets(HTTP_PORT);
-    let direct = open_busy(&cluster, &web[..4], 48)?;
-    let tunnelled = open_busy(&cluster, &web[4..], 48)?;
-    let calls = start_calls(&cluster, &cluster.config.targets(ECHO_PORT)[4..])?;
-
-    cluster.lab.process("b1-decap")?.stop()?;
-    ensure_calls_move(calls)?;
-    ensure_reset_on(&tunnelled.finish(), "b1")?;
-    ensure_new_flows_reach(&cluster, &["b2", "b3"])?;
-    wait_for_lines(&direct)?;
-    let direct = direct.finish();
-    ensure!(direct.backends.contains_key("b1"), "{direct:#?}");
-    ensure_unbroken(&direct)
-}
-
 /// A service is new, and its VIP still missing on b1. Other services of the pool have connections there.
 fn missing_vip_breaks_no_connection_of_others(cluster: &Cluster) -> Result<()> {
     const VIP: &str = "10.77.100.99";
@@ -127,4 +99,36 @@ fn missing_vip_breaks_no_connection_of_others(cluster: &Cluster) -> Result<()> {
     cluster.wait_for_output("n1", &["get", "backends", "l2-stateless-v4/b1"], "partial")?;
     ensure_for(Duration::from_secs(1), || idle.ensure_on(&["b1", "b2", "b3"]))?;
     cluster.run_ok("n1", &["remove", "service", "new", "--force"]).map(drop)
+}
+
+mod long {
+    use super::*;
+
+    /// The decapsulator also responds to the heartbeats of paths without a tunnel, whose packets do not need it.
+    #[test]
+    fn dead_decapsulator_ends_only_the_flows_of_its_tunnels() -> Result<()> {
+        let topology = Topology { nodes: 2, between: true, ..Topology::for_test("nodecap") };
+        let mut config = all_service_kinds(&topology, &["l2", "ipip"]).with_fabrics(&topology);
+        config.heartbeat = Some("50ms x 3".into());
+        for pool in config.pool.iter_mut().filter(|pool| pool.mode == "ipip") {
+            // The probes go to the backends' own addresses, so they bypass the tunnel.
+            pool.health.l4_check = Some("off".into());
+            pool.probe = format!("kind = 'tcp'\nport = {HTTP_PORT}").parse()?;
+        }
+        let cluster = Cluster::up(&topology, config)?;
+        cluster.lab.wait_for_paths()?;
+        let web = cluster.config.targets(HTTP_PORT);
+        let direct = open_busy(&cluster, &web[..4], 48)?;
+        let tunnelled = open_busy(&cluster, &web[4..], 48)?;
+        let calls = start_calls(&cluster, &cluster.config.targets(ECHO_PORT)[4..])?;
+
+        cluster.lab.process("b1-decap")?.stop()?;
+        ensure_calls_move(calls)?;
+        ensure_reset_on(&tunnelled.finish(), "b1")?;
+        ensure_new_flows_reach(&cluster, &["b2", "b3"])?;
+        wait_for_lines(&direct)?;
+        let direct = direct.finish();
+        ensure!(direct.backends.contains_key("b1"), "{direct:#?}");
+        ensure_unbroken(&direct)
+    }
 }

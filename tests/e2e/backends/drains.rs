@@ -91,21 +91,6 @@ fn flows_of_draining_backend_are_counted_and_end_at_timeout() -> Result<()> {
     flows_end_when_their_backend_is_out_or_on_down_changes(&mut cluster)
 }
 
-#[test]
-fn drain_knows_of_a_table_that_overflowed_without_an_agent() -> Result<()> {
-    let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("overflow") };
-    let cluster = Cluster::up(&topology, Config { flows4: Some(1_024), ..Config::standard(&topology) })?;
-    let drain = ["drain", "stateful4/b1", "--wait", "1m"];
-    restart_all_agents(&cluster)?;
-    cluster.ensure_prints("n1", &drain, "is drained")?;
-    cluster.run_ok("n1", &["undrain", "stateful4/b1"])?;
-
-    cluster.lab.process("n1-agent")?.kill()?;
-    drop(Idle::open(&cluster, &[(vip4(2), HTTP_PORT).into()], 2_000)?);
-    cluster.lab.start_agents()?;
-    cluster.ensure_fails("n1", &drain, "idle connections that no node tracks")
-}
-
 fn flows_are_counted_and_end_at_the_timeout(cluster: &mut Cluster) -> Result<()> {
     let web = targets_of(cluster, HTTP_PORT, "reset");
     let ending = open_busy(cluster, &web, 36)?;
@@ -200,4 +185,23 @@ fn drain_command_waits_and_says_what_it_cannot_know(cluster: &Cluster) -> Result
     wait_until("no backend drains", || Ok(drains(cluster, "n1")?.is_empty()))?;
     cluster.ensure_fails("n1", &["drain", "b1"], "POOL/NAME")?;
     cluster.ensure_fails("n1", &["drain", "ipip-stateful-v4/b9"], "there is no backend")
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn drain_knows_of_a_table_that_overflowed_without_an_agent() -> Result<()> {
+        let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("overflow") };
+        let cluster = Cluster::up(&topology, Config { flows4: Some(1_024), ..Config::standard(&topology) })?;
+        let drain = ["drain", "stateful4/b1", "--wait", "1m"];
+        restart_all_agents(&cluster)?;
+        cluster.ensure_prints("n1", &drain, "is drained")?;
+        cluster.run_ok("n1", &["undrain", "stateful4/b1"])?;
+
+        cluster.lab.process("n1-agent")?.kill()?;
+        drop(Idle::open(&cluster, &[(vip4(2), HTTP_PORT).into()], 2_000)?);
+        cluster.lab.start_agents()?;
+        cluster.ensure_fails("n1", &drain, "idle connections that no node tracks")
+    }
 }

@@ -100,37 +100,6 @@ fn checks_come_from_the_present_address_of_the_node(cluster: &Cluster) -> Result
     })
 }
 
-/// Its kernel takes two SYNs from the same port for one connection.
-#[test]
-fn many_paths_to_one_host_are_alive() -> Result<()> {
-    const PATHS: u8 = 60;
-    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("samehost") };
-    let mut config = Config::standard(&topology);
-    let addresses = |number: u8| [IpAddr::from([10, 77, 9, number]), [0xfd77, 0, 0, 0, 0, 0, 9, number.into()].into()];
-    for pool in &mut config.pool {
-        let Some(b1) = pool.backend.pop() else { continue };
-        let family = usize::from(b1.address.is_ipv6());
-        pool.backend.extend((1..=PATHS).map(|number| {
-            let address = addresses(number)[family];
-            let path = b1.path.iter().map(|path| BackendPath { next_hop: address, ..path.clone() }).collect();
-            Backend { name: format!("b{number}"), address, path, ..b1.clone() }
-        }));
-    }
-    let cluster = Cluster::without_agents(&topology, config)?;
-    let lines = (1..=PATHS).flat_map(addresses).map(|address| match address {
-        IpAddr::V4(_) => format!("address add {address}/32 dev eth0"),
-        IpAddr::V6(_) => format!("address add {address}/128 dev eth0 nodad"),
-    });
-    cluster.lab.host("b1")?.ip(&lines.collect::<Vec<_>>())?;
-    cluster.lab.start_agents()?;
-    wait_for_b1(&cluster, "all backends are alive", |_| false, "")?;
-    ensure_for(Duration::from_secs(2), || {
-        let paths = paths(&cluster, "n1")?;
-        ensure!(paths.iter().all(|path| path.alive), "{paths:#?}");
-        Ok(())
-    })
-}
-
 #[test]
 fn firewalled_udp_servers_are_watched_by_arp_and_nd() -> Result<()> {
     let topology = Topology { nodes: 1, backends: 2, ..Topology::for_test("walled") };
@@ -168,4 +137,40 @@ fn firewalled_udp_servers_are_watched_by_arp_and_nd() -> Result<()> {
     wait_for("b1 is still down after a restart", "down")?;
     cluster.lab.plug("b1")?;
     wait_for("it answers again", "alive")
+}
+
+mod long {
+    use super::*;
+
+    /// Its kernel takes two SYNs from the same port for one connection.
+    #[test]
+    fn many_paths_to_one_host_are_alive() -> Result<()> {
+        const PATHS: u8 = 60;
+        let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("samehost") };
+        let mut config = Config::standard(&topology);
+        let addresses =
+            |number: u8| [IpAddr::from([10, 77, 9, number]), [0xfd77, 0, 0, 0, 0, 0, 9, number.into()].into()];
+        for pool in &mut config.pool {
+            let Some(b1) = pool.backend.pop() else { continue };
+            let family = usize::from(b1.address.is_ipv6());
+            pool.backend.extend((1..=PATHS).map(|number| {
+                let address = addresses(number)[family];
+                let path = b1.path.iter().map(|path| BackendPath { next_hop: address, ..path.clone() }).collect();
+                Backend { name: format!("b{number}"), address, path, ..b1.clone() }
+            }));
+        }
+        let cluster = Cluster::without_agents(&topology, config)?;
+        let lines = (1..=PATHS).flat_map(addresses).map(|address| match address {
+            IpAddr::V4(_) => format!("address add {address}/32 dev eth0"),
+            IpAddr::V6(_) => format!("address add {address}/128 dev eth0 nodad"),
+        });
+        cluster.lab.host("b1")?.ip(&lines.collect::<Vec<_>>())?;
+        cluster.lab.start_agents()?;
+        wait_for_b1(&cluster, "all backends are alive", |_| false, "")?;
+        ensure_for(Duration::from_secs(2), || {
+            let paths = paths(&cluster, "n1")?;
+            ensure!(paths.iter().all(|path| path.alive), "{paths:#?}");
+            Ok(())
+        })
+    }
 }

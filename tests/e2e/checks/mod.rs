@@ -2,7 +2,7 @@
 
 mod dns;
 mod l4_checks;
-mod mysql;
+mod long;
 mod passive;
 mod paths;
 mod presets;

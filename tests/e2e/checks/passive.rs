@@ -116,58 +116,64 @@ fn path_with_failing_flows_is_reported_ejected_and_retried() -> Result<()> {
     Ok(())
 }
 
-/// Starts stateful services with DSR and NAT, with UDP where replies pass the nodes.
-fn start_site() -> Result<Cluster> {
-    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("mute") };
-    let mut config = all_service_kinds(&topology, &["l2", "nat"]);
-    config.service.retain(|service| service.stateful && (service.protocol == "tcp" || service.pool.contains("nat")));
-    config.pool.retain(|pool| config.service.iter().any(|service| service.pool == pool.name));
-    config.vip.retain(|vip| config.service.iter().any(|service| service.vip == vip.address));
+mod long {
+    use super::*;
 
-    let cluster = Cluster::up(&topology, config)?;
-    route_replies_through_n1(&cluster)?;
-    wait_until_redundant(&cluster)?;
-    Ok(cluster)
-}
+    /// Starts stateful services with DSR and NAT, with UDP where replies pass the nodes.
+    fn start_site() -> Result<Cluster> {
+        let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("mute") };
+        let mut config = all_service_kinds(&topology, &["l2", "nat"]);
+        config
+            .service
+            .retain(|service| service.stateful && (service.protocol == "tcp" || service.pool.contains("nat")));
+        config.pool.retain(|pool| config.service.iter().any(|service| service.pool == pool.name));
+        config.vip.retain(|vip| config.service.iter().any(|service| service.vip == vip.address));
 
-/// Opens the ports of a server that never reads. Its kernel accepts connections and datagrams.
-fn frozen_server() -> Result<(TcpListener, UdpSocket)> {
-    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, HTTP_PORT))?;
-    // With a full backlog, the L4 checks would notice it.
-    SockRef::from(&listener).listen(4096)?;
-    Ok((listener, UdpSocket::bind((Ipv6Addr::UNSPECIFIED, ECHO_PORT))?))
-}
-
-/// Waits until so many requests in a row succeed that one of two backends cannot be frozen and in use.
-fn wait_until_served(target: SocketAddr) -> Result<()> {
-    let mut clients = client_addresses(target.ip()).into_iter().cycle();
-    let patience = Duration::from_secs(1);
-    wait_at_most(3 * WAIT_TIMEOUT, &format!("{target} serves all requests"), || {
-        Ok((0..12).all(|_| match target.port() {
-            HTTP_PORT => fetch_large(target, clients.next(), patience).is_ok(),
-            _ => ask(target, clients.next(), b"query", patience).is_ok(),
-        }))
-    })
-}
-
-#[test]
-fn new_flows_avoid_a_frozen_server() -> Result<()> {
-    let mut cluster = start_site()?;
-    cluster.lab.stop_server("b1");
-    let _frozen = retry(|| cluster.lab.host("b1")?.run(frozen_server)?)?;
-    // The L4 checks may have found the ports closed in between. Clients that start while b1 is out would all be served.
-    thread::sleep(Duration::from_secs(2));
-    wait_for_state_on_all(&cluster, "b1", "alive")?;
-    wait_for_entries(&cluster, &["b1", "b2"])?;
-
-    let mut clients = Vec::new();
-    for service in &cluster.config.service {
-        let port = if service.protocol == "tcp" { HTTP_PORT } else { ECHO_PORT };
-        let target = SocketAddr::new(service.vip.parse()?, port);
-        for _ in 0..12 {
-            clients.push(cluster.lab.client().run(|| thread::spawn(move || wait_until_served(target)))?);
-        }
+        let cluster = Cluster::up(&topology, config)?;
+        route_replies_through_n1(&cluster)?;
+        wait_until_redundant(&cluster)?;
+        Ok(cluster)
     }
-    cluster.wait_for_output("n1", &["status"], "but clients get no response")?;
-    clients.into_iter().try_for_each(|client| client.join().ok().context("a client panicked")?)
+
+    /// Opens the ports of a server that never reads. Its kernel accepts connections and datagrams.
+    fn frozen_server() -> Result<(TcpListener, UdpSocket)> {
+        let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, HTTP_PORT))?;
+        // With a full backlog, the L4 checks would notice it.
+        SockRef::from(&listener).listen(4096)?;
+        Ok((listener, UdpSocket::bind((Ipv6Addr::UNSPECIFIED, ECHO_PORT))?))
+    }
+
+    /// Waits until so many requests in a row succeed that one of two backends cannot be frozen and in use.
+    fn wait_until_served(target: SocketAddr) -> Result<()> {
+        let mut clients = client_addresses(target.ip()).into_iter().cycle();
+        let patience = Duration::from_secs(1);
+        wait_at_most(3 * WAIT_TIMEOUT, &format!("{target} serves all requests"), || {
+            Ok((0..12).all(|_| match target.port() {
+                HTTP_PORT => fetch_large(target, clients.next(), patience).is_ok(),
+                _ => ask(target, clients.next(), b"query", patience).is_ok(),
+            }))
+        })
+    }
+
+    #[test]
+    fn new_flows_avoid_a_frozen_server() -> Result<()> {
+        let mut cluster = start_site()?;
+        cluster.lab.stop_server("b1");
+        let _frozen = retry(|| cluster.lab.host("b1")?.run(frozen_server)?)?;
+        // The L4 checks may have found the ports closed in between. Clients that start while b1 is out would all be served.
+        thread::sleep(Duration::from_secs(2));
+        wait_for_state_on_all(&cluster, "b1", "alive")?;
+        wait_for_entries(&cluster, &["b1", "b2"])?;
+
+        let mut clients = Vec::new();
+        for service in &cluster.config.service {
+            let port = if service.protocol == "tcp" { HTTP_PORT } else { ECHO_PORT };
+            let target = SocketAddr::new(service.vip.parse()?, port);
+            for _ in 0..12 {
+                clients.push(cluster.lab.client().run(|| thread::spawn(move || wait_until_served(target)))?);
+            }
+        }
+        cluster.wait_for_output("n1", &["status"], "but clients get no response")?;
+        clients.into_iter().try_for_each(|client| client.join().ok().context("a client panicked")?)
+    }
 }

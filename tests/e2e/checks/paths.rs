@@ -16,22 +16,22 @@ use crate::harness::{Cluster, all_service_kinds, ensure_for, wait_until};
 
 const CONNECTIONS: usize = 40;
 
-#[test]
-fn traffic_takes_the_first_fabric_that_works() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test("fabrics") };
+fn start(name: &str) -> Result<Cluster> {
+    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test(name) };
     let mut config = Config {
         heartbeat: Some("50ms x 3".into()),
         ..all_service_kinds(&topology, &["l2", "ipip", "gue"]).with_fabrics(&topology)
     };
     // Test only paths: with this, no backend leaves its pool.
     config.pool.iter_mut().for_each(|pool| pool.health.panic_threshold = Some(100));
-    let cluster = Cluster::up(&topology, config)?;
+    Cluster::up(&topology, config)
+}
 
+#[test]
+fn traffic_takes_the_first_fabric_that_works() -> Result<()> {
+    let cluster = start("fabrics")?;
     traffic_moves_to_the_other_fabric_and_back_without_loss(&cluster)?;
-    restarted_agent_uses_no_dead_path(&cluster)?;
-    // This restarts all agents, so the hold-downs of the cuts above do not grow further in the next step.
     heartbeat_key_is_replaced_without_loss(&cluster)?;
-    fallback_path_is_used_if_no_path_is_alive(&cluster)?;
     network_metrics_are_measured(&cluster)
 }
 
@@ -60,22 +60,6 @@ fn packets_by_rank(cluster: &Cluster) -> Result<[u64; 3]> {
         }
     }
     Ok(packets_by_rank)
-}
-
-/// Checks that `why` names the path of this rank, with these reasons for b1 and b2.
-fn ensure_explained(cluster: &Cluster, rank: u64, reasons: [&str; 2]) -> Result<()> {
-    let target = cluster.config.targets(HTTP_PORT)[0].to_string();
-    let mut seen = BTreeSet::new();
-    for port in 5000..5064 {
-        let why: Json = cluster.lab.ask("n1", &["why", "tcp", &format!("10.77.3.1:{port}"), &target])?;
-        let reason = reasons[usize::from(why["backend"] == "b2")];
-        ensure!(why["path"].as_u64() == Some(rank) && why["path_reason"] == reason, "{why:#}");
-        seen.insert(reason);
-        if seen.len() == reasons.len() {
-            return Ok(());
-        }
-    }
-    bail!("all flows have the same backend")
 }
 
 /// Waits until the connections use only the paths of this rank.
@@ -147,85 +131,109 @@ fn set_heartbeat_key(cluster: &Cluster, host: &str, section: &str, key: Option<&
     Ok(fs::write(&path, toml::to_string(&file)?)?)
 }
 
-/// A restarted agent must not use dead paths, even if they failed while no agent ran.
-fn restarted_agent_uses_no_dead_path(cluster: &Cluster) -> Result<()> {
-    const OBSERVATION: Duration = Duration::from_millis(1500);
-    let web = cluster.config.targets(HTTP_PORT);
-    wait_for_ranks(cluster, &[1, 2, 3], "")?;
-    let fabric = Place::fabric(Between::A);
-    let long = open_busy(cluster, &web, CONNECTIONS)?;
-    for (silently, with_agent) in [(true, true), (false, true), (true, false), (false, false)] {
-        let what = format!("silent cut: {silently}, with running agent: {with_agent}");
-        let cut = || if silently { cluster.lab.cut(&fabric) } else { cluster.lab.unlink(&fabric) };
-        if with_agent {
-            cut()?;
-            wait_for_ranks(cluster, &[2, 3], "")?;
-        }
-        cluster.lab.kill_agent("n1")?;
-        if !with_agent {
-            cut()?;
-        }
-        let before = first_rank(cluster)?;
-        cluster.lab.start_agent("n1")?;
-        if !with_agent {
-            wait_for_ranks(cluster, &[2, 3], "").with_context(|| what.clone())?;
-        }
-        let initial = first_rank(cluster)?;
-        ensure!(
-            !with_agent || initial == before,
-            "{what}: packets used dead paths while the agent started: {before:?} {initial:?}"
-        );
-        ensure_for(OBSERVATION, || {
-            ensure!(first_rank(cluster)? == initial, "{what}: packets used the cut fabric");
-            Ok(())
-        })?;
-        wait_for_lines(&long)?;
-        wait_for_ranks(cluster, &[2, 3], "").with_context(|| what.clone())?;
-        cluster.lab.heal()?;
-        wait_for_ranks(cluster, &[1, 2, 3], "").with_context(|| what.clone())?;
-    }
-    ensure_unbroken(&long.finish())
-}
-
-/// Returns the number of packets over n1's paths of rank 1, and whether one of them is alive.
-fn first_rank(cluster: &Cluster) -> Result<(u64, bool)> {
-    let first: Vec<Path> = paths(cluster, "n1")?.into_iter().filter(|path| path.rank == 1).collect();
-    Ok((first.iter().map(|path| path.packets).sum(), first.iter().any(|path| path.alive)))
-}
-
-fn fallback_path_is_used_if_no_path_is_alive(cluster: &Cluster) -> Result<()> {
-    // The services in mode l2.
-    let web = &cluster.config.targets(HTTP_PORT)[..4];
-    wait_for_ranks(cluster, &[1, 2, 3], "")?;
-    let long = open_busy(cluster, web, 24)?;
-    // Without the decapsulator, b1 does not reply to path heartbeats, but serves packets without tunnel.
-    cluster.lab.process("b1-decap")?.stop()?;
-    wait_for_ranks(cluster, &[], "b1")?;
-    wait_for_ranks(cluster, &[1, 2, 3], "b2")?;
-    let is_direct = |path: &Path| path.backend == "b1" && path.pool.starts_with("l2");
-    let unreachable = paths(cluster, "n1")?.into_iter().find(is_direct).context("b1 has paths")?;
-    let reason = unreachable.health.and_then(|health| health.reason);
-    ensure!(reason.as_deref() == Some("its heartbeats went unanswered"), "{reason:?}");
-    wait_for_lines(&long)?;
-    ensure_explained(cluster, 1, ["no path is alive: the first one is the fallback", "the first path is alive"])?;
-    // The interface of the first path loses its carrier.
-    cluster.lab.unlink(&Place::fabric(Between::A))?;
-    wait_for_ranks(cluster, &[2, 3], "b2")?;
-    wait_for_traffic_on(cluster, &long, 2)?;
-    let fallback = "no path is alive: rank 2 fails the fewest checks";
-    ensure_explained(cluster, 2, [fallback, "rank 2 is the first that is alive"])?;
-    cluster.lab.heal()?;
-    let long = long.finish();
-    ensure!(long.broken == 0 && long.wrong == 0, "{long:#?}");
-    // All decapsulators start again, which fails where one still runs.
-    cluster.lab.process("b2-decap")?.stop()?;
-    cluster.lab.start_decaps()?;
-    wait_for_ranks(cluster, &[1, 2, 3], "")
-}
-
 fn network_metrics_are_measured(cluster: &Cluster) -> Result<()> {
     wait_until("the host's network is measured, and healthy", || {
         let values = (health_metric(cluster, "carrier-%")?, health_metric(cluster, "xdp-attached-%")?);
         Ok(values == (Some(100.0), Some(100.0)) && health_metric(cluster, "receive-drops-%")?.is_some())
     })
+}
+
+mod long {
+    use super::*;
+
+    /// Checks that `why` names the path of this rank, with these reasons for b1 and b2.
+    fn ensure_explained(cluster: &Cluster, rank: u64, reasons: [&str; 2]) -> Result<()> {
+        let target = cluster.config.targets(HTTP_PORT)[0].to_string();
+        let mut seen = BTreeSet::new();
+        for port in 5000..5064 {
+            let why: Json = cluster.lab.ask("n1", &["why", "tcp", &format!("10.77.3.1:{port}"), &target])?;
+            let reason = reasons[usize::from(why["backend"] == "b2")];
+            ensure!(why["path"].as_u64() == Some(rank) && why["path_reason"] == reason, "{why:#}");
+            seen.insert(reason);
+            if seen.len() == reasons.len() {
+                return Ok(());
+            }
+        }
+        bail!("all flows have the same backend")
+    }
+
+    /// A restarted agent must not use dead paths, even if they failed while no agent ran.
+    #[test]
+    fn restarted_agent_uses_no_dead_path() -> Result<()> {
+        const OBSERVATION: Duration = Duration::from_millis(1500);
+        let cluster = &start("deadpath")?;
+        let web = cluster.config.targets(HTTP_PORT);
+        wait_for_ranks(cluster, &[1, 2, 3], "")?;
+        let fabric = Place::fabric(Between::A);
+        let long = open_busy(cluster, &web, CONNECTIONS)?;
+        for (silently, with_agent) in [(true, true), (false, true), (true, false), (false, false)] {
+            let what = format!("silent cut: {silently}, with running agent: {with_agent}");
+            let cut = || if silently { cluster.lab.cut(&fabric) } else { cluster.lab.unlink(&fabric) };
+            if with_agent {
+                cut()?;
+                wait_for_ranks(cluster, &[2, 3], "")?;
+            }
+            cluster.lab.kill_agent("n1")?;
+            if !with_agent {
+                cut()?;
+            }
+            let before = first_rank(cluster)?;
+            cluster.lab.start_agent("n1")?;
+            if !with_agent {
+                wait_for_ranks(cluster, &[2, 3], "").with_context(|| what.clone())?;
+            }
+            let initial = first_rank(cluster)?;
+            ensure!(
+                !with_agent || initial == before,
+                "{what}: packets used dead paths while the agent started: {before:?} {initial:?}"
+            );
+            ensure_for(OBSERVATION, || {
+                ensure!(first_rank(cluster)? == initial, "{what}: packets used the cut fabric");
+                Ok(())
+            })?;
+            wait_for_lines(&long)?;
+            wait_for_ranks(cluster, &[2, 3], "").with_context(|| what.clone())?;
+            cluster.lab.heal()?;
+            wait_for_ranks(cluster, &[1, 2, 3], "").with_context(|| what.clone())?;
+        }
+        ensure_unbroken(&long.finish())
+    }
+
+    /// Returns the number of packets over n1's paths of rank 1, and whether one of them is alive.
+    fn first_rank(cluster: &Cluster) -> Result<(u64, bool)> {
+        let first: Vec<Path> = paths(cluster, "n1")?.into_iter().filter(|path| path.rank == 1).collect();
+        Ok((first.iter().map(|path| path.packets).sum(), first.iter().any(|path| path.alive)))
+    }
+
+    #[test]
+    fn fallback_path_is_used_if_no_path_is_alive() -> Result<()> {
+        let cluster = &start("fallback")?;
+        // The services in mode l2.
+        let web = &cluster.config.targets(HTTP_PORT)[..4];
+        wait_for_ranks(cluster, &[1, 2, 3], "")?;
+        let long = open_busy(cluster, web, 24)?;
+        // Without the decapsulator, b1 does not reply to path heartbeats, but serves packets without tunnel.
+        cluster.lab.process("b1-decap")?.stop()?;
+        wait_for_ranks(cluster, &[], "b1")?;
+        wait_for_ranks(cluster, &[1, 2, 3], "b2")?;
+        let is_direct = |path: &Path| path.backend == "b1" && path.pool.starts_with("l2");
+        let unreachable = paths(cluster, "n1")?.into_iter().find(is_direct).context("b1 has paths")?;
+        let reason = unreachable.health.and_then(|health| health.reason);
+        ensure!(reason.as_deref() == Some("its heartbeats went unanswered"), "{reason:?}");
+        wait_for_lines(&long)?;
+        ensure_explained(cluster, 1, ["no path is alive: the first one is the fallback", "the first path is alive"])?;
+        // The interface of the first path loses its carrier.
+        cluster.lab.unlink(&Place::fabric(Between::A))?;
+        wait_for_ranks(cluster, &[2, 3], "b2")?;
+        wait_for_traffic_on(cluster, &long, 2)?;
+        let fallback = "no path is alive: rank 2 fails the fewest checks";
+        ensure_explained(cluster, 2, [fallback, "rank 2 is the first that is alive"])?;
+        cluster.lab.heal()?;
+        let long = long.finish();
+        ensure!(long.broken == 0 && long.wrong == 0, "{long:#?}");
+        // All decapsulators start again, which fails where one still runs.
+        cluster.lab.process("b2-decap")?.stop()?;
+        cluster.lab.start_decaps()?;
+        wait_for_ranks(cluster, &[1, 2, 3], "")
+    }
 }

@@ -2,7 +2,7 @@
 
 mod api;
 mod connections;
-mod description;
+mod long;
 mod maps;
 mod matches_traffic;
 mod offline;

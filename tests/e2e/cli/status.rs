@@ -191,70 +191,6 @@ fn udp_server_with_wrong_source_is_named(cluster: &mut Cluster) -> Result<()> {
     cluster.apply_by_force()
 }
 
-fn restart_agent(cluster: &Cluster, node: &str) -> Result<()> {
-    cluster.lab.process(&format!("{node}-agent"))?.stop()?;
-    cluster.lab.start_agent(node).map(drop)
-}
-
-#[test]
-fn mistakes_between_nodes_are_told_apart() -> Result<()> {
-    let topology = Topology { backends: 1, ..Topology::for_test("between") };
-    let cluster = Cluster::up(&topology, Config::standard(&topology))?;
-    certificates_are_watched(&cluster)?;
-
-    let file = cluster.lab.config_file("n3");
-    let own = fs::read_to_string(&file)?;
-    fs::create_dir(cluster.lab.directory().join("other"))?;
-    run_pki(&cluster, "init --dir other --cluster 7")?;
-    run_pki(&cluster, "issue --dir other --node n3")?;
-    fs::write(&file, own.replace("/pki/", "/other/"))?;
-    restart_agent(&cluster, "n3")?;
-    wait_for(&cluster, &ALL, &["ca-mismatch n3"])?;
-
-    fs::write(&file, &own)?;
-    cluster.lab.partition(&["n3"], &["n1", "n2"], Cut::Agents)?;
-    restart_agent(&cluster, "n3")?;
-    wait_for(&cluster, &ALL, &["agent-port-blocked n3"])?;
-    cluster.lab.heal()?;
-    wait_for(&cluster, &["n1"], &[])?;
-
-    cluster.lab.partition(&["n3"], &["n1", "n2"], Cut::Heartbeats)?;
-    wait_for(&cluster, &ALL, &["heartbeats-lost n3"])?;
-    cluster.lab.heal()?;
-
-    cluster.lab.process("n3-agent")?.stop()?;
-    cluster.run_ok("n3", &["unload"])?;
-    wait_for(&cluster, &["n3"], &["data-plane-missing n3"])?;
-    fs::write(&file, own.replace("000102030405060708090a0b0c0d0e0f", "ffeeddccbbaa99887766554433221100"))?;
-    cluster.lab.start_agent("n3")?;
-    wait_for(&cluster, &ALL, &["key-mismatch n3"]).map(drop)
-}
-
-fn certificates_are_watched(cluster: &Cluster) -> Result<()> {
-    let expiry = |summary: Summary| summary.certificate_expires_at_s.context("no certificate");
-    let in_a_year = expiry(wait_for(cluster, &ALL, &[])?)?;
-    run_pki(cluster, "issue --dir pki --node n3 --valid-for 10d")?;
-    cluster.lab.process("n3-agent")?.signal(libc::SIGHUP);
-    let soon = expiry(wait_for(cluster, &ALL, &["certificate-expiring n3"])?)?;
-    ensure!((in_a_year - soon).abs_diff(355 * 86_400) < 3_600, "{in_a_year}, then {soon}");
-
-    // `pki issue` makes no certificate that is over at once.
-    for args in [
-        "-x509toreq -in node-n3.crt -key node-n3.key -ext subjectAltName -out node-n3.csr",
-        "-req -in node-n3.csr -CA ca.crt -CAkey ca.key -days 0 -out node-n3.crt",
-    ] {
-        let mut openssl = Command::new("openssl");
-        openssl.args(["x509", "-copy_extensions", "copy"]).args(args.split(' '));
-        step::read(openssl.current_dir(cluster.lab.directory().join("pki")))?;
-    }
-    cluster.lab.process("n3-agent")?.signal(libc::SIGHUP);
-    wait_for(cluster, &ALL, &["certificate-expired n3"])?;
-    // Without a connection, the others learn it from the handshake.
-    restart_agent(cluster, "n3")?;
-    wait_for(cluster, &ALL, &["certificate-expired n3"])?;
-    run_pki(cluster, "issue --dir pki --node n3")
-}
-
 #[test]
 fn healthy_cluster_has_no_problem_until_nodes_fail() -> Result<()> {
     let topology = Topology { backends: 2, ..Topology::for_test("healthy") };
@@ -276,4 +212,72 @@ fn healthy_cluster_has_no_problem_until_nodes_fail() -> Result<()> {
     wait_until("n1 has lost quorum", || {
         Ok(status(&cluster, "n1")?.problems.iter().any(|problem| problem.cause.contains("no quorum")))
     })
+}
+
+mod long {
+    use super::*;
+
+    fn restart_agent(cluster: &Cluster, node: &str) -> Result<()> {
+        cluster.lab.process(&format!("{node}-agent"))?.stop()?;
+        cluster.lab.start_agent(node).map(drop)
+    }
+
+    #[test]
+    fn mistakes_between_nodes_are_told_apart() -> Result<()> {
+        let topology = Topology { backends: 1, ..Topology::for_test("between") };
+        let cluster = Cluster::up(&topology, Config::standard(&topology))?;
+        certificates_are_watched(&cluster)?;
+
+        let file = cluster.lab.config_file("n3");
+        let own = fs::read_to_string(&file)?;
+        fs::create_dir(cluster.lab.directory().join("other"))?;
+        run_pki(&cluster, "init --dir other --cluster 7")?;
+        run_pki(&cluster, "issue --dir other --node n3")?;
+        fs::write(&file, own.replace("/pki/", "/other/"))?;
+        restart_agent(&cluster, "n3")?;
+        wait_for(&cluster, &ALL, &["ca-mismatch n3"])?;
+
+        fs::write(&file, &own)?;
+        cluster.lab.partition(&["n3"], &["n1", "n2"], Cut::Agents)?;
+        restart_agent(&cluster, "n3")?;
+        wait_for(&cluster, &ALL, &["agent-port-blocked n3"])?;
+        cluster.lab.heal()?;
+        wait_for(&cluster, &["n1"], &[])?;
+
+        cluster.lab.partition(&["n3"], &["n1", "n2"], Cut::Heartbeats)?;
+        wait_for(&cluster, &ALL, &["heartbeats-lost n3"])?;
+        cluster.lab.heal()?;
+
+        cluster.lab.process("n3-agent")?.stop()?;
+        cluster.run_ok("n3", &["unload"])?;
+        wait_for(&cluster, &["n3"], &["data-plane-missing n3"])?;
+        fs::write(&file, own.replace("000102030405060708090a0b0c0d0e0f", "ffeeddccbbaa99887766554433221100"))?;
+        cluster.lab.start_agent("n3")?;
+        wait_for(&cluster, &ALL, &["key-mismatch n3"]).map(drop)
+    }
+
+    fn certificates_are_watched(cluster: &Cluster) -> Result<()> {
+        let expiry = |summary: Summary| summary.certificate_expires_at_s.context("no certificate");
+        let in_a_year = expiry(wait_for(cluster, &ALL, &[])?)?;
+        run_pki(cluster, "issue --dir pki --node n3 --valid-for 10d")?;
+        cluster.lab.process("n3-agent")?.signal(libc::SIGHUP);
+        let soon = expiry(wait_for(cluster, &ALL, &["certificate-expiring n3"])?)?;
+        ensure!((in_a_year - soon).abs_diff(355 * 86_400) < 3_600, "{in_a_year}, then {soon}");
+
+        // `pki issue` makes no certificate that is over at once.
+        for args in [
+            "-x509toreq -in node-n3.crt -key node-n3.key -ext subjectAltName -out node-n3.csr",
+            "-req -in node-n3.csr -CA ca.crt -CAkey ca.key -days 0 -out node-n3.crt",
+        ] {
+            let mut openssl = Command::new("openssl");
+            openssl.args(["x509", "-copy_extensions", "copy"]).args(args.split(' '));
+            step::read(openssl.current_dir(cluster.lab.directory().join("pki")))?;
+        }
+        cluster.lab.process("n3-agent")?.signal(libc::SIGHUP);
+        wait_for(cluster, &ALL, &["certificate-expired n3"])?;
+        // Without a connection, the others learn it from the handshake.
+        restart_agent(cluster, "n3")?;
+        wait_for(cluster, &ALL, &["certificate-expired n3"])?;
+        run_pki(cluster, "issue --dir pki --node n3")
+    }
 }

@@ -103,30 +103,34 @@ fn no_change_silently_undoes_another(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn bootstrap_of_a_serving_cluster_moves_no_slot() -> Result<()> {
-    let topology = Topology::for_test("begins");
-    let cluster = Cluster::without_agents(&topology, Config::standard(&topology).with_echo())?;
-    let names = cluster.lab.nodes();
-    for node in &names {
-        cluster.lab.start_agent(node)?;
+mod long {
+    use super::*;
+
+    #[test]
+    fn bootstrap_of_a_serving_cluster_moves_no_slot() -> Result<()> {
+        let topology = Topology::for_test("begins");
+        let cluster = Cluster::without_agents(&topology, Config::standard(&topology).with_echo())?;
+        let names = cluster.lab.nodes();
+        for node in &names {
+            cluster.lab.start_agent(node)?;
+        }
+        wait_until("every node sees all others alive", || Ok(cluster.lab.suspicions()?.is_empty()))?;
+        let ranks = |node: &str| -> Result<Vec<[u8; 4]>> {
+            Ok(cluster.maps(node)?.slots()?.iter().map(|slot| slot.ranks).collect())
+        };
+        let before = ranks("n1")?;
+        let traffic = cluster.start_workload()?;
+        wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
+        cluster.run_ok("n1", &["init"])?;
+        cluster.lab.wait_for_voters()?;
+        wait_until("all nodes have the same slot table", || slot_tables_match(&cluster))?;
+        for node in &names {
+            ensure!(ranks(node)? == before, "slots have moved on {node}");
+            // A change of a node's state would have changed the versions of its slots.
+            let versions: BTreeSet<u64> = cluster.maps(node)?.slots()?.iter().map(|slot| slot.version).collect();
+            ensure!(versions == [1].into(), "slots of {node} have changed: {versions:?}");
+        }
+        finish_lossless(traffic)?;
+        cluster.ensure_no_drops()
     }
-    wait_until("every node sees all others alive", || Ok(cluster.lab.suspicions()?.is_empty()))?;
-    let ranks = |node: &str| -> Result<Vec<[u8; 4]>> {
-        Ok(cluster.maps(node)?.slots()?.iter().map(|slot| slot.ranks).collect())
-    };
-    let before = ranks("n1")?;
-    let traffic = cluster.start_workload()?;
-    wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
-    cluster.run_ok("n1", &["init"])?;
-    cluster.lab.wait_for_voters()?;
-    wait_until("all nodes have the same slot table", || slot_tables_match(&cluster))?;
-    for node in &names {
-        ensure!(ranks(node)? == before, "slots have moved on {node}");
-        // A change of a node's state would have changed the versions of its slots.
-        let versions: BTreeSet<u64> = cluster.maps(node)?.slots()?.iter().map(|slot| slot.version).collect();
-        ensure!(versions == [1].into(), "slots of {node} have changed: {versions:?}");
-    }
-    finish_lossless(traffic)?;
-    cluster.ensure_no_drops()
 }

@@ -2,7 +2,7 @@
 
 mod files;
 mod from_nothing;
-mod lagging;
+mod long;
 mod rejection;
 mod reload;
 mod safety;

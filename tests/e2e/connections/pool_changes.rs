@@ -80,49 +80,6 @@ fn change_twice(cluster: &mut Cluster) -> Result<()> {
     requests.ensure_served_by(&["b2", "b3", "b4"])
 }
 
-/// Returns how many backends with this name still have a registered id.
-fn registered_ids(cluster: &Cluster, node: &str, backend: &str) -> Result<usize> {
-    let registry = cluster.maps(node)?.registry()?;
-    let suffix = format!("/{backend}");
-    Ok(registry.of(kind::BACKEND).into_iter().filter(|(_, name)| name.ends_with(&suffix)).count())
-}
-
-#[test]
-fn migration_lasts_until_old_flows_end() -> Result<()> {
-    let topology = Topology { nodes: 1, ..Topology::for_test("migration") }.with_fast_planner();
-    let mut cluster = Cluster::up(&topology, with_short_migrations(all_service_kinds(&topology, &["l2"])))?;
-    let web = cluster.config.targets(HTTP_PORT);
-    // So many that each of the four pools has one on b1.
-    let long = open_busy(&cluster, &web, 120)?;
-    cluster.set_state("b1", "draining");
-    cluster.apply()?;
-    wait_until("entries without old flows stop migrating", || {
-        Ok(migrating(&cluster, "n1", "")? as u64 <= long.opened())
-    })?;
-    ensure!(
-        migrating(&cluster, "n1", "stateless")? > 0 && migrating(&cluster, "n1", "stateful")? > 0,
-        "entries with old flows stopped migrating"
-    );
-    remove(&mut cluster, "b1");
-    cluster.apply()?;
-    ensure!(registered_ids(&cluster, "n1", "b1")? == 4, "the ids of a backend with flows were released");
-    wait_for_lines(&long)?;
-    ensure_unbroken_on(&long.finish(), "b1")?;
-    wait_until("migrations end", || Ok(migrating(&cluster, "n1", "")? == 0))?;
-    wait_until("the ids of the backend are released", || Ok(registered_ids(&cluster, "n1", "b1")? == 0))?;
-    ensure!(is_kept_resolved(&cluster, Role::Backend(2))?, "the kernel does not keep a next hop resolved");
-    cluster.config.pool[0].backend[0].weight = 2;
-    cluster.apply()?;
-    wait_until("the kernel forgets the unused next hop", || Ok(!is_kept_resolved(&cluster, Role::Backend(1))?))
-}
-
-/// Returns whether the kernel of n1 resolves the addresses of a host without traffic.
-fn is_kept_resolved(cluster: &Cluster, host: Role) -> Result<bool> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let neighbours = cluster.lab.host("n1")?.run(|| runtime.block_on(netlink::neighbours()))??;
-    Ok(neighbours.iter().any(|entry| entry.managed && host.addresses().contains(&entry.address)))
-}
-
 /// The next service gets the id of the first one.
 fn new_service_starts_at_zero(cluster: &mut Cluster) -> Result<()> {
     let packets = |cluster: &Cluster| {
@@ -141,4 +98,51 @@ fn new_service_starts_at_zero(cluster: &mut Cluster) -> Result<()> {
 fn change(cluster: &mut Cluster, edit: impl FnOnce(&mut Config)) -> Result<()> {
     edit(&mut cluster.config);
     cluster.apply_by_force()
+}
+
+mod long {
+    use super::*;
+
+    /// Returns how many backends with this name still have a registered id.
+    fn registered_ids(cluster: &Cluster, node: &str, backend: &str) -> Result<usize> {
+        let registry = cluster.maps(node)?.registry()?;
+        let suffix = format!("/{backend}");
+        Ok(registry.of(kind::BACKEND).into_iter().filter(|(_, name)| name.ends_with(&suffix)).count())
+    }
+
+    #[test]
+    fn migration_lasts_until_old_flows_end() -> Result<()> {
+        let topology = Topology { nodes: 1, ..Topology::for_test("migration") }.with_fast_planner();
+        let mut cluster = Cluster::up(&topology, with_short_migrations(all_service_kinds(&topology, &["l2"])))?;
+        let web = cluster.config.targets(HTTP_PORT);
+        // So many that each of the four pools has one on b1.
+        let long = open_busy(&cluster, &web, 120)?;
+        cluster.set_state("b1", "draining");
+        cluster.apply()?;
+        wait_until("entries without old flows stop migrating", || {
+            Ok(migrating(&cluster, "n1", "")? as u64 <= long.opened())
+        })?;
+        ensure!(
+            migrating(&cluster, "n1", "stateless")? > 0 && migrating(&cluster, "n1", "stateful")? > 0,
+            "entries with old flows stopped migrating"
+        );
+        remove(&mut cluster, "b1");
+        cluster.apply()?;
+        ensure!(registered_ids(&cluster, "n1", "b1")? == 4, "the ids of a backend with flows were released");
+        wait_for_lines(&long)?;
+        ensure_unbroken_on(&long.finish(), "b1")?;
+        wait_until("migrations end", || Ok(migrating(&cluster, "n1", "")? == 0))?;
+        wait_until("the ids of the backend are released", || Ok(registered_ids(&cluster, "n1", "b1")? == 0))?;
+        ensure!(is_kept_resolved(&cluster, Role::Backend(2))?, "the kernel does not keep a next hop resolved");
+        cluster.config.pool[0].backend[0].weight = 2;
+        cluster.apply()?;
+        wait_until("the kernel forgets the unused next hop", || Ok(!is_kept_resolved(&cluster, Role::Backend(1))?))
+    }
+
+    /// Returns whether the kernel of n1 resolves the addresses of a host without traffic.
+    fn is_kept_resolved(cluster: &Cluster, host: Role) -> Result<bool> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let neighbours = cluster.lab.host("n1")?.run(|| runtime.block_on(netlink::neighbours()))??;
+        Ok(neighbours.iter().any(|entry| entry.managed && host.addresses().contains(&entry.address)))
+    }
 }

@@ -44,24 +44,6 @@ fn incidents_and_downtime_match_what_a_client_saw() -> Result<()> {
     downtime_survives_and_a_pause_is_unknown(&cluster, asked)
 }
 
-#[test]
-fn unreachable_interface_of_a_live_holder_is_downtime() -> Result<()> {
-    let topology = Topology { backends: 1, between: true, ..Topology::for_test("standin") };
-    let mut cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
-    cluster.lab.join_nodes_by_fabric_a()?;
-    cluster.lab.route_vips_on_link()?;
-    cluster.lab.start_agents()?;
-    wait_until_redundant(&cluster)?;
-    wait_until("the service is observed", || Ok(web(&cluster, "n1")?.year.up_ms > 2000))?;
-    let link = cluster.lab.holder(vip4(1).into())?.parse().map_err(anyhow::Error::msg)?;
-    let measured = measure(&mut cluster, |cluster| cluster.lab.cut(&link))?;
-    let number = matching_outage(&cluster, "n1", &measured, 700)?.incident.context("the outage has no incident")?;
-    let link_outage = incident(&cluster, "n1", number)?;
-    ensure!(link_outage.services == ["web"] && has_stage(&link_outage, Stage::Switched), "{link_outage:#?}");
-    cluster.lab.heal()?;
-    wait_until("the incident is over", || Ok(incident(&cluster, "n1", number)?.ended_at_ms.is_some()))
-}
-
 fn web(cluster: &Cluster, node: &str) -> Result<ServiceAvailability> {
     let mut found = None;
     // The agents of a new cluster know no service during their first seconds.
@@ -256,33 +238,55 @@ fn downtime_survives_and_a_pause_is_unknown(cluster: &Cluster, asked: &str) -> R
     Ok(())
 }
 
-#[test]
-fn time_in_which_all_nodes_are_off_is_downtime() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("alloff") };
-    let cluster = Cluster::up(&topology, one_service(&topology))?;
-    for node in ["n1", "n2"] {
-        let file = cluster.data_dir(node).join("availability.json");
-        wait_until("the node has saved the service", || {
-            Ok(fs::read_to_string(&file).is_ok_and(|it| it.contains("web")))
-        })?;
+mod long {
+    use super::*;
+
+    #[test]
+    fn unreachable_interface_of_a_live_holder_is_downtime() -> Result<()> {
+        let topology = Topology { backends: 1, between: true, ..Topology::for_test("standin") };
+        let mut cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
+        cluster.lab.join_nodes_by_fabric_a()?;
+        cluster.lab.route_vips_on_link()?;
+        cluster.lab.start_agents()?;
+        wait_until_redundant(&cluster)?;
+        wait_until("the service is observed", || Ok(web(&cluster, "n1")?.year.up_ms > 2000))?;
+        let link = cluster.lab.holder(vip4(1).into())?.parse().map_err(anyhow::Error::msg)?;
+        let measured = measure(&mut cluster, |cluster| cluster.lab.cut(&link))?;
+        let number = matching_outage(&cluster, "n1", &measured, 700)?.incident.context("the outage has no incident")?;
+        let link_outage = incident(&cluster, "n1", number)?;
+        ensure!(link_outage.services == ["web"] && has_stage(&link_outage, Stage::Switched), "{link_outage:#?}");
+        cluster.lab.heal()?;
+        wait_until("the incident is over", || Ok(incident(&cluster, "n1", number)?.ended_at_ms.is_some()))
     }
 
-    // The data plane of n2 serves on without its agent.
-    cluster.lab.kill("n1")?;
-    cluster.lab.kill_agent("n2")?;
-    thread::sleep(Duration::from_secs(3));
-    let unloaded = Instant::now();
-    cluster.run_ok("n2", &["unload"])?;
-    let off = Duration::from_secs(3);
-    thread::sleep(off);
-    cluster.lab.start_agent("n2")?;
-    let longest = unloaded.elapsed();
-    cluster.lab.heal()?;
+    #[test]
+    fn time_in_which_all_nodes_are_off_is_downtime() -> Result<()> {
+        let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("alloff") };
+        let cluster = Cluster::up(&topology, one_service(&topology))?;
+        for node in ["n1", "n2"] {
+            let file = cluster.data_dir(node).join("availability.json");
+            wait_until("the node has saved the service", || {
+                Ok(fs::read_to_string(&file).is_ok_and(|it| it.contains("web")))
+            })?;
+        }
 
-    let web = web(&cluster, "n1")?;
-    let outages = web.outages.iter().filter(|outage| outage.cause == "all nodes were off");
-    let counted = Duration::from_millis(outages.map(|outage| outage.down_ms).sum());
-    println!("all nodes were off for {off:?} to {longest:?}; counted: {counted:?}");
-    ensure!((off..longest).contains(&counted) && web.year.up_percent.is_none(), "{web:#?}");
-    Ok(())
+        // The data plane of n2 serves on without its agent.
+        cluster.lab.kill("n1")?;
+        cluster.lab.kill_agent("n2")?;
+        thread::sleep(Duration::from_secs(3));
+        let unloaded = Instant::now();
+        cluster.run_ok("n2", &["unload"])?;
+        let off = Duration::from_secs(3);
+        thread::sleep(off);
+        cluster.lab.start_agent("n2")?;
+        let longest = unloaded.elapsed();
+        cluster.lab.heal()?;
+
+        let web = web(&cluster, "n1")?;
+        let outages = web.outages.iter().filter(|outage| outage.cause == "all nodes were off");
+        let counted = Duration::from_millis(outages.map(|outage| outage.down_ms).sum());
+        println!("all nodes were off for {off:?} to {longest:?}; counted: {counted:?}");
+        ensure!((off..longest).contains(&counted) && web.year.up_percent.is_none(), "{web:#?}");
+        Ok(())
+    }
 }

@@ -92,49 +92,57 @@ fn managed_service_outlives_apply_rollback_and_a_reboot() -> Result<()> {
     wait_until("the VIP is released", || Ok(lab.holders(vip.into())?.is_empty()))
 }
 
-#[test]
-fn backend_on_a_node_serves_only_with_a_translation_and_a_data_plane() -> Result<()> {
-    let topology = Topology { backends: 0, ..Topology::for_test("translated") };
-    let cluster = Cluster::up(&topology, Config::default())?;
-    let lab = &cluster.lab;
-    lab.route_vips_on_link()?;
-    let vip = vip4(9);
-    let mut text = format!(
-        "vip = [{{ address = '{vip}' }}]\n\
+mod long {
+    use super::*;
+
+    #[test]
+    fn backend_on_a_node_serves_only_with_a_translation_and_a_data_plane() -> Result<()> {
+        let topology = Topology { backends: 0, ..Topology::for_test("translated") };
+        let cluster = Cluster::up(&topology, Config::default())?;
+        let lab = &cluster.lab;
+        lab.route_vips_on_link()?;
+        let vip = vip4(9);
+        let mut text = format!(
+            "vip = [{{ address = '{vip}' }}]\n\
          service = [{{ name = 'shop.web', vip = '{vip}', protocol = 'tcp', ports = 80, pool = 'shop' }}]\n\
          [[pool]]\nname = 'shop'\nhealth.l4_check = 'off'\nprobe = {{ kind = 'neighbour', fall = 1 }}\n"
-    );
-    let mut servers = Vec::new();
-    for node in lab.nodes() {
-        text += &format!("[[pool.backend]]\nname = '{node}'\naddress = '{}'\n", lab.member(&node)?.v4());
-        servers.push(lab.host(&node)?.run(|| Server::start(&node))??);
+        );
+        let mut servers = Vec::new();
+        for node in lab.nodes() {
+            text += &format!("[[pool.backend]]\nname = '{node}'\naddress = '{}'\n", lab.member(&node)?.v4());
+            servers.push(lab.host(&node)?.run(|| Server::start(&node))??);
+        }
+        let response = change(&cluster, 0, Some(&text))?;
+        ensure!(response["error"].is_null(), "{response}");
+        retry(|| lab.holder(vip.into()))?;
+        let target = (vip, HTTP_PORT).into();
+        ensure!(servers_at(&cluster, target).is_err(), "the sockets of the hosts answer at the VIP");
+
+        let rules = format!(
+            "table ip proxy {{ chain in {{ type nat hook prerouting priority 0; ip daddr {vip} redirect; }}; }}"
+        );
+        for node in lab.nodes() {
+            step::read(lab.host(&node)?.command("nft").arg(&rules))?;
+        }
+        wait_until("all nodes serve", || Ok(servers_at(&cluster, target).is_ok_and(|names| names.len() == 3)))?;
+        wait_until(
+            "all probes pass",
+            || Ok(cluster.run_ok("n1", &["get", "backends"])?.matches("alive").count() >= 3),
+        )?;
+
+        lab.kill_agent("n3")?;
+        cluster.run_ok("n3", &["unload"])?;
+        wait_until("new connections avoid n3", || Ok(servers_at(&cluster, target).is_ok()))
     }
-    let response = change(&cluster, 0, Some(&text))?;
-    ensure!(response["error"].is_null(), "{response}");
-    retry(|| lab.holder(vip.into()))?;
-    let target = (vip, HTTP_PORT).into();
-    ensure!(servers_at(&cluster, target).is_err(), "the sockets of the hosts answer at the VIP");
 
-    let rules =
-        format!("table ip proxy {{ chain in {{ type nat hook prerouting priority 0; ip daddr {vip} redirect; }}; }}");
-    for node in lab.nodes() {
-        step::read(lab.host(&node)?.command("nft").arg(&rules))?;
+    /// Returns the servers that respond to 60 requests. Fails if one of these does.
+    fn servers_at(cluster: &Cluster, target: SocketAddr) -> Result<BTreeSet<String>> {
+        let request = |number| {
+            let mut connection = KeptConnection::open(&[target], number, RESPONSE_TIMEOUT)?;
+            connection.send()?;
+            connection.receive(RESPONSE_TIMEOUT)?;
+            Ok(connection.backend)
+        };
+        cluster.lab.client().run(|| (0..60).map(request).collect())?
     }
-    wait_until("all nodes serve", || Ok(servers_at(&cluster, target).is_ok_and(|names| names.len() == 3)))?;
-    wait_until("all probes pass", || Ok(cluster.run_ok("n1", &["get", "backends"])?.matches("alive").count() >= 3))?;
-
-    lab.kill_agent("n3")?;
-    cluster.run_ok("n3", &["unload"])?;
-    wait_until("new connections avoid n3", || Ok(servers_at(&cluster, target).is_ok()))
-}
-
-/// Returns the servers that respond to 60 requests. Fails if one of these does.
-fn servers_at(cluster: &Cluster, target: SocketAddr) -> Result<BTreeSet<String>> {
-    let request = |number| {
-        let mut connection = KeptConnection::open(&[target], number, RESPONSE_TIMEOUT)?;
-        connection.send()?;
-        connection.receive(RESPONSE_TIMEOUT)?;
-        Ok(connection.backend)
-    };
-    cluster.lab.client().run(|| (0..60).map(request).collect())?
 }

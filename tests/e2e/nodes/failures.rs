@@ -68,23 +68,27 @@ fn ensure_short_gap(traffic: Workload) -> Result<()> {
     Ok(())
 }
 
-/// Uses heartbeats every 3 ms. A busy machine causes false suspicions then, so this does not check other suspicions,
-/// nor the return of the victim.
-#[test]
-fn failure_with_extreme_heartbeats_breaks_no_connection() -> Result<()> {
-    let topology = Topology::for_test("extreme");
-    let mut config = all_service_kinds(&topology, &["l2"]);
-    config.heartbeat = Some("extreme".to_owned());
-    let cluster = Cluster::up(&topology, config)?;
-    let victim = "n3";
-    let others = ["n1", "n2"];
-    cluster.steer_to(&others)?;
-    let traffic = cluster.start_workload()?;
-    kill_under_traffic(&cluster, victim, &traffic)?;
-    for by in others {
-        wait_until(&format!("{by} suspects {victim}"), || {
-            Ok(cluster.lab.node_views(by)?.iter().any(|node| node.name == victim && !node.alive))
-        })?;
+mod long {
+    use super::*;
+
+    /// Uses heartbeats every 3 ms. A busy machine causes false suspicions then, so this does not check other suspicions,
+    /// nor the return of the victim.
+    #[test]
+    fn failure_with_extreme_heartbeats_breaks_no_connection() -> Result<()> {
+        let topology = Topology::for_test("extreme");
+        let mut config = all_service_kinds(&topology, &["l2"]);
+        config.heartbeat = Some("extreme".to_owned());
+        let cluster = Cluster::up(&topology, config)?;
+        let victim = "n3";
+        let others = ["n1", "n2"];
+        cluster.steer_to(&others)?;
+        let traffic = cluster.start_workload()?;
+        kill_under_traffic(&cluster, victim, &traffic)?;
+        for by in others {
+            wait_until(&format!("{by} suspects {victim}"), || {
+                Ok(cluster.lab.node_views(by)?.iter().any(|node| node.name == victim && !node.alive))
+            })?;
+        }
+        ensure_short_gap(traffic)
     }
-    ensure_short_gap(traffic)
 }

@@ -17,7 +17,6 @@ use crate::harness::vips::{count_events, wait_for_holder};
 use crate::harness::{Cluster, all_service_kinds, ensure_for, one_service, wait_at_most, wait_for, wait_until};
 
 const BACKENDS: [&str; 2] = ["b1", "b2"];
-const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 78, 100, 254));
 const HANDOVER_EVENT: &str = "this node has a faulty link";
 
 /// What clients must see after a fault.
@@ -26,10 +25,6 @@ struct Clients<'a> {
     /// A VIP that must move once.
     vip: IpAddr,
     targets: &'a [SocketAddr],
-}
-
-fn web(vip: u8) -> SocketAddr {
-    (vip4(vip), HTTP_PORT).into()
 }
 
 /// Returns whether a node holds a VIP, or has a route to one.
@@ -141,76 +136,89 @@ fn lossy_node_leaves_although_its_agent_gets_little_cpu_time(
     ensure_leaves(cluster, node, clients, || lose_frames(cluster, node, 20))
 }
 
-/// No heartbeat passes that link, and ARP has no payload.
-#[test]
-fn node_leaves_if_its_link_to_the_clients_corrupts_payloads() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test("corrupt") };
-    let cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
-    let lab = &cluster.lab;
-    lab.join_nodes_by_fabric_a()?;
-    lab.apply_profiles(&[HostProfile::StrictRpFilter], &[])?;
-    start(&cluster)?;
+mod long {
+    use super::*;
 
-    let clients = Clients { vip: web(1).ip(), targets: &[web(1)] };
-    let node = wait_for_holder(&cluster, clients.vip)?;
-    ensure_leaves(&cluster, &node, clients, || Fault::new(FaultKind::Corrupt, &node).with(20).inject(lab).map(drop))
-}
+    const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 78, 100, 254));
 
-/// Starts two nodes without a router. Clients are on eth0, and the backends and their [`GATEWAY`] on eth1.
-fn start_nat_site(name: &str, has_heartbeats_on_eth1: bool) -> Result<Cluster> {
-    let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test(name) };
-    let mut config = one_service(&topology).with_holders();
-    config.pool[0].mode = "nat".into();
-    for (backend, number) in config.pool[0].backend.iter_mut().zip(1..) {
-        backend.address = Role::Backend(number).addresses_on(Between::A)[0];
-        backend.path.clear();
+    fn web(vip: u8) -> SocketAddr {
+        (vip4(vip), HTTP_PORT).into()
     }
-    config.more = format!("[[vip]]\naddress = '{GATEWAY}'\nadvertise = 'arp'\ninterface = 'eth1'\n");
-    let cluster = Cluster::without_agents(&topology, config)?;
-    let lab = &cluster.lab;
-    if has_heartbeats_on_eth1 {
+
+    /// No heartbeat passes that link, and ARP has no payload.
+    #[test]
+    fn node_leaves_if_its_link_to_the_clients_corrupts_payloads() -> Result<()> {
+        let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test("corrupt") };
+        let cluster = Cluster::without_agents(&topology, one_service(&topology).with_holders())?;
+        let lab = &cluster.lab;
         lab.join_nodes_by_fabric_a()?;
-    }
-    for backend in BACKENDS {
-        lab.host(backend)?.ip(&[format!("route replace 10.77.3.0/24 via {GATEWAY}")])?;
-    }
-    lab.enable_forwarding()?;
-    start(&cluster)?;
-    wait_for_hosts(lab, &[web(1)], &BACKENDS, Instant::now())?;
-    Ok(cluster)
-}
+        lab.apply_profiles(&[HostProfile::StrictRpFilter], &[])?;
+        start(&cluster)?;
 
-#[test]
-fn nat_gateway_leaves_a_node_with_a_faulty_link() -> Result<()> {
-    let cluster = start_nat_site("outer", true)?;
-    let lab = &cluster.lab;
-    let node = wait_for_holder(&cluster, GATEWAY)?;
-    let clients = Clients { vip: GATEWAY, targets: &[web(1)] };
-    // A cut link keeps its carrier, and there is no router whose silence would show it.
-    for fault in [FaultKind::Cut, FaultKind::Link] {
-        ensure_leaves(&cluster, &node, clients, || Fault::new(fault, &node).inject(lab).map(drop))?;
-        repair(&cluster)?;
-        wait_until("the gateway is back", || Ok(lab.holders(GATEWAY)? == [node.as_str()]))?;
+        let clients = Clients { vip: web(1).ip(), targets: &[web(1)] };
+        let node = wait_for_holder(&cluster, clients.vip)?;
+        ensure_leaves(&cluster, &node, clients, || Fault::new(FaultKind::Corrupt, &node).with(20).inject(lab).map(drop))
     }
-    ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &format!("{node}-a"), 50))
-}
 
-/// Each node loses its peer, and only the packets of clients show which one is cut off.
-#[test]
-fn nat_gateway_follows_the_clients_if_heartbeats_fail_too() -> Result<()> {
-    let cluster = start_nat_site("follows", false)?;
-    let lab = &cluster.lab;
-    let holder = wait_for_holder(&cluster, GATEWAY)?;
-    let other = if holder == "n1" { "n2" } else { "n1" };
-    for cut_off in [other, &holder] {
-        Fault::new(FaultKind::Cut, cut_off).inject(lab)?;
+    /// Starts two nodes without a router. Clients are on eth0, and the backends and their [`GATEWAY`] on eth1.
+    fn start_nat_site(name: &str, has_heartbeats_on_eth1: bool) -> Result<Cluster> {
+        let topology = Topology { nodes: 2, backends: 2, between: true, ..Topology::for_test(name) };
+        let mut config = one_service(&topology).with_holders();
+        config.pool[0].mode = "nat".into();
+        for (backend, number) in config.pool[0].backend.iter_mut().zip(1..) {
+            backend.address = Role::Backend(number).addresses_on(Between::A)[0];
+            backend.path.clear();
+        }
+        config.more = format!("[[vip]]\naddress = '{GATEWAY}'\nadvertise = 'arp'\ninterface = 'eth1'\n");
+        let cluster = Cluster::without_agents(&topology, config)?;
+        let lab = &cluster.lab;
+        if has_heartbeats_on_eth1 {
+            lab.join_nodes_by_fabric_a()?;
+        }
+        for backend in BACKENDS {
+            lab.host(backend)?.ip(&[format!("route replace 10.77.3.0/24 via {GATEWAY}")])?;
+        }
+        lab.enable_forwarding()?;
+        start(&cluster)?;
         wait_for_hosts(lab, &[web(1)], &BACKENDS, Instant::now())?;
-        ensure_for(Duration::from_secs(2), || {
-            let holders = lab.holders(GATEWAY)?;
-            ensure!(holders.len() == 1 && holders != [cut_off], "{cut_off} is cut off, and {holders:?} are gateways");
-            Ok(())
-        })?;
-        repair(&cluster)?;
+        Ok(cluster)
     }
-    Ok(())
+
+    #[test]
+    fn nat_gateway_leaves_a_node_with_a_faulty_link() -> Result<()> {
+        let cluster = start_nat_site("outer", true)?;
+        let lab = &cluster.lab;
+        let node = wait_for_holder(&cluster, GATEWAY)?;
+        let clients = Clients { vip: GATEWAY, targets: &[web(1)] };
+        // A cut link keeps its carrier, and there is no router whose silence would show it.
+        for fault in [FaultKind::Cut, FaultKind::Link] {
+            ensure_leaves(&cluster, &node, clients, || Fault::new(fault, &node).inject(lab).map(drop))?;
+            repair(&cluster)?;
+            wait_until("the gateway is back", || Ok(lab.holders(GATEWAY)? == [node.as_str()]))?;
+        }
+        ensure_leaves(&cluster, &node, clients, || lose_frames(&cluster, &format!("{node}-a"), 50))
+    }
+
+    /// Each node loses its peer, and only the packets of clients show which one is cut off.
+    #[test]
+    fn nat_gateway_follows_the_clients_if_heartbeats_fail_too() -> Result<()> {
+        let cluster = start_nat_site("follows", false)?;
+        let lab = &cluster.lab;
+        let holder = wait_for_holder(&cluster, GATEWAY)?;
+        let other = if holder == "n1" { "n2" } else { "n1" };
+        for cut_off in [other, &holder] {
+            Fault::new(FaultKind::Cut, cut_off).inject(lab)?;
+            wait_for_hosts(lab, &[web(1)], &BACKENDS, Instant::now())?;
+            ensure_for(Duration::from_secs(2), || {
+                let holders = lab.holders(GATEWAY)?;
+                ensure!(
+                    holders.len() == 1 && holders != [cut_off],
+                    "{cut_off} is cut off, and {holders:?} are gateways"
+                );
+                Ok(())
+            })?;
+            repair(&cluster)?;
+        }
+        Ok(())
+    }
 }

@@ -15,14 +15,6 @@ use crate::harness::{Cluster, all_service_kinds, ensure_all_ok, wait_until};
 /// Limit for a gap. Each fault here costs two seconds at most, and 45 s or more without its remedy.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
-/// Waits until a node says that the cluster is not redundant, and why.
-fn wait_for_reason(cluster: &Cluster, node: &str, reason: &str) -> Result<()> {
-    wait_until(&format!("{node} says `{reason}`"), || {
-        let text = cluster.run_ok(node, &["get", "nodes"])?;
-        Ok(text.contains(reason) && text.contains("not redundant:"))
-    })
-}
-
 /// Returns the planned holder of the first VIP, and its successor.
 fn holder_and_successor(cluster: &Cluster) -> Result<(String, String)> {
     let ranks: Vec<u8> = consensus_status(cluster, "n1")?["vips"][&vip4(1).to_string()].parse()?;
@@ -46,13 +38,6 @@ fn ensure_served(cluster: &Cluster, fault: impl FnOnce() -> Result<()>) -> Resul
     Ok(())
 }
 
-/// Ends all faults, so that the next step finds each VIP at its planned holder.
-fn repair(cluster: &Cluster) -> Result<()> {
-    cluster.lab.heal()?;
-    cluster.lab.wait_until_healthy()?;
-    wait_until_redundant(cluster)
-}
-
 #[test]
 fn successor_with_a_full_log_pipe_takes_over() -> Result<()> {
     let topology = Topology::for_test("impaired");
@@ -68,36 +53,55 @@ fn successor_with_a_full_log_pipe_takes_over() -> Result<()> {
     Ok(())
 }
 
-/// The backends are on eth1.
-#[test]
-fn two_nodes_stand_in_for_each_other() -> Result<()> {
-    let topology = Topology { nodes: 2, between: true, ..Topology::for_test("standin") };
-    let mut config = all_service_kinds(&topology, &["l2"]).with_fabrics(&topology);
-    config.path_heartbeat_key = false;
-    config.pool.iter_mut().flat_map(|pool| &mut pool.backend).for_each(|backend| backend.path.truncate(1));
-    let cluster = &Cluster::with_holders(&topology, config)?;
-    wait_until_redundant(cluster)?;
-    drained_node_serves_while_it_is_the_last(cluster).context("a drained node")?;
-    cluster.lab.undrain("n1")?;
-    repair(cluster)?;
-    one_of_two_nodes_loses_its_carrier_to_the_backends(cluster).context("a lost carrier")
-}
+mod long {
+    use super::*;
 
-fn drained_node_serves_while_it_is_the_last(cluster: &Cluster) -> Result<()> {
-    cluster.lab.drain("n1")?;
-    wait_for_reason(cluster, "n1", "without n2, no node would have the flows of its slots")?;
-    ensure_served(cluster, || cluster.lab.kill("n2").map(drop))?;
-    ensure_served(cluster, || {
+    /// Waits until a node says that the cluster is not redundant, and why.
+    fn wait_for_reason(cluster: &Cluster, node: &str, reason: &str) -> Result<()> {
+        wait_until(&format!("{node} says `{reason}`"), || {
+            let text = cluster.run_ok(node, &["get", "nodes"])?;
+            Ok(text.contains(reason) && text.contains("not redundant:"))
+        })
+    }
+
+    /// Ends all faults, so that the next step finds each VIP at its planned holder.
+    fn repair(cluster: &Cluster) -> Result<()> {
         cluster.lab.heal()?;
-        wait_until("n1 has handed its VIPs back", || Ok(cluster.lab.held_vips("n1")?.is_empty()))
-    })
-}
+        cluster.lab.wait_until_healthy()?;
+        wait_until_redundant(cluster)
+    }
 
-fn one_of_two_nodes_loses_its_carrier_to_the_backends(cluster: &Cluster) -> Result<()> {
-    // Routers keep sending to both nodes.
-    cluster.steer_to(&["n1", "n2"])?;
-    ensure_served(cluster, || Fault::new(FaultKind::Link, "n1-a").inject(&cluster.lab).map(drop))?;
-    wait_for_reason(cluster, "n2", "n1 does not reach")?;
-    // Its health has fallen by now.
-    ensure_served(cluster, || Ok(()))
+    /// The backends are on eth1.
+    #[test]
+    fn two_nodes_stand_in_for_each_other() -> Result<()> {
+        let topology = Topology { nodes: 2, between: true, ..Topology::for_test("standin") };
+        let mut config = all_service_kinds(&topology, &["l2"]).with_fabrics(&topology);
+        config.path_heartbeat_key = false;
+        config.pool.iter_mut().flat_map(|pool| &mut pool.backend).for_each(|backend| backend.path.truncate(1));
+        let cluster = &Cluster::with_holders(&topology, config)?;
+        wait_until_redundant(cluster)?;
+        drained_node_serves_while_it_is_the_last(cluster).context("a drained node")?;
+        cluster.lab.undrain("n1")?;
+        repair(cluster)?;
+        one_of_two_nodes_loses_its_carrier_to_the_backends(cluster).context("a lost carrier")
+    }
+
+    fn drained_node_serves_while_it_is_the_last(cluster: &Cluster) -> Result<()> {
+        cluster.lab.drain("n1")?;
+        wait_for_reason(cluster, "n1", "without n2, no node would have the flows of its slots")?;
+        ensure_served(cluster, || cluster.lab.kill("n2").map(drop))?;
+        ensure_served(cluster, || {
+            cluster.lab.heal()?;
+            wait_until("n1 has handed its VIPs back", || Ok(cluster.lab.held_vips("n1")?.is_empty()))
+        })
+    }
+
+    fn one_of_two_nodes_loses_its_carrier_to_the_backends(cluster: &Cluster) -> Result<()> {
+        // Routers keep sending to both nodes.
+        cluster.steer_to(&["n1", "n2"])?;
+        ensure_served(cluster, || Fault::new(FaultKind::Link, "n1-a").inject(&cluster.lab).map(drop))?;
+        wait_for_reason(cluster, "n2", "n1 does not reach")?;
+        // Its health has fallen by now.
+        ensure_served(cluster, || Ok(()))
+    }
 }

@@ -218,45 +218,49 @@ fn partitioned_node_does_not_serve(cluster: &Cluster) -> Result<()> {
     wait_for_writer(cluster, "db2")
 }
 
-/// A node that hears no peer cannot know whether it is the last one alive.
-#[test]
-fn node_that_is_isolated_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
-    let topology = Topology { backends: 2, ..Topology::for_test("dbandweb") };
-    let mut config = Config::standard(&topology).with_holders();
-    // The IPv6 VIPs have routes. The first VIP of each family is that of a database.
-    config.vip.iter_mut().filter(|vip| vip.address.contains(':')).for_each(|vip| vip.advertise = "route".into());
-    for (pool, number) in config.pool.iter_mut().zip(0..) {
-        *pool = Pool { one_active: number < 2, ..Pool::of_all(&topology, &pool.name, "l2", false) };
-    }
-    let cluster = Cluster::up(&topology, config)?;
-    let lab = &cluster.lab;
-    let [database, web] = [1, 2].map(|number| SocketAddr::from((vip4(number), HTTP_PORT)));
-    lab.route_vips_on_link()?;
-    let node = lab.holder(database.ip())?;
-    let wait_for_vips = |what: &str, held: [bool; 2], routed: [bool; 2]| {
-        wait_until(what, || {
-            let now_held = held_vips::held(&cluster.maps(&node)?)?;
-            let routes = step::read(lab.host(&node)?.command("ip").args(["-6", "route", "show", "table", "all"]))?;
-            let now_routed = [1, 2].map(|number| routes.contains(&format!("blackhole {} ", vip6(number))));
-            Ok([database, web].map(|it| now_held.contains(&it.ip())) == held && now_routed == routed)
-        })
-    };
-    let nodes = lab.nodes();
-    let others: Vec<&str> = nodes.iter().map(String::as_str).filter(|other| *other != node).collect();
-    wait_for_hosts(lab, &[database], &["b1"], Instant::now())?;
-    lab.partition(&[&node], &others, Cut::BothWays)?;
-    wait_for_vips("the node keeps only the VIPs of the web", [false, true], [false, true])?;
-    wait_for_hosts(lab, &[database], &["b1"], Instant::now())?;
-    wait_for_hosts(lab, &[web], &["b1", "b2"], Instant::now())?;
-    lab.heal()?;
-    wait_for_vips("the node has its VIPs again", [true, false], [true, true])?;
+mod long {
+    use super::*;
 
-    lab.partition(&[&node], &[&others[..], &["b1", "b2"]].concat(), Cut::BothWays)?;
-    wait_until("the node has found both backends dead, and has no quorum", || {
-        let backends: Vec<Json> = lab.ask(&node, &["get", "backends"])?;
-        let has_no_quorum = consensus_status(&cluster, &node)?["quorum"] == false;
-        Ok(has_no_quorum && backends.iter().all(|backend| backend["health"]["state"] != "alive"))
-    })?;
-    wait_for_vips("a node without backends keeps only the VIPs of the web too", [false, true], [false, true])?;
-    wait_for_hosts(lab, &[database], &["b1"], Instant::now()).map(drop)
+    /// A node that hears no peer cannot know whether it is the last one alive.
+    #[test]
+    fn node_that_is_isolated_keeps_only_the_vips_that_it_can_serve() -> Result<()> {
+        let topology = Topology { backends: 2, ..Topology::for_test("dbandweb") };
+        let mut config = Config::standard(&topology).with_holders();
+        // The IPv6 VIPs have routes. The first VIP of each family is that of a database.
+        config.vip.iter_mut().filter(|vip| vip.address.contains(':')).for_each(|vip| vip.advertise = "route".into());
+        for (pool, number) in config.pool.iter_mut().zip(0..) {
+            *pool = Pool { one_active: number < 2, ..Pool::of_all(&topology, &pool.name, "l2", false) };
+        }
+        let cluster = Cluster::up(&topology, config)?;
+        let lab = &cluster.lab;
+        let [database, web] = [1, 2].map(|number| SocketAddr::from((vip4(number), HTTP_PORT)));
+        lab.route_vips_on_link()?;
+        let node = lab.holder(database.ip())?;
+        let wait_for_vips = |what: &str, held: [bool; 2], routed: [bool; 2]| {
+            wait_until(what, || {
+                let now_held = held_vips::held(&cluster.maps(&node)?)?;
+                let routes = step::read(lab.host(&node)?.command("ip").args(["-6", "route", "show", "table", "all"]))?;
+                let now_routed = [1, 2].map(|number| routes.contains(&format!("blackhole {} ", vip6(number))));
+                Ok([database, web].map(|it| now_held.contains(&it.ip())) == held && now_routed == routed)
+            })
+        };
+        let nodes = lab.nodes();
+        let others: Vec<&str> = nodes.iter().map(String::as_str).filter(|other| *other != node).collect();
+        wait_for_hosts(lab, &[database], &["b1"], Instant::now())?;
+        lab.partition(&[&node], &others, Cut::BothWays)?;
+        wait_for_vips("the node keeps only the VIPs of the web", [false, true], [false, true])?;
+        wait_for_hosts(lab, &[database], &["b1"], Instant::now())?;
+        wait_for_hosts(lab, &[web], &["b1", "b2"], Instant::now())?;
+        lab.heal()?;
+        wait_for_vips("the node has its VIPs again", [true, false], [true, true])?;
+
+        lab.partition(&[&node], &[&others[..], &["b1", "b2"]].concat(), Cut::BothWays)?;
+        wait_until("the node has found both backends dead, and has no quorum", || {
+            let backends: Vec<Json> = lab.ask(&node, &["get", "backends"])?;
+            let has_no_quorum = consensus_status(&cluster, &node)?["quorum"] == false;
+            Ok(has_no_quorum && backends.iter().all(|backend| backend["health"]["state"] != "alive"))
+        })?;
+        wait_for_vips("a node without backends keeps only the VIPs of the web too", [false, true], [false, true])?;
+        wait_for_hosts(lab, &[database], &["b1"], Instant::now()).map(drop)
+    }
 }

@@ -154,20 +154,6 @@ fn getting_started_leads_to_a_redundant_cluster_that_serves() -> Result<()> {
     site.run("lb1", "redirector drain web/web1 --wait 1m").map(drop)
 }
 
-/// The reader leaves Getting started at its choice, and returns at step 5.
-#[test]
-fn recipe_for_source_nat_serves_from_untouched_web_servers() -> Result<()> {
-    let (before, rest) = GETTING_STARTED.split_once("\n## 3. ").context("there is no step 3")?;
-    let (_, after) = rest.split_once("\n## 5. ").context("there is no step 5")?;
-    let site = Site::boot(&GUIDE_HOSTS, Topology { backends: 2, ..Topology::for_test("guidesnat") })?;
-    site.check(&[before, SOURCE_NAT, after].concat(), "lb3", &[", redundant", "2 alive (web/web1, web/web2)"])?;
-
-    let response = site.run("client", "curl -s http://192.0.2.10/")?;
-    let is_from = |source: &str| response.contains(&format!("client: [::ffff:{source}]"));
-    ensure!(["192.0.2.101", "192.0.2.102", "192.0.2.103"].into_iter().any(is_from), "{response}");
-    Ok(())
-}
-
 #[test]
 fn example_for_haproxy_users_balances_by_weight() -> Result<()> {
     let (before, _) = GETTING_STARTED.split_once("\n## 3. ").context("there is no step 3")?;
@@ -183,4 +169,22 @@ fn example_for_haproxy_users_balances_by_weight() -> Result<()> {
 fn guide_for_two_servers_leads_to_both_serving() -> Result<()> {
     let site = Site::boot(&TWO_SERVERS_HOSTS, Topology { nodes: 2, backends: 0, ..Topology::for_test("guide2") })?;
     site.check(TWO_SERVERS, "web2", &["2 alive (web1, web2)", "all is well"])
+}
+
+mod long {
+    use super::*;
+
+    /// The reader leaves Getting started at its choice, and returns at step 5.
+    #[test]
+    fn recipe_for_source_nat_serves_from_untouched_web_servers() -> Result<()> {
+        let (before, rest) = GETTING_STARTED.split_once("\n## 3. ").context("there is no step 3")?;
+        let (_, after) = rest.split_once("\n## 5. ").context("there is no step 5")?;
+        let site = Site::boot(&GUIDE_HOSTS, Topology { backends: 2, ..Topology::for_test("guidesnat") })?;
+        site.check(&[before, SOURCE_NAT, after].concat(), "lb3", &[", redundant", "2 alive (web/web1, web/web2)"])?;
+
+        let response = site.run("client", "curl -s http://192.0.2.10/")?;
+        let is_from = |source: &str| response.contains(&format!("client: [::ffff:{source}]"));
+        ensure!(["192.0.2.101", "192.0.2.102", "192.0.2.103"].into_iter().any(is_from), "{response}");
+        Ok(())
+    }
 }

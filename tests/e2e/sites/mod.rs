@@ -1,15 +1,12 @@
 //! The kinds of sites in `redirector/examples/`, with real servers.
 
 mod closed;
-mod containers;
 mod convert;
 mod database;
 mod floating;
-mod floating_interface;
-mod floating_subnet;
 mod getting_started;
-mod keepalived;
 mod local_clients;
+mod long;
 mod nat;
 mod readme;
 mod snat;

@@ -17,14 +17,8 @@ use super::files::{ensure_equal_copies, mount, plain, shell, start, write_synced
 use super::{BOTH, heal, nft, run, run_ok, stop, wait_for_problem, with_site};
 use crate::harness::{ensure_for, output_text, wait_at_most, wait_until};
 
-/// How long a test watches for a promotion that must not happen: several leases, and the start of a voter.
-const WATCH: Duration = Duration::from_secs(4);
-
 /// Time limit for the scrub, which starts late and reads slowly.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// The UDP port from which the active host replicates.
-const GROUP_PORT: u16 = 4203;
 
 /// Returns data in which no block is zero, and no two blocks are equal.
 fn pattern(bytes: u32) -> Vec<u8> {
@@ -71,40 +65,6 @@ pub(super) fn status(site: &GroupSite, node: &str) -> Result<String> {
 /// Waits until a node's own instance has a role, and returns the token.
 pub(super) fn wait_for_role(site: &GroupSite, node: &str, role: &str) -> Result<u64> {
     site.wait_for(node, 0, |instance| instance.node == node && instance.role == role)
-}
-
-fn ensure_no_promotion(site: &GroupSite, by: &str, token: u64) -> Result<()> {
-    ensure_for(WATCH, || {
-        let (seen, instances) = site.group(by)?;
-        ensure!(seen <= token, "an instance was promoted after token {token}: {instances:?}");
-        Ok(())
-    })
-}
-
-fn first_start_serves_the_existing_data(site: &GroupSite) -> Result<()> {
-    let precious = mount(site, "n1").join("precious");
-    fs::create_dir_all(mount(site, "n1"))?;
-    fs::write(&precious, "the only copy")?;
-    BOTH.iter().try_for_each(|node| start(site, node))?;
-    wait_until("the supervisor of n1 has refused", || Ok(!site.supervisor("n1")?.alive()))?;
-    let refusal = site.output("n1")?;
-    let files = plain(site, "n1");
-    ensure!(refusal.contains("move") && refusal.contains(&files.display().to_string()), "{refusal}");
-
-    wait_until("the empty host has reported", || Ok(site.group("n2")?.1[1].role != "absent"))?;
-    ensure_no_promotion(site, "n2", 0)?;
-    let mut messages = status(site, "n2")?;
-
-    fs::create_dir_all(&files)?;
-    step::run(Command::new("mv").arg(&precious).arg(&files))?;
-    let (active, _) = heal(site, |node| start(site, node))?;
-    ensure!(has(&mount(site, &active).join("precious"), b"the only copy"), "{active} does not serve the data");
-    ensure_equal_copies(site)?;
-
-    messages.extend([status(site, "n1")?, site.output("n1")?, site.output("n2")?]);
-    let advice = ["empty it", "empty the", "empty /", "delete", "remove "].into_iter().find(|it| messages.contains(it));
-    ensure!(advice.is_none(), "a message says {advice:?}: {messages}");
-    Ok(())
 }
 
 fn emptied_active_host_is_repaired(site: &GroupSite) -> Result<()> {
@@ -222,143 +182,192 @@ fn damaged_copy_is_repaired_from_the_good_one() -> Result<()> {
     })
 }
 
-/// Writes a file without the standby, and cuts the power of the active host during the resync. Returns that host.
-fn interrupt_resync(site: &GroupSite, name: &str, data: &[u8]) -> Result<String> {
-    let (active, _) = site.wait_until_redundant()?;
-    let standby = GroupSite::other(&active);
-    stop(site, standby)?;
-    write_synced(&mount(site, &active).join(name), data)?;
-    File::open(mount(site, &active))?.sync_all()?;
+mod long {
+    use super::*;
 
-    // The resync stalls at a quarter, however fast or slow this machine is.
-    let quota = format!(
-        "add table inet stall; add chain inet stall in {{ type filter hook input priority 0; }}; \
-         add rule inet stall in udp sport {GROUP_PORT} quota over {} bytes counter drop",
-        data.len() / 4
-    );
-    nft(site, standby, &quota)?;
-    start(site, standby)?;
-    wait_until("the resync stalls", || Ok(!nft(site, standby, "list table inet stall")?.contains("packets 0 ")))?;
-    site.lab.cut_power(&active)?;
-    nft(site, standby, "delete table inet stall")?;
-    Ok(active)
-}
+    /// How long a test watches for a promotion that must not happen: several leases, and the start of a voter.
+    const WATCH: Duration = Duration::from_secs(4);
 
-fn inconsistent_copy_refuses_force_and_waits_for_the_good_one(site: &GroupSite) -> Result<()> {
-    let data = pattern(8 << 20);
-    let torn = GroupSite::other(&interrupt_resync(site, "first", &data)?);
-    wait_for_role(site, torn, "inconsistent")?;
-    // The mark outlives a power cut.
-    site.lab.cut_power(torn)?;
-    site.lab.boot(torn)?;
-    start(site, torn)?;
-    wait_for_role(site, torn, "inconsistent")?;
+    /// The UDP port from which the active host replicates.
+    const GROUP_PORT: u16 = 4203;
 
-    let refusal = run(site, torn, &["move", GROUP, torn, "--force"])?;
-    ensure!(!refusal.status.success() && output_text(&refusal).contains("inconsistent"), "{}", output_text(&refusal));
-    let (active, _) = heal(site, |node| start(site, node))?;
-    ensure!(has(&mount(site, &active).join("first"), &data), "the file is damaged");
-    ensure_equal_copies(site)
-}
-
-fn accepted_damage_sets_the_good_copy_aside(site: &GroupSite) -> Result<()> {
-    let data = pattern(8 << 20);
-    let good = interrupt_resync(site, "second", &data)?;
-    let torn = GroupSite::other(&good);
-    wait_for_role(site, torn, "inconsistent")?;
-    run_ok(site, torn, &["move", GROUP, torn, "--force", "--accept-damage"])?;
-
-    site.lab.heal()?;
-    start(site, &good)?;
-    wait_for_role(site, &good, "standby")?;
-    let kept = set_aside(site, &good)?;
-    ensure!(kept.iter().any(|directory| has(&directory.join("second"), &data)), "the good file is not in {kept:?}");
-    ensure_equal_copies(site)
-}
-
-#[test]
-fn empty_or_inconsistent_copy_is_not_promoted() -> Result<()> {
-    with_site("torn", GroupOptions::default(), |site| {
-        first_start_serves_the_existing_data(site).context("the first start")?;
-        inconsistent_copy_refuses_force_and_waits_for_the_good_one(site).context("plain --force")?;
-        accepted_damage_sets_the_good_copy_aside(site).context("--accept-damage")
-    })
-}
-
-/// What both hosts have done so far. The kernel counts it, so the test need not trust the product.
-struct Work {
-    read_bytes: u64,
-    replicated_bytes: u64,
-}
-
-impl Work {
-    fn start_counting(site: &GroupSite) -> Result<()> {
-        let counter = format!(
-            "add table inet work; add chain inet work in {{ type filter hook input priority 0; }}; \
-             add rule inet work in udp sport {GROUP_PORT} counter"
-        );
-        BOTH.iter().try_for_each(|node| nft(site, node, &counter).map(drop))
+    fn ensure_no_promotion(site: &GroupSite, by: &str, token: u64) -> Result<()> {
+        ensure_for(WATCH, || {
+            let (seen, instances) = site.group(by)?;
+            ensure!(seen <= token, "an instance was promoted after token {token}: {instances:?}");
+            Ok(())
+        })
     }
 
-    fn of(site: &GroupSite) -> Result<Self> {
-        let mut work = Self { read_bytes: 0, replicated_bytes: 0 };
-        for node in BOTH {
-            let io = fs::read_to_string(format!("/proc/{}/io", site.supervisor(node)?.pid))?;
-            work.read_bytes += number_after(&io, "rchar:")?;
-            work.replicated_bytes += number_after(&nft(site, node, "list table inet work")?, "bytes")?;
-        }
-        Ok(work)
-    }
-}
-
-fn number_after(text: &str, word: &str) -> Result<u64> {
-    let number = text.split_whitespace().skip_while(|other| *other != word).nth(1);
-    Ok(number.with_context(|| format!("no {word} in {text}"))?.parse()?)
-}
-
-/// Waits for the standby, and checks that its resync has cost no more than a small change.
-fn ensure_cheap_resync(site: &GroupSite, before: &Work) -> Result<()> {
-    site.wait_until_redundant()?;
-    let after = Work::of(site)?;
-    let read = after.read_bytes - before.read_bytes;
-    let replicated = after.replicated_bytes - before.replicated_bytes;
-    println!("{read} bytes were read, and {replicated} replicated");
-    // This includes the scrub, but is far below the sparse file.
-    ensure!(read < 64 << 20, "the supervisors have read {read} bytes");
-    // The names of the files alone are twice as much.
-    ensure!(replicated < 250_000, "the active host has sent {replicated} bytes");
-    Ok(())
-}
-
-#[test]
-fn work_of_a_resync_follows_what_has_changed() -> Result<()> {
-    with_site("cheap", GroupOptions::default(), |site| {
+    fn first_start_serves_the_existing_data(site: &GroupSite) -> Result<()> {
+        let precious = mount(site, "n1").join("precious");
+        fs::create_dir_all(mount(site, "n1"))?;
+        fs::write(&precious, "the only copy")?;
+        BOTH.iter().try_for_each(|node| start(site, node))?;
+        wait_until("the supervisor of n1 has refused", || Ok(!site.supervisor("n1")?.alive()))?;
+        let refusal = site.output("n1")?;
         let files = plain(site, "n1");
+        ensure!(refusal.contains("move") && refusal.contains(&files.display().to_string()), "{refusal}");
+
+        wait_until("the empty host has reported", || Ok(site.group("n2")?.1[1].role != "absent"))?;
+        ensure_no_promotion(site, "n2", 0)?;
+        let mut messages = status(site, "n2")?;
+
         fs::create_dir_all(&files)?;
-        (0..2_000).try_for_each(|number| fs::write(files.join(format!("{number:0250}")), pattern(1 << 10)))?;
-        File::create(files.join("sparse"))?.set_len(8 << 30)?;
+        step::run(Command::new("mv").arg(&precious).arg(&files))?;
         let (active, _) = heal(site, |node| start(site, node))?;
-        Work::start_counting(site)?;
+        ensure!(has(&mount(site, &active).join("precious"), b"the only copy"), "{active} does not serve the data");
+        ensure_equal_copies(site)?;
 
-        let before = Work::of(site)?;
-        run_ok(site, &active, &["move", GROUP])?;
-        ensure_cheap_resync(site, &before).context("a switchover")?;
-
-        let (active, _) = site.wait_until_redundant()?;
-        let before = Work::of(site)?;
-        let standby = GroupSite::other(&active);
-        site.supervisor(standby)?.signal(libc::SIGSTOP);
-        // The sync returns when the cluster has committed that the standby is stale.
-        let sparse = File::options().write(true).open(mount(site, &active).join("sparse"))?;
-        sparse.write_all_at(b"changed", 5 << 30)?;
-        sparse.sync_all()?;
-        site.wait_for(&active, 0, |instance| instance.node == standby && instance.role != "standby")?;
-        site.supervisor(standby)?.signal(libc::SIGCONT);
-        ensure_cheap_resync(site, &before).context("a pause")?;
-
-        let mut found = [0; 7];
-        File::open(plain(site, standby).join("sparse"))?.read_exact_at(&mut found, 5 << 30)?;
-        ensure!(found == *b"changed", "the standby lacks the write during its pause");
+        messages.extend([status(site, "n1")?, site.output("n1")?, site.output("n2")?]);
+        let advice =
+            ["empty it", "empty the", "empty /", "delete", "remove "].into_iter().find(|it| messages.contains(it));
+        ensure!(advice.is_none(), "a message says {advice:?}: {messages}");
         Ok(())
-    })
+    }
+
+    /// Writes a file without the standby, and cuts the power of the active host during the resync. Returns that host.
+    fn interrupt_resync(site: &GroupSite, name: &str, data: &[u8]) -> Result<String> {
+        let (active, _) = site.wait_until_redundant()?;
+        let standby = GroupSite::other(&active);
+        stop(site, standby)?;
+        write_synced(&mount(site, &active).join(name), data)?;
+        File::open(mount(site, &active))?.sync_all()?;
+
+        // The resync stalls at a quarter, however fast or slow this machine is.
+        let quota = format!(
+            "add table inet stall; add chain inet stall in {{ type filter hook input priority 0; }}; \
+         add rule inet stall in udp sport {GROUP_PORT} quota over {} bytes counter drop",
+            data.len() / 4
+        );
+        nft(site, standby, &quota)?;
+        start(site, standby)?;
+        wait_until("the resync stalls", || Ok(!nft(site, standby, "list table inet stall")?.contains("packets 0 ")))?;
+        site.lab.cut_power(&active)?;
+        nft(site, standby, "delete table inet stall")?;
+        Ok(active)
+    }
+
+    fn inconsistent_copy_refuses_force_and_waits_for_the_good_one(site: &GroupSite) -> Result<()> {
+        let data = pattern(8 << 20);
+        let torn = GroupSite::other(&interrupt_resync(site, "first", &data)?);
+        wait_for_role(site, torn, "inconsistent")?;
+        // The mark outlives a power cut.
+        site.lab.cut_power(torn)?;
+        site.lab.boot(torn)?;
+        start(site, torn)?;
+        wait_for_role(site, torn, "inconsistent")?;
+
+        let refusal = run(site, torn, &["move", GROUP, torn, "--force"])?;
+        ensure!(
+            !refusal.status.success() && output_text(&refusal).contains("inconsistent"),
+            "{}",
+            output_text(&refusal)
+        );
+        let (active, _) = heal(site, |node| start(site, node))?;
+        ensure!(has(&mount(site, &active).join("first"), &data), "the file is damaged");
+        ensure_equal_copies(site)
+    }
+
+    fn accepted_damage_sets_the_good_copy_aside(site: &GroupSite) -> Result<()> {
+        let data = pattern(8 << 20);
+        let good = interrupt_resync(site, "second", &data)?;
+        let torn = GroupSite::other(&good);
+        wait_for_role(site, torn, "inconsistent")?;
+        run_ok(site, torn, &["move", GROUP, torn, "--force", "--accept-damage"])?;
+
+        site.lab.heal()?;
+        start(site, &good)?;
+        wait_for_role(site, &good, "standby")?;
+        let kept = set_aside(site, &good)?;
+        ensure!(kept.iter().any(|directory| has(&directory.join("second"), &data)), "the good file is not in {kept:?}");
+        ensure_equal_copies(site)
+    }
+
+    #[test]
+    fn empty_or_inconsistent_copy_is_not_promoted() -> Result<()> {
+        with_site("torn", GroupOptions::default(), |site| {
+            first_start_serves_the_existing_data(site).context("the first start")?;
+            inconsistent_copy_refuses_force_and_waits_for_the_good_one(site).context("plain --force")?;
+            accepted_damage_sets_the_good_copy_aside(site).context("--accept-damage")
+        })
+    }
+
+    /// What both hosts have done so far. The kernel counts it, so the test need not trust the product.
+    struct Work {
+        read_bytes: u64,
+        replicated_bytes: u64,
+    }
+
+    impl Work {
+        fn start_counting(site: &GroupSite) -> Result<()> {
+            let counter = format!(
+                "add table inet work; add chain inet work in {{ type filter hook input priority 0; }}; \
+             add rule inet work in udp sport {GROUP_PORT} counter"
+            );
+            BOTH.iter().try_for_each(|node| nft(site, node, &counter).map(drop))
+        }
+
+        fn of(site: &GroupSite) -> Result<Self> {
+            let mut work = Self { read_bytes: 0, replicated_bytes: 0 };
+            for node in BOTH {
+                let io = fs::read_to_string(format!("/proc/{}/io", site.supervisor(node)?.pid))?;
+                work.read_bytes += number_after(&io, "rchar:")?;
+                work.replicated_bytes += number_after(&nft(site, node, "list table inet work")?, "bytes")?;
+            }
+            Ok(work)
+        }
+    }
+
+    fn number_after(text: &str, word: &str) -> Result<u64> {
+        let number = text.split_whitespace().skip_while(|other| *other != word).nth(1);
+        Ok(number.with_context(|| format!("no {word} in {text}"))?.parse()?)
+    }
+
+    /// Waits for the standby, and checks that its resync has cost no more than a small change.
+    fn ensure_cheap_resync(site: &GroupSite, before: &Work) -> Result<()> {
+        site.wait_until_redundant()?;
+        let after = Work::of(site)?;
+        let read = after.read_bytes - before.read_bytes;
+        let replicated = after.replicated_bytes - before.replicated_bytes;
+        println!("{read} bytes were read, and {replicated} replicated");
+        // This includes the scrub, but is far below the sparse file.
+        ensure!(read < 64 << 20, "the supervisors have read {read} bytes");
+        // The names of the files alone are twice as much.
+        ensure!(replicated < 250_000, "the active host has sent {replicated} bytes");
+        Ok(())
+    }
+
+    #[test]
+    fn work_of_a_resync_follows_what_has_changed() -> Result<()> {
+        with_site("cheap", GroupOptions::default(), |site| {
+            let files = plain(site, "n1");
+            fs::create_dir_all(&files)?;
+            (0..2_000).try_for_each(|number| fs::write(files.join(format!("{number:0250}")), pattern(1 << 10)))?;
+            File::create(files.join("sparse"))?.set_len(8 << 30)?;
+            let (active, _) = heal(site, |node| start(site, node))?;
+            Work::start_counting(site)?;
+
+            let before = Work::of(site)?;
+            run_ok(site, &active, &["move", GROUP])?;
+            ensure_cheap_resync(site, &before).context("a switchover")?;
+
+            let (active, _) = site.wait_until_redundant()?;
+            let before = Work::of(site)?;
+            let standby = GroupSite::other(&active);
+            site.supervisor(standby)?.signal(libc::SIGSTOP);
+            // The sync returns when the cluster has committed that the standby is stale.
+            let sparse = File::options().write(true).open(mount(site, &active).join("sparse"))?;
+            sparse.write_all_at(b"changed", 5 << 30)?;
+            sparse.sync_all()?;
+            site.wait_for(&active, 0, |instance| instance.node == standby && instance.role != "standby")?;
+            site.supervisor(standby)?.signal(libc::SIGCONT);
+            ensure_cheap_resync(site, &before).context("a pause")?;
+
+            let mut found = [0; 7];
+            File::open(plain(site, standby).join("sparse"))?.read_exact_at(&mut found, 5 << 30)?;
+            ensure!(found == *b"changed", "the standby lacks the write during its pause");
+            Ok(())
+        })
+    }
 }

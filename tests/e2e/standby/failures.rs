@@ -102,96 +102,6 @@ fn failures_of_application_supervisor_and_host_lead_to_a_failover() -> Result<()
 }
 
 #[test]
-fn active_instance_goes_on_while_it_is_isolated_from_the_leader() -> Result<()> {
-    with_site("cutleader", OPTIONS, |site| {
-        let lab = &site.lab;
-        let (mut active, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
-        // One of the two also holds the VIP.
-        for _ in BOTH {
-            if active == lab.leader()? {
-                run_ok(site, &active, &["move", GROUP])?;
-            }
-            let before = site.wait_until_redundant()?;
-            active.clone_from(&before.0);
-            let standby = GroupSite::other(&active);
-            lab.partition(&[&active], &[standby], Cut::BothWays)?;
-            commit(site, &active, "alone")?;
-            wait_until("the standby's node has given up", || {
-                Ok(run_ok(site, standby, &["get", "backends", "-o", "json"])?.contains("this node has no quorum"))
-            })?;
-            wait_for_hosts(lab, &[site.target], &[&active], Instant::now())?;
-            lab.heal()?;
-            ensure!(site.wait_until_redundant()? == before, "the cut has caused a failover");
-            wait_until("all is well", || Ok(run(site, standby, &["status"])?.status.success()))?;
-        }
-        Ok(())
-    })
-}
-
-/// Switches over while the leader's agent runs for only a tenth of the time. Returns the new fencing token.
-fn switch_over_with_a_slow_leader(site: &GroupSite) -> Result<u64> {
-    let leader = site.lab.leader()?;
-    let agent = site.lab.process(&format!("{leader}-agent"))?;
-    let slow = throttle(agent, Duration::from_millis(90), Duration::from_millis(10));
-    run_ok(site, GroupSite::other(&leader), &["move", GROUP])?;
-    drop(slow);
-    Ok(site.wait_until_redundant()?.1)
-}
-
-#[test]
-fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
-    with_site("planned", OPTIONS, |site| {
-        let lab = &site.lab;
-        wait_for_problem(site, "n1", &["group-down: app", "no supervisor responds on n2"])?;
-        let before = heal(site, |node| start(site, node))?;
-        let second =
-            output_text(&lab.redirector("n1", &["supervise", "--group", GROUP])?.args(["--", "true"]).output()?);
-        ensure!(second.contains("another supervisor"), "{second}");
-        // Only agents send from their own port, so this cuts just the supervisors off from the witness.
-        let cut = "add table inet cut; add chain inet cut in { type filter hook input priority 0; }; \
-                   add rule inet cut in udp dport 4201 udp sport != 4201 drop";
-        nft(site, Lab::WITNESS_HOST, cut)?;
-        wait_for_problem(site, "n1", &["group-degraded: app", &format!("does not renew the lease of {}", before.0)])?;
-        nft(site, Lab::WITNESS_HOST, "delete table inet cut")?;
-        wait_until("all is well", || Ok(run(site, "n1", &["status"])?.status.success()))?;
-
-        // One of them is the leader.
-        for node in BOTH {
-            lab.kill_agent(node)?;
-            let others = GroupSite::other(node);
-            wait_until("the other node leads", || Ok(lab.leader().is_ok_and(|leader| leader == others)))?;
-            lab.start_agent(node)?;
-            ensure!(site.wait_until_redundant()? == before, "the restart of {node} has caused a failover");
-            wait_until("all is well", || Ok(run(site, node, &["status"])?.status.success()))?;
-        }
-
-        let first = &*before.0;
-        let other = GroupSite::other(&before.0);
-        let refusal = output_text(&run(site, other, &["drill", first, "--dry-run"])?);
-        ensure!(refusal.contains("no drill"), "{refusal}");
-        let output = run_ok(site, first, &["move", GROUP])?;
-        ensure!(output.contains(&format!("app is active on {other}")), "{output}");
-        wait_for_hosts(lab, &[site.target], &[other], Instant::now())?;
-        let (_, first_token) = site.wait_until_redundant()?;
-        let token = switch_over_with_a_slow_leader(site).and_then(|_| switch_over_with_a_slow_leader(site))?;
-        // A fencing token is a log index.
-        ensure!(token - first_token < 60, "two switchovers have grown the log from {first_token} to {token}");
-        lab.drain(other)?;
-        let (moved, instances) = site.group(first)?;
-        ensure!(moved > token, "the drain has ended before the switchover: {instances:?}");
-        wait_for_hosts(lab, &[site.target], &[first], Instant::now())?;
-        run_ok(site, first, &["undrain", other])?;
-        let (active, token) = site.wait_until_redundant()?;
-        ensure!(active == first, "{active} has preempted");
-        site.supervisor(first)?.signal(libc::SIGTERM);
-        site.wait_until_active(other, token)?;
-        wait_for_hosts(lab, &[site.target], &[other], Instant::now())?;
-        wait_for_problem(site, other, &["group-degraded: app", &format!("no supervisor responds on {first}")])?;
-        ensure_no_overlap(site, 6)
-    })
-}
-
-#[test]
 fn upgrade_switches_over_before_it_restarts_a_node() -> Result<()> {
     with_site("upgraded", OPTIONS, |site| {
         heal(site, |node| start(site, node))?;
@@ -206,4 +116,102 @@ fn upgrade_switches_over_before_it_restarts_a_node() -> Result<()> {
         ensure!((1..=2).contains(&handovers) && !logs.contains("lease lost"), "{handovers} handovers");
         ensure_no_overlap(site, handovers + 1)
     })
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn active_instance_goes_on_while_it_is_isolated_from_the_leader() -> Result<()> {
+        with_site("cutleader", OPTIONS, |site| {
+            let lab = &site.lab;
+            let (mut active, _) = heal(site, |node| start_with(site, node, &["--checkpoints"]))?;
+            // One of the two also holds the VIP.
+            for _ in BOTH {
+                if active == lab.leader()? {
+                    run_ok(site, &active, &["move", GROUP])?;
+                }
+                let before = site.wait_until_redundant()?;
+                active.clone_from(&before.0);
+                let standby = GroupSite::other(&active);
+                lab.partition(&[&active], &[standby], Cut::BothWays)?;
+                commit(site, &active, "alone")?;
+                wait_until("the standby's node has given up", || {
+                    Ok(run_ok(site, standby, &["get", "backends", "-o", "json"])?.contains("this node has no quorum"))
+                })?;
+                wait_for_hosts(lab, &[site.target], &[&active], Instant::now())?;
+                lab.heal()?;
+                ensure!(site.wait_until_redundant()? == before, "the cut has caused a failover");
+                wait_until("all is well", || Ok(run(site, standby, &["status"])?.status.success()))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Switches over while the leader's agent runs for only a tenth of the time. Returns the new fencing token.
+    fn switch_over_with_a_slow_leader(site: &GroupSite) -> Result<u64> {
+        let leader = site.lab.leader()?;
+        let agent = site.lab.process(&format!("{leader}-agent"))?;
+        let slow = throttle(agent, Duration::from_millis(90), Duration::from_millis(10));
+        run_ok(site, GroupSite::other(&leader), &["move", GROUP])?;
+        drop(slow);
+        Ok(site.wait_until_redundant()?.1)
+    }
+
+    #[test]
+    fn agents_come_and_go_and_only_an_operator_moves_the_instance() -> Result<()> {
+        with_site("planned", OPTIONS, |site| {
+            let lab = &site.lab;
+            wait_for_problem(site, "n1", &["group-down: app", "no supervisor responds on n2"])?;
+            let before = heal(site, |node| start(site, node))?;
+            let second =
+                output_text(&lab.redirector("n1", &["supervise", "--group", GROUP])?.args(["--", "true"]).output()?);
+            ensure!(second.contains("another supervisor"), "{second}");
+            // Only agents send from their own port, so this cuts just the supervisors off from the witness.
+            let cut = "add table inet cut; add chain inet cut in { type filter hook input priority 0; }; \
+                   add rule inet cut in udp dport 4201 udp sport != 4201 drop";
+            nft(site, Lab::WITNESS_HOST, cut)?;
+            wait_for_problem(
+                site,
+                "n1",
+                &["group-degraded: app", &format!("does not renew the lease of {}", before.0)],
+            )?;
+            nft(site, Lab::WITNESS_HOST, "delete table inet cut")?;
+            wait_until("all is well", || Ok(run(site, "n1", &["status"])?.status.success()))?;
+
+            // One of them is the leader.
+            for node in BOTH {
+                lab.kill_agent(node)?;
+                let others = GroupSite::other(node);
+                wait_until("the other node leads", || Ok(lab.leader().is_ok_and(|leader| leader == others)))?;
+                lab.start_agent(node)?;
+                ensure!(site.wait_until_redundant()? == before, "the restart of {node} has caused a failover");
+                wait_until("all is well", || Ok(run(site, node, &["status"])?.status.success()))?;
+            }
+
+            let first = &*before.0;
+            let other = GroupSite::other(&before.0);
+            let refusal = output_text(&run(site, other, &["drill", first, "--dry-run"])?);
+            ensure!(refusal.contains("no drill"), "{refusal}");
+            let output = run_ok(site, first, &["move", GROUP])?;
+            ensure!(output.contains(&format!("app is active on {other}")), "{output}");
+            wait_for_hosts(lab, &[site.target], &[other], Instant::now())?;
+            let (_, first_token) = site.wait_until_redundant()?;
+            let token = switch_over_with_a_slow_leader(site).and_then(|_| switch_over_with_a_slow_leader(site))?;
+            // A fencing token is a log index.
+            ensure!(token - first_token < 60, "two switchovers have grown the log from {first_token} to {token}");
+            lab.drain(other)?;
+            let (moved, instances) = site.group(first)?;
+            ensure!(moved > token, "the drain has ended before the switchover: {instances:?}");
+            wait_for_hosts(lab, &[site.target], &[first], Instant::now())?;
+            run_ok(site, first, &["undrain", other])?;
+            let (active, token) = site.wait_until_redundant()?;
+            ensure!(active == first, "{active} has preempted");
+            site.supervisor(first)?.signal(libc::SIGTERM);
+            site.wait_until_active(other, token)?;
+            wait_for_hosts(lab, &[site.target], &[other], Instant::now())?;
+            wait_for_problem(site, other, &["group-degraded: app", &format!("no supervisor responds on {first}")])?;
+            ensure_no_overlap(site, 6)
+        })
+    }
 }

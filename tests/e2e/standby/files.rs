@@ -221,54 +221,58 @@ fn exerciser_passes_and_both_copies_are_equal() -> Result<()> {
     })
 }
 
-#[test]
-fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()> {
-    with_site("resync", GroupOptions { disks: Disks::Small, ..GroupOptions::default() }, |site| {
-        // An empty host would wait for the other one.
-        fs::create_dir_all(plain(site, "n1"))?;
-        write_synced(&plain(site, "n1").join("old"), b"old")?;
-        start(site, "n1")?;
-        let token = site.wait_until_active("n1", 0)?;
-        let here = mount(site, "n1");
-        write_synced(&here.join("large"), &(0..8 << 20).map(|at: u32| (at % 251) as u8).collect::<Vec<_>>())?;
+mod long {
+    use super::*;
 
-        fs::create_dir_all(plain(site, "n2"))?;
-        fs::write(plain(site, "n2").join("precious"), "of another application")?;
-        start(site, "n2")?;
-        wait_for_problem(site, "n1", &["group-degraded: app", "n2 has set aside"])?;
-        site.wait_until_redundant()?;
-        let kept = shell(&site.storage("n2"), "cat set-aside/*/precious && rm -r set-aside/*")?;
-        ensure!(kept == "of another application", "{kept:?} was set aside");
+    #[test]
+    fn returning_host_copies_what_differs_and_full_disks_lose_nothing() -> Result<()> {
+        with_site("resync", GroupOptions { disks: Disks::Small, ..GroupOptions::default() }, |site| {
+            // An empty host would wait for the other one.
+            fs::create_dir_all(plain(site, "n1"))?;
+            write_synced(&plain(site, "n1").join("old"), b"old")?;
+            start(site, "n1")?;
+            let token = site.wait_until_active("n1", 0)?;
+            let here = mount(site, "n1");
+            write_synced(&here.join("large"), &(0..8 << 20).map(|at: u32| (at % 251) as u8).collect::<Vec<_>>())?;
 
-        site.supervisor("n2")?.kill()?;
-        File::options().write(true).open(here.join("large"))?.write_all_at(b"changed", 5 << 20)?;
-        fs::rename(here.join("old"), here.join("new"))?;
-        heal(site, |node| start(site, node))?;
-        let copied = site.group("n1")?.1[1].copied_bytes;
-        ensure!(copied == Some((16 << 10) + 3), "{copied:?} bytes were copied");
-        ensure_equal_copies(site)?;
+            fs::create_dir_all(plain(site, "n2"))?;
+            fs::write(plain(site, "n2").join("precious"), "of another application")?;
+            start(site, "n2")?;
+            wait_for_problem(site, "n1", &["group-degraded: app", "n2 has set aside"])?;
+            site.wait_until_redundant()?;
+            let kept = shell(&site.storage("n2"), "cat set-aside/*/precious && rm -r set-aside/*")?;
+            ensure!(kept == "of another application", "{kept:?} was set aside");
 
-        site.lab.fill("n2")?;
-        write_synced(&here.join("while the standby is full"), &[1; 1 << 20])?;
-        wait_for_problem(site, "n1", &["group-degraded: app", "on n2, the disk of", "is full"])?;
-        ensure!(site.group("n1")?.1[1].role != "standby", "a standby without space could be promoted");
-        heal(site, |node| start(site, node))?;
-        ensure_equal_copies(site)?;
+            site.supervisor("n2")?.kill()?;
+            File::options().write(true).open(here.join("large"))?.write_all_at(b"changed", 5 << 20)?;
+            fs::rename(here.join("old"), here.join("new"))?;
+            heal(site, |node| start(site, node))?;
+            let copied = site.group("n1")?.1[1].copied_bytes;
+            ensure!(copied == Some((16 << 10) + 3), "{copied:?} bytes were copied");
+            ensure_equal_copies(site)?;
 
-        site.lab.fill("n1")?;
-        ensure!(fails_with(write_synced(&here.join("too much"), &[2; 4 << 20]), libc::ENOSPC));
-        wait_for_problem(site, "n2", &["group-degraded: app", "on n1, the disk of", "is full"])?;
-        ensure!(heal(site, |node| start(site, node))? == ("n1".to_owned(), token));
-        File::open(&here)?.sync_all()?;
-        ensure_equal_copies(site)?;
+            site.lab.fill("n2")?;
+            write_synced(&here.join("while the standby is full"), &[1; 1 << 20])?;
+            wait_for_problem(site, "n1", &["group-degraded: app", "on n2, the disk of", "is full"])?;
+            ensure!(site.group("n1")?.1[1].role != "standby", "a standby without space could be promoted");
+            heal(site, |node| start(site, node))?;
+            ensure_equal_copies(site)?;
 
-        // The files and their claim to be in sync outlive a power cut of both hosts.
-        site.lab.cut_all_power()?;
-        site.lab.heal()?;
-        BOTH.iter().try_for_each(|node| start(site, node))?;
-        site.wait_for("n1", token, |instance| instance.role == "active")?;
-        let (active, _) = site.wait_until_redundant()?;
-        ensure!(fs::read(mount(site, &active).join("new"))? == b"old");
-        Ok(())
-    })
+            site.lab.fill("n1")?;
+            ensure!(fails_with(write_synced(&here.join("too much"), &[2; 4 << 20]), libc::ENOSPC));
+            wait_for_problem(site, "n2", &["group-degraded: app", "on n1, the disk of", "is full"])?;
+            ensure!(heal(site, |node| start(site, node))? == ("n1".to_owned(), token));
+            File::open(&here)?.sync_all()?;
+            ensure_equal_copies(site)?;
+
+            // The files and their claim to be in sync outlive a power cut of both hosts.
+            site.lab.cut_all_power()?;
+            site.lab.heal()?;
+            BOTH.iter().try_for_each(|node| start(site, node))?;
+            site.wait_for("n1", token, |instance| instance.role == "active")?;
+            let (active, _) = site.wait_until_redundant()?;
+            ensure!(fs::read(mount(site, &active).join("new"))? == b"old");
+            Ok(())
+        })
+    }
 }

@@ -4,11 +4,10 @@ mod applications;
 mod chaos;
 mod checkpoints;
 mod copies;
-mod databases;
 mod example;
 mod failures;
 mod files;
-mod recovery;
+mod long;
 
 use std::process::Output;
 

@@ -47,22 +47,6 @@ fn node_follows_its_addresses_neighbours_and_interface() -> Result<()> {
     )
 }
 
-fn backends_change_their_mac_addresses(cluster: &mut Cluster) -> Result<()> {
-    wait_until_served(cluster)?;
-    // The kernel must not age its entries by itself.
-    let freeze =
-        ["arp_cache", "ndisc_cache"].map(|table| format!("ntable change name {table} dev eth0 base_reachable 3600000"));
-    cluster.lab.host("n1")?.ip(&freeze)?;
-    for number in [1, 2] {
-        let mut lines = vec![format!("link set eth0 address 02:00:00:77:98:0{number}")];
-        // A request of the backend would update the node's entry.
-        let fixed = |address| format!("neighbour replace {address} lladdr {} dev eth0 nud permanent", NODE.mac());
-        lines.extend(NODE.addresses().map(fixed));
-        cluster.lab.host(&format!("b{number}"))?.ip(&lines)?;
-    }
-    wait_until_served(cluster)
-}
-
 fn tunnels_keep_their_source(cluster: &mut Cluster) -> Result<()> {
     // With another MTU, the paths show when the agent has seen the new addresses.
     let ensure_kept = |mtu: u16| {
@@ -142,78 +126,98 @@ fn dead_backend_is_noticed(cluster: &mut Cluster) -> Result<()> {
     wait_for_port(cluster, HTTP_PORT, &["b2"])
 }
 
-#[test]
-fn node_serves_behind_snooping_on_a_bridge_and_after_silent_changes() -> Result<()> {
-    on_single_node(
-        "snoop",
-        &[
-            lost_program_is_attached_again,
-            vip_is_found_without_an_agent,
-            backends_change_their_mac_addresses,
-            port_of_a_bridge_is_refused,
-        ],
-    )
-}
+mod long {
+    use super::*;
 
-fn vip_is_found_without_an_agent(cluster: &mut Cluster) -> Result<()> {
-    let node = cluster.lab.host("n1")?;
-    let switch = cluster.lab.host("bridge")?;
-    let is_member = |group| {
-        let groups = step::read(switch.command("bridge").args(["mdb", "show"]))?;
-        anyhow::Ok(groups.contains(&format!("port n1 grp {group} ")))
-    };
-    // This membership ends after those of the agent's sockets.
-    let group = solicited_node(vip6(1));
-    let witness_group = solicited_node(vip6(77));
-    cluster.lab.start_snooping()?;
-    let witness = node.run(|| {
-        let socket = UdpSocket::bind("[::]:0")?;
-        socket.join_multicast_v6(&witness_group, interface::index("eth0")?).map(|()| socket)
-    })??;
-    wait_until("the switch knows both groups", || Ok(is_member(group)? && is_member(witness_group)?))?;
-    cluster.lab.kill_agent("n1")?;
-    drop(witness);
-    wait_until("the switch has dropped a group without a member", || Ok(!is_member(witness_group)?))?;
-    ensure!(is_member(group)?, "the node has left the group of its VIP");
-    cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
-    cluster.lab.client().run(|| fetch((vip6(1), HTTP_PORT).into(), "/", None, REPLY_TIMEOUT))??;
+    fn backends_change_their_mac_addresses(cluster: &mut Cluster) -> Result<()> {
+        wait_until_served(cluster)?;
+        // The kernel must not age its entries by itself.
+        let freeze = ["arp_cache", "ndisc_cache"]
+            .map(|table| format!("ntable change name {table} dev eth0 base_reachable 3600000"));
+        cluster.lab.host("n1")?.ip(&freeze)?;
+        for number in [1, 2] {
+            let mut lines = vec![format!("link set eth0 address 02:00:00:77:98:0{number}")];
+            // A request of the backend would update the node's entry.
+            let fixed = |address| format!("neighbour replace {address} lladdr {} dev eth0 nud permanent", NODE.mac());
+            lines.extend(NODE.addresses().map(fixed));
+            cluster.lab.host(&format!("b{number}"))?.ip(&lines)?;
+        }
+        wait_until_served(cluster)
+    }
 
-    cluster.run_ok("n1", &["unload"])?;
-    wait_until("the node has left the group", || Ok(!is_member(group)?))?;
-    cluster.lab.stop_snooping()?;
-    cluster.lab.start_agent("n1").map(drop)
-}
+    #[test]
+    fn node_serves_behind_snooping_on_a_bridge_and_after_silent_changes() -> Result<()> {
+        on_single_node(
+            "snoop",
+            &[
+                lost_program_is_attached_again,
+                vip_is_found_without_an_agent,
+                backends_change_their_mac_addresses,
+                port_of_a_bridge_is_refused,
+            ],
+        )
+    }
 
-fn port_of_a_bridge_is_refused(cluster: &mut Cluster) -> Result<()> {
-    const FIX: &str = "eth0 is a port of the bridge br0: name br0";
-    cluster.lab.join_bridge("n1")?;
-    wait_for_problem(cluster, "n1", ProblemKind::DataPlaneMissing, FIX)?;
-    cluster.lab.process("n1-agent")?.stop()?;
-    cluster.ensure_fails("n1", &["load"], FIX)?;
+    fn vip_is_found_without_an_agent(cluster: &mut Cluster) -> Result<()> {
+        let node = cluster.lab.host("n1")?;
+        let switch = cluster.lab.host("bridge")?;
+        let is_member = |group| {
+            let groups = step::read(switch.command("bridge").args(["mdb", "show"]))?;
+            anyhow::Ok(groups.contains(&format!("port n1 grp {group} ")))
+        };
+        // This membership ends after those of the agent's sockets.
+        let group = solicited_node(vip6(1));
+        let witness_group = solicited_node(vip6(77));
+        cluster.lab.start_snooping()?;
+        let witness = node.run(|| {
+            let socket = UdpSocket::bind("[::]:0")?;
+            socket.join_multicast_v6(&witness_group, interface::index("eth0")?).map(|()| socket)
+        })??;
+        wait_until("the switch knows both groups", || Ok(is_member(group)? && is_member(witness_group)?))?;
+        cluster.lab.kill_agent("n1")?;
+        drop(witness);
+        wait_until("the switch has dropped a group without a member", || Ok(!is_member(witness_group)?))?;
+        ensure!(is_member(group)?, "the node has left the group of its VIP");
+        cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
+        cluster.lab.client().run(|| fetch((vip6(1), HTTP_PORT).into(), "/", None, REPLY_TIMEOUT))??;
 
-    cluster.run_ok("n1", &["unload"])?;
-    let file = cluster.lab.config_file("n1");
-    fs::write(&file, fs::read_to_string(&file)?.replace("eth0", "br0").replace("\"native\"", "\"auto\""))?;
-    cluster.lab.start_agent("n1")?;
-    wait_until_served(cluster)?;
-    // The committed configuration still names eth0.
-    wait_for_problem(cluster, "n1", ProblemKind::FileNotApplied, "")?;
-    cluster.run_ok("n1", &["apply", &file.display().to_string()])?;
-    wait_for("the file is applied", || problems(cluster, "n1", ProblemKind::FileNotApplied), Vec::is_empty)?;
-    dead_backend_is_noticed(cluster)
-}
+        cluster.run_ok("n1", &["unload"])?;
+        wait_until("the node has left the group", || Ok(!is_member(group)?))?;
+        cluster.lab.stop_snooping()?;
+        cluster.lab.start_agent("n1").map(drop)
+    }
 
-/// vmxnet3 loses its program when the NIC is reset. This test detaches the BPF link instead.
-fn lost_program_is_attached_again(cluster: &mut Cluster) -> Result<()> {
-    // A running agent may attach it again at once.
-    cluster.lab.pause("n1")?;
-    Link::open(&load::directory(&cluster.pins("n1")?).join("link-eth0"))?.detach()?;
-    ensure!(cluster.program("n1")?.is_none(), "the program is still there");
-    cluster.lab.resume("n1")?;
-    cluster.lab.host("n1")?.ip(&["link set eth0 mtu 1550"])?;
-    wait_until("the program is back", || Ok(cluster.program("n1")?.is_some()))?;
-    // The node has released its VIPs, and must acquire them again.
-    cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
-    wait_until_served(cluster)?;
-    wait_for_event(cluster, "n1", "eth0: the driver dropped the XDP program, reattached it")
+    fn port_of_a_bridge_is_refused(cluster: &mut Cluster) -> Result<()> {
+        const FIX: &str = "eth0 is a port of the bridge br0: name br0";
+        cluster.lab.join_bridge("n1")?;
+        wait_for_problem(cluster, "n1", ProblemKind::DataPlaneMissing, FIX)?;
+        cluster.lab.process("n1-agent")?.stop()?;
+        cluster.ensure_fails("n1", &["load"], FIX)?;
+
+        cluster.run_ok("n1", &["unload"])?;
+        let file = cluster.lab.config_file("n1");
+        fs::write(&file, fs::read_to_string(&file)?.replace("eth0", "br0").replace("\"native\"", "\"auto\""))?;
+        cluster.lab.start_agent("n1")?;
+        wait_until_served(cluster)?;
+        // The committed configuration still names eth0.
+        wait_for_problem(cluster, "n1", ProblemKind::FileNotApplied, "")?;
+        cluster.run_ok("n1", &["apply", &file.display().to_string()])?;
+        wait_for("the file is applied", || problems(cluster, "n1", ProblemKind::FileNotApplied), Vec::is_empty)?;
+        dead_backend_is_noticed(cluster)
+    }
+
+    /// vmxnet3 loses its program when the NIC is reset. This test detaches the BPF link instead.
+    fn lost_program_is_attached_again(cluster: &mut Cluster) -> Result<()> {
+        // A running agent may attach it again at once.
+        cluster.lab.pause("n1")?;
+        Link::open(&load::directory(&cluster.pins("n1")?).join("link-eth0"))?.detach()?;
+        ensure!(cluster.program("n1")?.is_none(), "the program is still there");
+        cluster.lab.resume("n1")?;
+        cluster.lab.host("n1")?.ip(&["link set eth0 mtu 1550"])?;
+        wait_until("the program is back", || Ok(cluster.program("n1")?.is_some()))?;
+        // The node has released its VIPs, and must acquire them again.
+        cluster.lab.client().ip(&["neighbour flush dev eth0"])?;
+        wait_until_served(cluster)?;
+        wait_for_event(cluster, "n1", "eth0: the driver dropped the XDP program, reattached it")
+    }
 }

@@ -11,7 +11,7 @@
 pub(super) const MAY_RUN_TWICE: &[(&str, &str)] = &[
     ("alone::false_suspicions::busy_machine_causes_no_suspicions", "a hypervisor may stop a CPU for over 30 ms"),
     (
-        "alone::million::flows_are_listed_and_migrations_do_not_stall_the_agent",
+        "alone::long::million::flows_are_listed_and_migrations_do_not_stall_the_agent",
         "a stall of the machine looks like one of the agent",
     ),
     ("alone::shedding::measured_capacity_is_used_by_the_agent", "`doctor --capacity` refuses much steal time"),

@@ -1,7 +1,6 @@
 //! The packages on clean roots, under a real systemd.
 
 mod ansible;
-mod cluster;
 mod long;
 mod units;
 

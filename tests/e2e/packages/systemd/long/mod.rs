@@ -1,4 +1,5 @@
-//! The other package formats, and the guide to recovery as it is typed.
+//! The other package formats, a cluster from clean roots, and the guide to recovery as it is typed.
 
+mod cluster;
 mod formats;
 mod recovery;

@@ -12,7 +12,7 @@ use tokio::runtime::Builder;
 
 use crate::harness::{Cluster, output_text};
 
-const SETTINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/cli/schemathesis.toml");
+const SETTINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/cli/long/schemathesis.toml");
 
 #[test]
 fn api_keeps_to_its_description() -> Result<()> {

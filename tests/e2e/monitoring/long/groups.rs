@@ -6,9 +6,9 @@ use anyhow::{Result, ensure};
 use lab::testbed::{GroupOptions, GroupSite};
 use xtask::step;
 
-use super::browser::Browser;
-use super::{ensure_promtool_accepts, sample};
 use crate::harness::wait_until;
+use crate::monitoring::browser::Browser;
+use crate::monitoring::{ensure_promtool_accepts, sample};
 use crate::standby::with_site;
 
 #[test]

@@ -172,61 +172,56 @@ fn drain_ends_with_the_response_to_a_half_closed_request() -> Result<()> {
     site.drain("3m")
 }
 
-mod long {
-    use super::*;
+#[test]
+fn drain_outlasts_restarts_but_not_vanished_clients() -> Result<()> {
+    let mut site = Site::start("vanished", &["l2", "ipip", "gue", "nat", "snat"], "hash")?;
+    // The client's TIME_WAIT then ignores resets.
+    shell(&site.cluster.lab, "c1", "echo 1 > /proc/sys/net/ipv4/tcp_rfc1337")?;
+    site.open_and_close()?;
+    let idle = site.open()?;
+    let vanished = site.open()?;
+    for connection in &vanished {
+        site.cluster.lab.refuse("c1", &format!("tcp dport {} drop", connection.client.local_addr()?.port()))?;
+    }
+    let waiting = site.open_half_closed()?;
+    site.cluster.set_state("b1", "draining");
+    site.cluster.apply()?;
+    restart_all_agents(&site.cluster)?;
 
-    #[test]
-    fn drain_outlasts_restarts_but_not_vanished_clients() -> Result<()> {
-        let mut site = Site::start("vanished", &["l2", "ipip", "gue", "nat", "snat"], "hash")?;
-        // The client's TIME_WAIT then ignores resets.
-        shell(&site.cluster.lab, "c1", "echo 1 > /proc/sys/net/ipv4/tcp_rfc1337")?;
+    wait_at_most(2 * TIMEOUT, "only the open connections count", || site.has_flows_left(2))?;
+    respond_and_close(idle)?;
+    ensure_for(Duration::from_secs(15), || site.has_flows_left(1).map(drop))?;
+    shell(&site.cluster.lab, "c1", "echo 0 > /proc/sys/net/ipv4/tcp_rfc1337")?;
+    respond_and_close(waiting)?;
+    site.drain("3m")
+}
+
+#[test]
+fn drain_of_a_renamed_backend_waits_for_its_old_connections() -> Result<()> {
+    let mut site = Site::start("renamed", &["l2", "snat"], "hash")?;
+    let idle = site.open()?;
+    site.cluster.config.pool.iter_mut().for_each(|pool| pool.backend[0].name += "-new");
+    site.cluster.apply()?;
+    site.drain("0s")?;
+    ensure_for(Duration::from_secs(15), || site.has_flows_left(1).map(drop))?;
+    respond_and_close(idle)?;
+    site.drain("3m")
+}
+
+#[test]
+fn closed_flows_leave_the_table() -> Result<()> {
+    let site = Site::start("closedflows", &["l2"], "least-connections")?;
+    let mut waiting = Vec::new();
+    // So many that the hash would send some of each kind to b2.
+    for _ in 0..20 {
         site.open_and_close()?;
-        let idle = site.open()?;
-        let vanished = site.open()?;
-        for connection in &vanished {
-            site.cluster.lab.refuse("c1", &format!("tcp dport {} drop", connection.client.local_addr()?.port()))?;
-        }
-        let waiting = site.open_half_closed()?;
-        site.cluster.set_state("b1", "draining");
-        site.cluster.apply()?;
-        restart_all_agents(&site.cluster)?;
-
-        wait_at_most(2 * TIMEOUT, "only the open connections count", || site.has_flows_left(2))?;
-        respond_and_close(idle)?;
-        ensure_for(Duration::from_secs(15), || site.has_flows_left(1).map(drop))?;
-        shell(&site.cluster.lab, "c1", "echo 0 > /proc/sys/net/ipv4/tcp_rfc1337")?;
-        respond_and_close(waiting)?;
-        site.drain("3m")
+        waiting.append(&mut site.open_half_closed()?);
     }
-
-    #[test]
-    fn drain_of_a_renamed_backend_waits_for_its_old_connections() -> Result<()> {
-        let mut site = Site::start("renamed", &["l2", "snat"], "hash")?;
-        let idle = site.open()?;
-        site.cluster.config.pool.iter_mut().for_each(|pool| pool.backend[0].name += "-new");
-        site.cluster.apply()?;
-        site.drain("0s")?;
-        ensure_for(Duration::from_secs(15), || site.has_flows_left(1).map(drop))?;
-        respond_and_close(idle)?;
-        site.drain("3m")
-    }
-
-    #[test]
-    fn closed_flows_leave_the_table() -> Result<()> {
-        let site = Site::start("closedflows", &["l2"], "least-connections")?;
-        let mut waiting = Vec::new();
-        // So many that the hash would send some of each kind to b2.
-        for _ in 0..20 {
-            site.open_and_close()?;
-            waiting.append(&mut site.open_half_closed()?);
-        }
-        let clients: Vec<_> = waiting.iter().map(|one| one.client.local_addr()).collect::<Result<_, _>>()?;
-        wait_at_most(2 * TIMEOUT, "only half-closed flows are left", || {
-            let flows = site.flows()?;
-            Ok(!flows.is_empty()
-                && flows.iter().all(|flow| flow.state == "half-closed" && clients.contains(&flow.source)))
-        })
-        .with_context(|| format!("{:?}", site.flows()))?;
-        respond_and_close(waiting)
-    }
+    let clients: Vec<_> = waiting.iter().map(|one| one.client.local_addr()).collect::<Result<_, _>>()?;
+    wait_at_most(2 * TIMEOUT, "only half-closed flows are left", || {
+        let flows = site.flows()?;
+        Ok(!flows.is_empty() && flows.iter().all(|flow| flow.state == "half-closed" && clients.contains(&flow.source)))
+    })
+    .with_context(|| format!("{:?}", site.flows()))?;
+    respond_and_close(waiting)
 }

@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result};
 use lab::testbed::{Lab, Role, Topology, vip4, vip6};
 use lab::traffic::HTTP_PORT;
 
-use super::convert::convert;
 use crate::harness::backends::TRY;
 use crate::harness::examples::{answering_host, start_nginx, with_logs};
 use crate::harness::{Cluster, WAIT_TIMEOUT, output_text, wait_at_most, wait_until};
+use crate::sites::convert::convert;
 
 const NODES: [&str; 2] = ["n1", "n2"];
 /// The tracked script passes while a node has a socket at this UDP port.

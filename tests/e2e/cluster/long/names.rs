@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use lab::testbed::{Role, Topology, vip4};
 
-use super::join::{add_web_service, blank_hosts, join, path};
+use crate::cluster::join::{add_web_service, blank_hosts, join, path};
 use crate::harness::consensus::nodes;
 use crate::harness::{Cluster, output_text, wait_until};
 

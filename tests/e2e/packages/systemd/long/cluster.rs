@@ -5,8 +5,8 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Container, Role, Topology, VIPS6, vip4, vip6};
 
-use super::{INSTALL, Site, prepare_backend, property, wait_for_success, with_journals};
 use crate::harness::wait_until;
+use crate::packages::systemd::{INSTALL, Site, prepare_backend, property, wait_for_success, with_journals};
 
 const IS_REDUNDANT: &str = "redirector status -o json | grep '\"is_redundant\": *true'";
 

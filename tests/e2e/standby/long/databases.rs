@@ -15,9 +15,9 @@ use lab::testbed::{GroupOptions, GroupSite};
 use parking_lot::Mutex;
 use xtask::step;
 
-use super::files::{ensure_equal_copies, mount, plain};
-use super::{heal, with_site};
 use crate::harness::wait_until;
+use crate::standby::files::{ensure_equal_copies, mount, plain};
+use crate::standby::{heal, with_site};
 
 const REDIS_PORT: u16 = 6379;
 

@@ -6,10 +6,10 @@ use std::os::unix::fs::FileExt as _;
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{GROUP, GroupOptions, GroupSite};
 
-use super::copies::{set_aside, status, wait_for_role};
-use super::files::{ensure_equal_copies, mount, plain, shell, start, write_synced};
-use super::{BOTH, heal, run_ok, stop, wait_for_problem, with_site};
 use crate::harness::wait_until;
+use crate::standby::copies::{set_aside, status, wait_for_role};
+use crate::standby::files::{ensure_equal_copies, mount, plain, shell, start, write_synced};
+use crate::standby::{BOTH, heal, run_ok, stop, wait_for_problem, with_site};
 
 /// Adds a row, and ends without a checkpoint. So the row is only in the WAL.
 const INSERT: &str = "sqlite3 db '.dbconfig no_ckpt_on_close on' 'insert into t values (1)'";

@@ -1,0 +1,3 @@
+//! Generated requests to the API.
+
+mod description;

@@ -1,0 +1,3 @@
+//! Changes that some nodes cannot apply.
+
+mod lagging;

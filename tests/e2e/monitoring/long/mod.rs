@@ -1,0 +1,3 @@
+//! Further subjects of the metrics and the console.
+
+mod groups;

@@ -1,0 +1,3 @@
+//! Partitions of a larger cluster.
+
+mod partition;

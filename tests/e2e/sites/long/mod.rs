@@ -1,0 +1,6 @@
+//! Variants of the sites, and the comparison with keepalived.
+
+mod containers;
+mod floating_interface;
+mod floating_subnet;
+mod keepalived;
