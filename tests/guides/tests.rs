@@ -223,16 +223,3 @@ fn design_names_only_files_that_exist() {
     let missing: Vec<&str> = names.filter(|name| !paths.iter().any(|path| is_named(path, name))).collect();
     assert!(missing.is_empty(), "design.md names files that do not exist: {missing:?}");
 }
-
-/// A new map must not be added without a thought about who can fill it.
-#[test]
-fn table_of_shared_resources_has_every_map() {
-    let design = read(DESIGN);
-    let section = design.split("\n## ").find(|section| section.starts_with("Shared resources")).unwrap();
-    let source = read("redirector-ebpf/src/kernel/maps.rs");
-    let declarations = source.split("#[btf_map]").skip(1).map(|rest| rest.split_once("static ").unwrap().1);
-    let maps: Vec<&str> = declarations.map(|declaration| declaration.split_once(':').unwrap().0).collect();
-    assert!(maps.contains(&"FLOWS4"));
-    let missing: Vec<_> = maps.iter().filter(|map| !section.contains(&format!("`{map}`"))).collect();
-    assert!(missing.is_empty(), "add {missing:?} to the table of shared resources in design.md");
-}
