@@ -16,10 +16,8 @@ use crate::{ebpf, prebuilt, step, user};
 /// How the workspace is compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// For the demo, the lab and the default tier of tests. It compiles fastest.
+    /// For the demo, the lab, the simulation, the benchmarks and all tiers of tests.
     Dev,
-    /// With an optimised product: for clusters that run side by side, and for emulated CPUs.
-    Optimised,
     /// For packages, and `bench --release`.
     Release,
 }
@@ -46,15 +44,9 @@ impl Profile {
         let mut cargo = step::cargo();
         // `suite` depends on the product and the lab.
         cargo.args(command).args(["--locked", "--package=suite"]).args(self.flags());
-        if self == Self::Release {
-            return cargo;
-        }
-
-        // `packets` adds the dependencies of unit tests.
-        cargo.arg("--package=packets");
-        // Clippy is the compiler, since `cargo clippy` would process all crates a second time.
-        if has_clippy() {
-            cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+        if self == Self::Dev {
+            // `packets` adds the dependencies of unit tests.
+            cargo.arg("--package=packets");
         }
         cargo
     }
@@ -77,15 +69,10 @@ impl Profile {
 
     fn flags(self) -> &'static [&'static str] {
         match self {
-            Self::Dev => &["--config", ".cargo/quick.toml"],
-            Self::Optimised => &["--config", ".cargo/optimised.toml"],
+            Self::Dev => &[],
             Self::Release => &["--release"],
         }
     }
-}
-
-pub(crate) fn has_clippy() -> bool {
-    step::read(user::command("clippy-driver").arg("--version")).is_ok()
 }
 
 /// The result of a build.
@@ -124,7 +111,6 @@ impl Built {
 
     /// Fails if the compiler or clippy has warned.
     pub(crate) fn check_warnings(&self) -> Result<()> {
-        ensure!(has_clippy(), "clippy is missing: run `rustup component add clippy`");
         ensure!(self.warnings == 0, "the build printed {} warnings", self.warnings);
         Ok(())
     }

@@ -25,7 +25,7 @@ pub enum Command {
     Test(test::Args),
     /// Simulate sites with virtual time and random faults. Prints how to replay a failed seed.
     Sim(sim::Args),
-    /// Start a cluster, send requests, and show their routes. Installs tools and builds first.
+    /// Start a cluster, and kill a node under load. Installs tools and builds first.
     Demo(launch::Args),
     /// Run a cluster in network namespaces: up, down, exec, status, console, fault, heal.
     Lab(launch::Args),

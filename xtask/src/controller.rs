@@ -4,11 +4,11 @@ use std::env;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::arch::Arch;
-use crate::build::{Built, CONTROLLER, Profile, has_clippy};
-use crate::step;
+use crate::build::{Built, CONTROLLER, Profile};
+use crate::{step, user};
 
 /// Makes cargo work on the controller's workspace.
 pub(crate) const MANIFEST: &str = "--manifest-path=redirector/crates/kubernetes/Cargo.toml";
@@ -24,6 +24,7 @@ pub fn build(profile: Profile, arch: Arch) -> Result<PathBuf> {
 /// Checks its format and lints, and runs its unit tests.
 pub(crate) fn check() -> Result<()> {
     step::run(step::cargo().args(["fmt", "--check", MANIFEST]))?;
+    ensure!(has_clippy(), "clippy is missing: run `rustup component add clippy`");
     let built = Built::by(cargo(Profile::Dev, Arch::HOST)?.args(["--bins", "--tests"]))?;
     built.check_warnings()?;
     step::run(&mut Command::new(built.test("redirector-kubernetes")?))
@@ -35,7 +36,12 @@ fn cargo(profile: Profile, arch: Arch) -> Result<Command> {
     if profile == Profile::Release {
         cargo.arg("--release");
     } else if has_clippy() {
+        // Clippy is the compiler, since `cargo clippy` would process the large Kubernetes libraries a second time.
         cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
     }
     Ok(cargo)
+}
+
+fn has_clippy() -> bool {
+    step::read(user::command("clippy-driver").arg("--version")).is_ok()
 }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 
 use crate::build::{Built, CALL_SERVER, LAB, Profile, REDIRECTOR};
 use crate::setup::{self, Purpose};
-use crate::{step, user};
+use crate::user;
 
 /// Arguments that only `lab` parses.
 #[derive(clap::Args, Debug)]
@@ -28,6 +28,12 @@ impl Args {
     fn asks_for_help(&self) -> bool {
         self.has("--help") || self.has("-h")
     }
+
+    /// Returns whether the user has named a product that is built already.
+    fn brings_product(&self) -> bool {
+        let is_option = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"--program");
+        self.arguments.iter().any(is_option) || env::var_os("REDIRECTOR_BIN").is_some()
+    }
 }
 
 /// Runs `cargo xtask demo`.
@@ -35,23 +41,11 @@ pub(crate) fn demo(args: &Args) -> Result<()> {
     if args.asks_for_help() {
         return without_product();
     }
-    user::become_root(setup::WHY_ROOT)?;
-
-    println!("The demo runs in network namespaces on this machine. Times measured on 2 cores:");
-    if !step::target().join("debug/redirector").exists() {
-        println!("    9 minutes  build, the first time only");
-    }
     if args.has("kubernetes") {
-        println!("    4 minutes  install Kubernetes and build its controller, the first time only");
-        println!("    1 minute   install the chart, create a Service, and cut the power of a node\n");
-        return with_product(Purpose::KubernetesDemo, Profile::Dev);
+        return with_product(args, Purpose::KubernetesDemo, Profile::Dev);
     }
-    if args.has("standby") {
-        println!("   40 seconds  make 100 calls and kill their server, twice\n");
-        return with_product(Purpose::StandbyDemo, Profile::Dev);
-    }
-    println!("   20 seconds  send requests through a cluster of 3 nodes, and kill one of them\n");
-    with_product(Purpose::Demo, Profile::Dev)
+    let purpose = if args.has("standby") { Purpose::StandbyDemo } else { Purpose::Demo };
+    with_product(args, purpose, Profile::Dev)
 }
 
 /// Runs `cargo xtask lab`. Only `up` builds the product, so that its binary does not change under a running lab.
@@ -60,7 +54,7 @@ pub(crate) fn lab(args: &Args) -> Result<()> {
     if !is_up || args.asks_for_help() {
         return without_product();
     }
-    with_product(if args.has("--disks") { Purpose::Chaos } else { Purpose::Demo }, Profile::Dev)
+    with_product(args, if args.has("--disks") { Purpose::Chaos } else { Purpose::Demo }, Profile::Dev)
 }
 
 /// Runs `cargo xtask chaos`.
@@ -69,7 +63,7 @@ pub(crate) fn chaos(args: &Args) -> Result<()> {
         return without_product();
     }
     let has_group = args.has("standby") || args.has("--site=standby");
-    with_product(if has_group { Purpose::StandbyChaos } else { Purpose::Chaos }, Profile::Dev)
+    with_product(args, if has_group { Purpose::StandbyChaos } else { Purpose::Chaos }, Profile::Dev)
 }
 
 /// Runs `cargo xtask bench`. Measurements that need other programs install them.
@@ -77,13 +71,13 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     if args.asks_for_help() || args.has("--from") {
         return without_product();
     }
-    let profile = if args.has("--release") { Profile::Release } else { Profile::Optimised };
-    with_product(Purpose::Demo, profile)
+    let profile = if args.has("--release") { Profile::Release } else { Profile::Dev };
+    with_product(args, Purpose::Demo, profile)
 }
 
-fn with_product(purpose: Purpose, profile: Profile) -> Result<()> {
+fn with_product(args: &Args, purpose: Purpose, profile: Profile) -> Result<()> {
     user::become_root(setup::WHY_ROOT)?;
-    if env::var_os("REDIRECTOR_BIN").is_some() {
+    if args.brings_product() {
         setup::install_programs(purpose)?;
         return exec(&profile.build(&[LAB])?);
     }

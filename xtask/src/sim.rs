@@ -1,4 +1,4 @@
-//! Builds the simulation in release mode, and runs it.
+//! Builds the simulation, and runs it.
 
 use std::path::Path;
 use std::process::Command;
@@ -32,7 +32,7 @@ pub struct Args {
 
 /// Runs a site under virtual time and faults, once for each seed. A failed seed prints how to replay it.
 pub(crate) fn command(args: &Args) -> Result<()> {
-    let built = setup::install_during(Purpose::Build, || Profile::Release.build(&[SIM]))?;
+    let built = setup::install_during(Purpose::Build, || Profile::Dev.build(&[SIM]))?;
     let mut sim = seeds(built.program(SIM)?, args.first, args.seeds);
     if let Some(kind) = &args.kind {
         sim.args(["--kind", kind]);

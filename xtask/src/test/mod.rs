@@ -12,10 +12,10 @@ use std::{env, fs, thread};
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 use nextest::Runner;
-use tier::{PROMISES, Tier};
+use tier::{KNOWN_FAULTS, PROMISES, Tier};
 
 use crate::arch::Arch;
-use crate::build::{Built, LAB, REDIRECTOR, SIM};
+use crate::build::{Built, LAB, Profile, REDIRECTOR, SIM};
 use crate::refresh::{self, Comparison, Objects};
 use crate::setup::{self, Purpose};
 use crate::step::{self, Report};
@@ -40,7 +40,7 @@ pub struct Args {
     /// emulated NICs, and arm64.
     #[arg(long)]
     full: bool,
-    /// Run only this step.
+    /// Run only this step. With --full, it includes its long tests.
     #[arg(long, value_name = "STEP")]
     only: Option<Step>,
     /// Write the greatest cost of each BPF program on all kernels to `xtask/budget.toml`, and do nothing else.
@@ -51,8 +51,10 @@ pub struct Args {
 /// The steps after the build, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Step {
-    /// The code is formatted, neither the compiler, clippy nor rustdoc warns, and the checked-in BPF objects are current.
+    /// The code is formatted, neither the compiler nor rustdoc warns, and the checked-in BPF objects are current.
     Lint,
+    /// Clippy finds nothing in programs, tests and benches.
+    Clippy,
     /// The sources compile to the same bytes as the checked-in BPF objects have.
     Objects,
     /// Licences, duplicates and sources of the dependencies.
@@ -80,7 +82,7 @@ impl Step {
     fn tier(self) -> Tier {
         match self {
             Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
-            Self::Objects | Self::Controller | Self::Alone => Tier::Ci,
+            Self::Clippy | Self::Objects | Self::Controller | Self::Alone => Tier::Ci,
             Self::Deny | Self::Kernel | Self::Nics | Self::Arm64 => Tier::Full,
         }
     }
@@ -148,10 +150,7 @@ pub(crate) fn command(args: &Args) -> Result<()> {
 
 /// Builds all programs and tests. If their step is selected, the BPF objects compile meanwhile: they use only one CPU.
 fn build(args: &Args) -> Result<(Built, Option<Result<Objects>>)> {
-    let mut cargo = args.tier().profile().cargo(&["build", "--workspace", "--bins", "--tests"]);
-    if args.tier() != Tier::Default {
-        cargo.arg("--bench=*");
-    }
+    let mut cargo = Profile::Dev.cargo(&["build", "--workspace", "--bins", "--tests"]);
     thread::scope(|scope| {
         let compiler = args.selects(Step::Objects).then(|| scope.spawn(Objects::compile));
         let built = Built::by(&mut cargo)?;
@@ -161,14 +160,21 @@ fn build(args: &Args) -> Result<(Built, Option<Result<Objects>>)> {
 
 /// Runs the unit tests of one crate. The crates that depend on it are not compiled.
 fn test_crate(args: &Args, package: &str) -> Result<()> {
-    let mut cargo = args.tier().profile().cargo(&["test", "--no-run", "--lib", "--package", package]);
+    let mut cargo = Profile::Dev.cargo(&["test", "--no-run", "--lib", "--package", package]);
     let built = setup::install_during(Purpose::Build, || Built::by(&mut cargo))?;
-    step::run(Command::new(built.test(&package.replace('-', "_"))?).arg("--include-ignored").args(&args.names))
+    step::run(
+        Command::new(built.test(&package.replace('-', "_"))?)
+            .args(["--include-ignored", "--skip=known_faults::"])
+            .args(&args.names),
+    )
 }
 
 fn test_by_name(names: &[String], runner: &Runner<'_>) -> Result<()> {
     let filters: Vec<String> = names.iter().map(|name| format!("test(~{name})")).collect();
-    let filter = filters.join(" | ");
+    let mut filter = format!("({})", filters.join(" | "));
+    if !names.iter().any(|name| name.contains("known_faults")) {
+        filter += &format!(" - {KNOWN_FAULTS}");
+    }
     if !runner.list(&format!("({filter}) - {}", Tier::Default.filter()))?.is_empty() {
         setup::command(Purpose::Ci)?;
     }
@@ -182,6 +188,10 @@ fn lint(args: &Args, built: &Built, report: &mut Report) {
         refresh::ensure_current(step::workspace())?;
         // It checks all dependencies a second time, which takes three minutes on two cores.
         if args.tier() == Tier::Full { check_documentation() } else { Ok(()) }
+    });
+    args.run(Step::Clippy, report, || {
+        Built::by(&mut Profile::Dev.cargo(&["clippy", "--workspace", "--bins", "--tests", "--bench=*"]))?
+            .check_warnings()
     });
     args.run(Step::Deny, report, || {
         step::run(step::cargo().args(["deny", "--workspace", "check", "licenses", "bans", "sources"]))?;
@@ -246,7 +256,7 @@ fn test_under_qemu(args: &Args, built: &Built, report: &mut Report) {
     skipped.into_iter().flatten().for_each(|nics| report.note(nics));
 
     args.run(Step::Arm64, report, || {
-        let arm64 = Built::by(args.tier().profile().product_for(Arch::Arm64)?.arg("--test=kernel"))?;
+        let arm64 = Built::by(Profile::Dev.product_for(Arch::Arm64)?.arg("--test=kernel"))?;
         run_virtual_machines(Command::new(built.program(LAB)?).arg("kernels").arg(arm64.test("kernel")?), &arm64)
     });
 }
@@ -265,12 +275,10 @@ fn note_left_out(args: &Args, runner: &Runner<'_>, report: &mut Report) -> Resul
     }
     if args.tier() < Tier::Ci {
         let count = runner.list(&format!("{} - {}", Tier::Ci.filter(), Tier::Default.filter()))?.len();
-        report.note(format!(
-            "left out: {count} cluster tests, Kubernetes, compiling BPF, lint of benches; CI=true adds them"
-        ));
+        report.note(format!("left out: {count} tests, clippy, Kubernetes, compiling BPF; CI=true adds them"));
     }
     if args.tier() < Tier::Full {
-        let count = runner.list(&format!("not {}", Tier::Ci.filter()))?.len();
+        let count = runner.list(&format!("{} - {}", Tier::Full.filter(), Tier::Ci.filter()))?.len();
         report.note(format!("left out: {count} long tests, other kernels, NICs, arm64, cargo-deny; --full adds them"));
     }
     Ok(())

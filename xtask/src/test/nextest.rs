@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use super::logs::Logs;
 use super::tier::Tier;
 use super::verdict::Verdict;
+use crate::build::Profile;
 use crate::{setup, step};
 
 /// Number of tests whose time the summary shows.
@@ -55,7 +56,7 @@ impl<'a> Runner<'a> {
         let packages = metadata.path().join("cargo.json");
         fs::write(&packages, step::read(step::cargo().args(["metadata", "--format-version=1", "--no-deps"]))?)?;
 
-        let mut list = tier.profile().cargo(&["nextest", "list", "--workspace", "--tests"]);
+        let mut list = Profile::Dev.cargo(&["nextest", "list", "--workspace", "--tests"]);
         list.args(["--list-type=binaries-only", "--message-format=json"]);
         fs::write(metadata.path().join("binaries.json"), step::read(&mut list)?)?;
         Ok(Self { tier, redirector, metadata, logs: Logs::create()?, runs: Mutex::default() })

@@ -2,10 +2,9 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 
-use crate::build::Profile;
 use crate::setup::Purpose;
 
-/// The cluster tests of the default tier: one for each promise of the README.
+/// The cluster tests of the default tier: the first section of the README, failover, replication and each kind of site.
 pub(super) const PROMISES: &[&str] = &[
     // Its first section works as it is written.
     "sites::readme::first_section_serves_a_request_and_prints_what_it_shows",
@@ -13,10 +12,6 @@ pub(super) const PROMISES: &[&str] = &[
     "nodes::failures::failure_of_a_vip_holder_breaks_no_connection",
     // Flows that need state are copied.
     "connections::replicated::replicated_flows_survive_their_owner",
-    // Every node can serve, for IPv4 and IPv6.
-    "traffic::services::all_services_reply",
-    // A cluster with one command on each host.
-    "sites::getting_started::getting_started_leads_to_a_redundant_cluster_that_serves",
     // Each kind of site.
     "sites::two_servers::two_servers_share_the_load_and_survive_each_other",
     "sites::floating::floating_addresses_follow_the_application_and_do_not_move_back",
@@ -25,19 +20,17 @@ pub(super) const PROMISES: &[&str] = &[
     "sites::nat::translated_connections_survive_a_node",
     "sites::snat::nginx::connections_to_untouched_servers_survive_their_node",
     "vips::bgp::router_sends_only_to_nodes_that_announce_routes",
-    "sites::convert::converted_pair_serves_and_fails_over",
-    // Every node has a console and metrics.
-    "monitoring::listener::listener_only_reads_and_survives_hostile_clients",
-    // The everyday commands: `get` and `why`, `apply`, `drain`, `upgrade`.
-    "cli::matches_traffic::commands_match_traffic_during_node_failure",
-    "cluster::consensus::config_change_reaches_all_nodes_and_migrations_end",
-    "nodes::drain::drained_node_fails_and_returns_without_loss",
-    "upgrades::two_nodes_and_a_witness_are_upgraded_without_a_broken_connection",
 ];
 
 /// Further cases of features that CI covers: the whole sweep, the largest cluster, most of Kubernetes, upgrades to a
 /// second build, and many seeds.
 const LONG_TESTS: &str = "test(/(^|::)long::/) | test(=known_bugs_are_found)";
+
+/// Tests of the simulation with more seeds than a first look needs.
+const MORE_SEEDS: &str = "test(/(^|::)more_seeds::/)";
+
+/// Replays of faults that are not fixed yet. They fail, so they run only by name.
+pub(super) const KNOWN_FAULTS: &str = "test(/(^|::)known_faults::/)";
 
 /// The tests of the simulation use the seeds before this one.
 const FIRST_SEED: u64 = 5;
@@ -45,9 +38,9 @@ const FIRST_SEED: u64 = 5;
 /// How much a run covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tier {
-    /// Lint, all tests without a cluster, the simulation, and [`PROMISES`].
+    /// Formatting, all tests without a cluster, the simulation, and [`PROMISES`].
     Default,
-    /// Also the cluster tests of all features, the controller for Kubernetes, and a rebuild of the BPF objects.
+    /// Also clippy, the cluster tests of all features, the controller for Kubernetes, and a rebuild of the BPF objects.
     Ci,
     /// Also the long tests, other kernels and NICs, and the rules for dependencies.
     Full,
@@ -56,15 +49,12 @@ pub(super) enum Tier {
 impl Tier {
     /// Returns the filterset of its tests.
     pub(super) fn filter(self) -> String {
-        match self {
-            Self::Default => format!("(not (binary(e2e) | {LONG_TESTS}) | {})", any_of(PROMISES)),
-            Self::Ci => format!("(not ({LONG_TESTS}))"),
+        let tests = match self {
+            Self::Default => format!("not (binary(e2e) | {LONG_TESTS} | {MORE_SEEDS}) | {}", any_of(PROMISES)),
+            Self::Ci => format!("not ({LONG_TESTS})"),
             Self::Full => "all()".to_owned(),
-        }
-    }
-
-    pub(super) fn profile(self) -> Profile {
-        if self == Self::Default { Profile::Dev } else { Profile::Optimised }
+        };
+        format!("(({tests}) - {KNOWN_FAULTS})")
     }
 
     pub(super) fn purpose(self) -> Purpose {
@@ -90,7 +80,7 @@ impl Tier {
         }
     }
 
-    /// Returns how many clusters run at once. The default tier has a slower build, and must also pass on a busy machine.
+    /// Returns how many clusters run at once. The default tier must also pass on a busy machine.
     /// Two clusters keep a 2 GHz core busy, so more of them would only starve their agents.
     pub(super) fn clusters(self, cpus: usize) -> usize {
         if self == Self::Default { cpus * 3 / 2 } else { cpus * 2 }

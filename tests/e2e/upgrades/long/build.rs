@@ -67,7 +67,7 @@ pub(super) fn next_release() -> Result<PathBuf> {
     })?;
     let mut cargo = step::cargo();
     cargo.current_dir(&sources).args(["build", "--offline", "--workspace", "--example=redirector-next"]);
-    cargo.arg("--config").arg(step::workspace().join(".cargo/quick.toml")).arg("--target-dir").arg(&target);
+    cargo.arg("--target-dir").arg(&target);
     let compiler = thread::spawn(move || {
         // The compiler must not starve the agents of other tests. On Linux this changes only this thread and its children.
         rustix::process::nice(15)?;
