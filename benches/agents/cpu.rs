@@ -1,14 +1,14 @@
 //! `cpu`: CPU time and memory of agents in a cluster of five nodes, idle and during flow replication. All agents are
-//! scraped as by Prometheus.
+//! scraped as by Prometheus. Over veth, the reception of a heartbeat counts for its sender.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use lab::bench::machine::{Disturbance, DisturbanceMeter};
 use lab::bench::percentiles::Percentiles;
 use lab::bench::rows::Rows;
-use lab::testbed::{Config, Json, Lab, Topology};
+use lab::testbed::{Config, Lab, Topology};
 use serde::Serialize;
 
 use crate::flows::{Node, open_connections, start_cluster};
@@ -46,10 +46,15 @@ struct Measurement {
     disturbance: Disturbance,
 }
 
+/// Measures a small site, and five nodes with each profile. The short version has only the small site.
 pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
     // A whole number of intervals, so that scrapes have their true part of the time.
     let time = SCRAPE_INTERVAL * if short { 1 } else { 2 };
     rows.push(&measure_small_site(time)?)?;
+    if short {
+        return Ok(());
+    }
+
     for profile in ["standard", "fast", "extreme"] {
         let topology = Topology { nodes: NODES, backends: 2, ..Topology::for_test("cpu") };
         let config = Config { heartbeat: Some(profile.into()), flows4: Some(1 << 20), ..Config::standard(&topology) };
@@ -144,9 +149,9 @@ fn measure(
     let memory = nodes.iter().map(|node| memory(node.pid)).collect::<Result<Vec<_>>>()?;
     let mut total = Vec::new();
     for (name, node) in lab.nodes().iter().zip(&*nodes) {
-        let maps: Vec<Json> = lab.ask(name, &["maps", "list"])?;
-        let map_bytes: u64 = maps.iter().filter_map(|map| map["memory_bytes"].as_u64()).sum();
-        total.push(proportional_memory(node.pid)? + map_bytes);
+        let maps: Vec<serde_json::Value> = lab.ask(name, &["maps", "list"])?;
+        let map_bytes: Option<u64> = maps.iter().map(|map| map["memory_bytes"].as_u64()).sum();
+        total.push(proportional_memory(node.pid)? + map_bytes.context("a map has no size")?);
     }
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     Ok(Measurement {

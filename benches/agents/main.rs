@@ -1,5 +1,5 @@
-//! Benchmarks of agents in a real cluster: `replicate` measures flow replication, `cpu` CPU time and memory, `sites`
-//! how one node copes with many services, and with the death of their backends, `soak` the growth of the heap.
+//! Benchmarks of agents in a real cluster: `replicate` measures flow replication, `cpu` CPU time and memory, and
+//! `soak` the growth of the heap.
 //!
 //! Agents run in the network namespaces of a lab, as users run them. The benchmark creates flows with
 //! `BPF_PROG_TEST_RUN` on the node's loaded program. So flow entries, flow events and replication are real, and no time
@@ -9,7 +9,6 @@ mod cpu;
 mod flows;
 mod process;
 mod replicate;
-mod sites;
 mod soak;
 
 use std::path::PathBuf;
@@ -21,26 +20,22 @@ use lab::bench::rows::Rows;
 /// Measure agents. `cargo xtask bench` runs this.
 #[derive(Parser)]
 struct Options {
-    #[arg(value_parser = ["replicate", "cpu", "sites", "soak"])]
+    #[arg(value_parser = ["replicate", "cpu", "soak"])]
     name: String,
     /// Run fewer and shorter steps
     #[arg(long)]
     short: bool,
     /// Write the rows to this file
     #[arg(long)]
-    json: Option<PathBuf>,
-    /// Cargo passes this to every bench
-    #[arg(long = "bench", hide = true)]
-    _bench: bool,
+    json: PathBuf,
 }
 
 fn main() -> Result<()> {
-    let Options { name, short, json, .. } = Options::parse();
-    let mut rows = Rows::new(&name, json);
+    let Options { name, short, json } = Options::parse();
+    let mut rows = Rows::new(json);
     match name.as_str() {
         "replicate" => replicate::run(short, &mut rows),
         "cpu" => cpu::run(short, &mut rows),
-        "soak" => soak::run(short, &mut rows),
-        _ => sites::run(short, &mut rows),
+        _ => soak::run(short, &mut rows),
     }
 }

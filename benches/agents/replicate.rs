@@ -35,6 +35,7 @@ struct Measurement {
     /// Acknowledged flows per second, from the first assured flow to the last acknowledgement.
     flows_per_second: f64,
     lag_ms: Percentiles,
+    /// Bytes per flow on the wire, without QUIC and UDP.
     wire_bytes: f64,
     /// Bytes per flow in the flow tables and in the agent, with tables at their worst fill level.
     memory_bytes: f64,
@@ -55,8 +56,8 @@ struct Measurement {
 
 /// Measures all numbers of flows.
 pub(crate) fn run(short: bool, rows: &mut Rows) -> Result<()> {
-    let largest = if short { 400_000 } else { 1_000_000 };
-    for flows in [12_000, 100_000, largest] {
+    let sizes: &[u64] = if short { &[400_000] } else { &[12_000, 100_000, 1_000_000] };
+    for &flows in sizes {
         rows.push(&measure(flows).with_context(|| format!("{flows} flows"))?)?;
     }
     Ok(())

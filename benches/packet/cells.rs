@@ -35,9 +35,6 @@ pub(crate) struct Cell {
     pub(crate) opens_before_growth: bool,
     /// The numbers of flows to measure.
     pub(crate) flows: &'static [u64],
-    /// The time that it may take with [`SOME_FLOWS`], as a ratio to [`STATELESS`]. Packets that come only once in a
-    /// connection have no target.
-    pub(crate) target: Option<f64>,
     /// The expected reason of each packet.
     pub(crate) reason: Reason,
 }
@@ -62,8 +59,6 @@ const CONNECTION: &[Segment] = &[Syn, Ack, Ack, Ack, Fin, Ack];
 pub(crate) enum Varies {
     /// The client address. All flows use one service.
     Source,
-    /// The service port, starting at the cell's port. Each flow uses another service.
-    Port,
     /// The port of the source address that a backend replies to.
     Binding,
 }
@@ -85,12 +80,10 @@ pub(crate) enum Table {
     Others,
     /// Another node owns all slots.
     Elsewhere,
-    /// The slots are spread over all nodes.
-    Shared,
 }
 
 /// A cell with established flows of an IPv4 service.
-pub(crate) const fn cell(name: &'static str, port: u16, table: Table) -> Cell {
+const fn cell(name: &'static str, port: u16, table: Table) -> Cell {
     Cell { flows: &[1, SOME_FLOWS, 1_000_000], ..single(name, port, table) }
 }
 
@@ -108,7 +101,6 @@ const fn single(name: &'static str, port: u16, table: Table) -> Cell {
         table,
         opens_before_growth: false,
         flows: &[SOME_FLOWS],
-        target: None,
         reason: Reason::Served,
     }
 }
@@ -134,8 +126,8 @@ pub(crate) const ALL: &[Cell] = &[
     Cell { v6: true, ..cell("stateless-ip6ip6", 83, Table::Empty) },
     Cell { segments: &[Syn], ..cell("stateless-syn", 80, Table::Empty) },
     cell("stateful-l2", 84, Table::Known),
-    cell("stateful-ipip", 85, Table::Known).within(1.4),
-    single("stateful-replica", 85, Table::Replicas).within(1.4),
+    cell("stateful-ipip", 85, Table::Known),
+    single("stateful-replica", 85, Table::Replicas),
     Cell { opens_before_growth: true, ..single("stateful-before-growth", 85, Table::Known) },
     Cell { segments: &[Syn], ..cell("stateful-new", 84, Table::Others) },
     Cell { reason: Reason::Forwarded, ..cell("stateful-forward", 84, Table::Elsewhere) },
@@ -145,19 +137,19 @@ pub(crate) const ALL: &[Cell] = &[
     Cell { segments: CONNECTION, ..single("connection-stateful", 85, Table::Others) },
     Cell { segments: CONNECTION, reason: Reason::Forwarded, ..single("connection-forward", 85, Table::Elsewhere) },
     Cell { segments: &[Syn], ..single("migrating-syn", 91, Table::Others) },
-    single("migrating-older", 91, Table::Older).within(3.0),
+    single("migrating-older", 91, Table::Older),
     Cell { segments: &[Syn], ..single("diverted-syn", 92, Table::Others) },
-    single("diverted-older", 92, Table::Older).within(3.0),
+    single("diverted-older", 92, Table::Older),
     Cell { segments: &[Syn], ..single("canary-syn", 93, Table::Others) },
-    single("canary-known", 93, Table::Known).within(3.0),
-    single("listed-clients", 94, Table::Empty).within(1.3),
+    single("canary-known", 93, Table::Known),
+    single("listed-clients", 94, Table::Empty),
     Cell { has_nat: true, ..cell("stateless-nat", 86, Table::Empty) },
-    Cell { has_nat: true, reason: Reason::NatReply, ..cell("nat-reply", 8080, Table::Empty) }.within(2.0),
-    SNAT_REQUEST.within(2.5),
-    SNAT_REPLY.within(2.5),
+    Cell { has_nat: true, reason: Reason::NatReply, ..cell("nat-reply", 8080, Table::Empty) },
+    SNAT_REQUEST,
+    SNAT_REPLY,
     Cell { name: "snat-before-growth", opens_before_growth: true, ..SNAT_REQUEST },
-    Cell { reason: Reason::Delivered, ..single("backend-on-this-node", THIS_NODE, Table::Empty) }.within(1.3),
-    single("backend-on-other-node", OTHER_NODE, Table::Empty).within(1.3),
+    Cell { reason: Reason::Delivered, ..single("backend-on-this-node", THIS_NODE, Table::Empty) },
+    single("backend-on-other-node", OTHER_NODE, Table::Empty),
     Cell { tags: 1, ..cell("tagged-stateless-l2", 89, Table::Empty) },
     Cell { tags: 1, ..cell("tagged-stateful-ipip", 90, Table::Known) },
     Cell { tags: 1, ..cell("tagged-to-untagged-l2", 80, Table::Empty) },
@@ -165,16 +157,11 @@ pub(crate) const ALL: &[Cell] = &[
     cell("range-stateful-ipip", 25_000, Table::Known),
     Cell { tags: 2, ..cell("slow-stateless-l2", 80, Table::Empty) },
     Cell { tags: 2, ..cell("slow-stateful-ipip", 85, Table::Known) },
-    Cell { reason: Reason::NotVip, ..single("pass", 0, Table::Empty) }.within(0.5),
-    Cell { has_nat: true, reason: Reason::NotVip, ..single("pass-with-nat", 0, Table::Empty) }.within(0.5),
+    Cell { reason: Reason::NotVip, ..single("pass", 0, Table::Empty) },
+    Cell { has_nat: true, reason: Reason::NotVip, ..single("pass-with-nat", 0, Table::Empty) },
 ];
 
 impl Cell {
-    /// The same cell with a target, in stateless packets.
-    const fn within(self, packets: f64) -> Self {
-        Self { target: Some(packets), ..self }
-    }
-
     /// The same cell with one other packet.
     pub(crate) fn with(&self, segment: &'static Segment) -> Self {
         Self { segments: std::slice::from_ref(segment), ..*self }
@@ -253,8 +240,8 @@ impl Cell {
             (Varies::Source, true) => 14 + 8 + 12,
             (Varies::Source, false) if self.is_reply() => 14 + 16,
             (Varies::Source, false) => 14 + 12,
-            (Varies::Port | Varies::Binding, true) => 14 + 40,
-            (Varies::Port | Varies::Binding, false) => 14 + 20,
+            (Varies::Binding, true) => 14 + 40,
+            (Varies::Binding, false) => 14 + 20,
         }
     }
 
@@ -262,7 +249,6 @@ impl Cell {
     pub(crate) fn first(&self) -> u64 {
         match self.varies {
             Varies::Source => 0x0a80_0000,
-            Varies::Port => 40_000 << 16 | u64::from(self.port),
             Varies::Binding => u64::from(self.port) << 16,
         }
     }

@@ -1,14 +1,14 @@
-//! Time per packet of the loaded program, compared with a floor: a program that swaps the MAC addresses and sends back.
+//! Time per packet of the loaded program.
 //!
-//! Each round measures the floor, the cell, a stateless packet, and a program that returns at once. All run under the
+//! Each round measures the cell, a stateless packet, and a program that returns at once. All run under the
 //! same wrapper (`redirector-bench`), in slices of 100,000 packets on one CPU at real-time priority. So a disturbance
-//! of the machine affects all four. A slice is repeated up to four times if the hypervisor took the CPU away (`steal`
+//! of the machine affects all three. A slice is repeated up to four times if the hypervisor took the CPU away (`steal`
 //! grew) or another thread did (involuntary switches grew). The last slice counts in any case. Results are medians over
 //! the rounds, and their ratios. The `connection` lines have the time for all six packets of a short connection.
 //!
 //! All times come from `BPF_PROG_TEST_RUN`: no driver, no DMA, warm instruction cache.
 //!
-//! The first argument `nic` or `scale` selects another benchmark. See its module.
+//! The first argument `nic` selects the other benchmark. See its module.
 
 mod cells;
 mod measure;
@@ -16,7 +16,6 @@ mod nic;
 mod node;
 mod programs;
 mod rounds;
-mod scale;
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -24,26 +23,21 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use cells::{Cell, SOME_FLOWS};
+use cells::Cell;
 use clap::Parser;
 use lab::bench::rows::Rows;
 use measure::Bench;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
-use rounds::Rounds;
 use xtask::step;
 
 /// Measure the XDP program. `cargo xtask bench` runs this.
 #[derive(Parser)]
-#[command(args_override_self = true)]
 struct Options {
-    #[arg(value_parser = ["packet", "nic", "scale"], default_value = "packet")]
+    #[arg(value_parser = ["packet", "nic"])]
     name: String,
-    /// Run fewer rounds and steps
-    #[arg(long)]
-    short: bool,
     /// Write the rows to this file
     #[arg(long)]
-    json: Option<PathBuf>,
+    json: PathBuf,
     /// Only cells whose name starts with this. May be repeated
     #[arg(long = "cell")]
     cells: Vec<String>,
@@ -51,11 +45,8 @@ struct Options {
     #[arg(long)]
     flows: Option<u64>,
     /// Number of rounds
-    #[arg(long, default_value = "21", default_value_if("short", "true", "5"))]
+    #[arg(long, default_value = "11")]
     rounds: NonZeroUsize,
-    /// Cargo passes this to every bench
-    #[arg(long = "bench", hide = true)]
-    _bench: bool,
 }
 
 impl Options {
@@ -67,10 +58,9 @@ impl Options {
 fn main() -> Result<()> {
     let options = Options::parse();
     ensure!(redirector_base::process::is_root(), "BPF needs root: `cargo xtask bench packet` runs this with sudo");
-    let mut rows = Rows::new(&options.name, options.json.clone());
+    let mut rows = Rows::new(options.json.clone());
     let result = match options.name.as_str() {
         "nic" => nic::run(&options, &mut rows),
-        "scale" => scale::run(&options, &mut rows),
         _ => cells(&options, &mut rows),
     };
     rows.finish(result)
@@ -103,9 +93,7 @@ fn measure_on_new_node(cells: &[Cell], options: &Options, rows: &mut Rows) -> Re
     let _route_ranges = RangeWatch::start(bench.directory())?;
     for cell in cells {
         for &flows in cell.flows.iter().filter(|flows| options.flows.is_none_or(|only| only == **flows)) {
-            let target = cell.target.filter(|_| flows == SOME_FLOWS);
-            let rounds = Rounds::measure(&mut bench, cell, flows, options.rounds.get())?;
-            rows.push(&rounds.row(cell.name, flows, target))?;
+            rows.push(&rounds::measure(&mut bench, cell, flows, options.rounds.get())?)?;
         }
     }
     Ok(())

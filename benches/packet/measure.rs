@@ -31,12 +31,11 @@ const FULL_BUCKET_SHARE: u64 = 20;
 /// After this time, a flow has its replicas, and they are old enough to serve from.
 pub(crate) const REPLICA_AGE: Duration = Duration::from_secs(3);
 
-/// The wrapper, the floor, and the node.
+/// The wrapper, a program that returns at once, and the node.
 pub(crate) struct Bench {
     ebpf: Ebpf,
     measured: ProgramArray<MapData>,
     run: Array<MapData, Run>,
-    floor: ProgramFd,
     nothing: ProgramFd,
     program: ProgramFd,
     node: Node,
@@ -81,7 +80,6 @@ impl Bench {
     pub(crate) fn of(node: Node) -> Result<Self> {
         let mut ebpf = programs::open()?;
         programs::load(&mut ebpf, "bench_wrapper")?;
-        let floor = programs::load(&mut ebpf, "bench_floor")?.fd()?.try_clone()?;
         let nothing = programs::load(&mut ebpf, "bench_return")?.fd()?.try_clone()?;
         let program: &Xdp = node.ebpf.program("redirector").context("no program redirector")?.try_into()?;
         let program = program.fd()?.try_clone()?;
@@ -91,7 +89,6 @@ impl Bench {
             ebpf,
             measured,
             run,
-            floor,
             nothing,
             program,
             node,
@@ -109,11 +106,7 @@ impl Bench {
 
     /// Prepares flow table and slots for a cell.
     pub(crate) fn prepare(&mut self, cell: &Cell, flows: u64) -> Result<()> {
-        match cell.table {
-            Table::Shared => self.node.share_slots()?,
-            Table::Elsewhere => self.node.own_slots(2)?,
-            _ => self.node.own_slots(1)?,
-        }
+        self.node.own_slots(if cell.table == Table::Elsewhere { 2 } else { 1 })?;
         self.node.expect_replies(cell.has_nat)?;
         self.node.sweep(true);
 
@@ -135,9 +128,7 @@ impl Bench {
         let segments: &[Segment] = match cell.table {
             // Open each flow with a SYN and send more packets after a pause, so that all flows are assured. Midstream
             // flows would become assured only after 4 s, and fill half of a bucket at most.
-            Table::Known | Table::Replicas | Table::Others | Table::Shared => {
-                &[Segment::Syn, Segment::Ack, Segment::Ack]
-            }
+            Table::Known | Table::Replicas | Table::Others => &[Segment::Syn, Segment::Ack, Segment::Ack],
             Table::Bound => return self.bind(flows),
             Table::Older => &[Segment::Ack],
             Table::Empty | Table::Elsewhere => &[],
@@ -226,12 +217,6 @@ impl Bench {
         Ok(time)
     }
 
-    /// Runs the same packets through the floor.
-    pub(crate) fn floor(&mut self, cell: &Cell, flows: u64) -> Result<f64> {
-        self.measured.set(0, &self.floor, 0)?;
-        self.undisturbed(|bench| bench.timed(bench.run_of(cell, flows, 0)))
-    }
-
     /// Runs the same packets through a program that returns at once.
     pub(crate) fn wrapper(&mut self, cell: &Cell, flows: u64) -> Result<f64> {
         self.measured.set(0, &self.nothing, 0)?;
@@ -259,7 +244,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Repeats a slice until it is undisturbed, or up to the limit. Program and floor drop slices by this same rule.
+    /// Repeats a slice until it is undisturbed, or up to the limit. All programs drop slices by this same rule.
     fn undisturbed(&mut self, slice: impl Fn(&mut Self) -> Result<f64>) -> Result<f64> {
         let mut repetitions = 0;
         loop {
@@ -290,10 +275,8 @@ impl Bench {
     /// Counters: packets with the cell's expected reason, and packets that got or needed a new flow entry.
     fn flow_counters(&self, cell: &Cell) -> Result<[u64; 2]> {
         let count = |reason| self.node.count(reason);
-        // If all nodes own slots, some packets are forwarded.
-        let elsewhere = if cell.table == Table::Shared { count(Reason::Forwarded)? } else { 0 };
         let new = [Reason::FlowInserted, Reason::FlowEvicted, Reason::FlowBucketFull];
-        Ok([count(cell.reason)? + elsewhere, new.into_iter().map(count).sum::<Result<u64>>()?])
+        Ok([count(cell.reason)?, new.into_iter().map(count).sum::<Result<u64>>()?])
     }
 
     fn slice(&mut self, run: Run, packets: u32) -> Result<Run> {

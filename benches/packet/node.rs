@@ -63,7 +63,7 @@ pub(crate) struct Node {
 impl Node {
     /// Loads the node without attaching its program. Its interface has the index [`IFINDEX`].
     pub(crate) fn new() -> Result<Self> {
-        let mut node = Self::of(include_str!("node.toml"), IFINDEX)?;
+        let mut node = Self::load()?;
         node.begin_changes()?;
         Ok(node)
     }
@@ -102,17 +102,16 @@ impl Node {
         self.events_read
     }
 
-    /// Loads a node with another configuration, where `PINS` stands for the pin directory. `interface` is an ifindex.
-    pub(crate) fn of(text: &str, interface: u32) -> Result<Self> {
+    fn load() -> Result<Self> {
         static LOADED: AtomicU32 = AtomicU32::new(0);
         let number = LOADED.fetch_add(1, Ordering::Relaxed);
         let pins = PathBuf::from(format!("/sys/fs/bpf/redirector-bench-{}-{number}", std::process::id()));
-        let text = text.replace("PINS", &pins.display().to_string());
+        let text = include_str!("node.toml").replace("PINS", &pins.display().to_string());
         let config = redirector_config::parse("node.toml", &text)?;
         let directory = load::prepare(&pins)?;
         let pins = Pins(pins);
         let ebpf = loader::single(redirector_object::OBJECT, &directory, &config, ProgramSet::ALL)?;
-        let (maps, desired) = fill(&directory, &config, interface)?;
+        let (maps, desired) = fill(&directory, &config)?;
         let events = RingBuf::try_from(Map::RingBuf(MapData::from_pin(directory.join("FLOW_EVENTS"))?))?;
         Ok(Self { maps, desired, ebpf, directory, events, events_read: 0, _pins: pins })
     }
@@ -122,12 +121,6 @@ impl Node {
         self.maps.flows.grow_fully(&self.desired.table_needs)?;
         self.maps.flows.update_filters(self.maps.flows.layouts());
         Ok(())
-    }
-
-    /// Spreads the slots over all members of the configuration.
-    pub(crate) fn share_slots(&mut self) -> Result<()> {
-        let table = batch::new_array(&self.desired.slots, "SLOTS")?;
-        self.maps.slots.set(0, &table, 0).context("the slot table")
     }
 
     /// Makes one node the owner of all slots, without a previous owner.
@@ -169,9 +162,9 @@ impl Node {
     }
 }
 
-fn fill(directory: &Path, config: &Config, interface: u32) -> Result<(Maps, DesiredTables)> {
+fn fill(directory: &Path, config: &Config) -> Result<(Maps, DesiredTables)> {
     let addresses = ["10.0.0.1", "2001:db8::1"].into_iter().filter_map(|address| address.parse().ok()).collect();
-    let link = HostInterface { index: interface, mac: NODE_MAC, mtu: 1500, addresses, is_reachable: true, vlan: None };
+    let link = HostInterface { index: IFINDEX, mac: NODE_MAC, mtu: 1500, addresses, is_reachable: true, vlan: None };
     let links = HashMap::from([("eth0".to_owned(), link)]);
     let mut maps = Maps::open(directory)?;
     let desired = desired::compile(config, [7; 16], &links, maps.registry()?)?;

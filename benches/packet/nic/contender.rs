@@ -37,36 +37,21 @@ impl Method {
     }
 }
 
-/// A circumstance that makes Redirector slower.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Handicap {
-    /// The flows are in an old generation of the flow table.
-    OpenedBeforeGrowth,
-    /// The node of arrival may not serve from its replicas, so it forwards to the owner.
-    NoLease,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Contender {
     pub(super) name: &'static str,
     pub(super) system: System,
     pub(super) method: Method,
-    pub(super) handicap: Option<Handicap>,
 }
 
 impl Contender {
     pub(super) const fn new(name: &'static str, system: System, method: Method) -> Self {
-        Self { name, system, method, handicap: None }
-    }
-
-    const fn with(self, handicap: Handicap) -> Self {
-        Self { handicap: Some(handicap), ..self }
+        Self { name, system, method }
     }
 }
 
 const ROUTING: Contender = Contender::new("Linux, plain routing", System::Routing, Method::Stateless);
 const MASQUERADING: Contender = Contender::new("nftables, masquerading", System::Masquerading, Method::SourceNat);
-pub(super) const SOURCE_NAT: Contender = Contender::new("source NAT", System::Redirector, Method::SourceNat);
 
 /// In the order of the results.
 pub(super) const ALL: &[Contender] = &[
@@ -75,15 +60,12 @@ pub(super) const ALL: &[Contender] = &[
     Contender::new("XDP that only swaps MACs", System::Floor, Method::Stateless),
     Contender::new("DSR, stateless", System::Redirector, Method::Stateless),
     Contender::new("DSR, tracked", System::Redirector, Method::Tracked),
-    Contender::new("DSR, opened before growth", System::Redirector, Method::Tracked).with(Handicap::OpenedBeforeGrowth),
     Contender::new("DSR, 3 nodes", System::Cluster, Method::Tracked),
-    Contender::new("DSR, 3 nodes, hop", System::Cluster, Method::Tracked).with(Handicap::NoLease),
     MASQUERADING,
     Contender::new("nftables, flowtable", System::Flowtable, Method::SourceNat),
     Contender::new("IPVS, NAT", System::Ipvs, Method::Nat),
     Contender::new("NAT", System::Redirector, Method::Nat),
-    SOURCE_NAT,
+    Contender::new("source NAT", System::Redirector, Method::SourceNat),
     Contender::new("source NAT, 3 nodes", System::Cluster, Method::SourceNat),
-    Contender::new("source NAT, 3 nodes, hop", System::Cluster, Method::SourceNat).with(Handicap::NoLease),
     Contender::new("source NAT, generic XDP", System::GenericXdp, Method::SourceNat),
 ];

@@ -7,9 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use lab::bench::percentiles::median;
 use lab::testbed::{Role, source_addresses, vip4};
 use redirector_ebpf::bench::{Captured, FRAME_HEADERS, POLL_FRAMES};
-use redirector_tables::liveness::LivenessTables as _;
 
-use super::contender::{Contender, Handicap, Method, System};
+use super::contender::{Contender, Method, System};
 use super::device::Outcome;
 use super::frame::{Addresses, Frame};
 use super::site::{BACKENDS, Site};
@@ -131,16 +130,9 @@ impl Flows {
 
     fn run_polls(&self, site: &mut Site, train: Train) -> Result<Vec<Outcome>> {
         let frames = self.write(train)?;
-        let mut outcomes = Vec::new();
         let _alone = Pinned::alone_on(1)?;
-        for poll in frames.chunks(POLL_FRAMES * (FRAME_HEADERS + usize::from(train.payload))) {
-            // The agent keeps renewing the lease.
-            if self.contender.handicap == Some(Handicap::NoLease) {
-                site.maps()?.liveness.local_status().replica_lease_until.store(0);
-            }
-            outcomes.push(site.nic.poll(poll)?);
-        }
-        Ok(outcomes)
+        let polls = frames.chunks(POLL_FRAMES * (FRAME_HEADERS + usize::from(train.payload)));
+        polls.map(|poll| site.nic.poll(poll)).collect()
     }
 
     /// Returns the frames of all flows.

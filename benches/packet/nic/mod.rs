@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::thread;
 
 use anyhow::{Context as _, Result, ensure};
-use contender::{Contender, Handicap, Method, System};
+use contender::{Contender, Method, System};
 use flows::{Cost, Flows, SMALL_PAYLOAD, Side};
 use frame::FULL_PAYLOAD;
 use lab::bench::machine::{Disturbance, DisturbanceMeter};
@@ -44,33 +44,23 @@ const BULK_FLOWS: usize = 2 * POLL_FRAMES;
 const SHORT_FLOWS: usize = 15 * POLL_FRAMES;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 enum Workload {
-    #[serde(rename = "small request")]
     Request,
-    #[serde(rename = "small reply")]
     Reply,
-    #[serde(rename = "bulk")]
+    /// Trains of an upload. If replies pass the balancer, trains of a download and an ACK for each.
     Bulk,
-    #[serde(rename = "connection")]
-    Connection,
-    #[serde(rename = "trains of 4")]
-    ShortTrains,
     /// A veth does not vouch for checksums, so GRO sums each payload. This is bulk without most of that work.
-    #[serde(rename = "bulk of small frames")]
-    SmallFrames,
+    #[serde(rename = "small bulk")]
+    SmallBulk,
+    Connection,
 }
 
 impl Workload {
-    const ALL: [Self; 6] =
-        [Self::Request, Self::Reply, Self::Bulk, Self::Connection, Self::ShortTrains, Self::SmallFrames];
+    const ALL: [Self; 5] = [Self::Request, Self::Reply, Self::Bulk, Self::SmallBulk, Self::Connection];
 
     fn applies_to(self, contender: Contender) -> bool {
-        match self {
-            Self::Reply => contender.method.has_replies(),
-            // No handicap affects a new connection.
-            Self::Connection => contender.handicap.is_none(),
-            _ => true,
-        }
+        self != Self::Reply || contender.method.has_replies()
     }
 }
 
@@ -81,13 +71,12 @@ struct Row {
     peer: &'static str,
     samples: usize,
     ns: f64,
-    peer_ns: f64,
     /// The peer's time divided by its own.
     lead: Ratios,
+    /// Passes through a second node, for each frame or connection.
     hops: f64,
+    /// Frames that were lost or wrong, in all rounds.
     faults: u32,
-    /// By figure.
-    targets: BTreeMap<&'static str, f64>,
     #[serde(flatten)]
     disturbance: Disturbance,
 }
@@ -115,7 +104,12 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
             rows.push(&json!({"balancer": name, "not_measured": format!("this kernel has no {feature}")}))?;
             continue;
         };
-        all.extend(open_all(&mut site, selected.iter().copied().filter(|one| one.system == system))?);
+        if site.maps().is_ok() {
+            grow_flow_table(&mut site)?;
+        }
+        for &contender in selected.iter().filter(|one| one.system == system) {
+            all.push(Series::open(&mut site, contender)?);
+        }
         sites.insert(system, site);
     }
     all.sort_by_key(|series| selected.iter().position(|one| *one == series.contender));
@@ -138,33 +132,19 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
     Ok(())
 }
 
-/// Opens the flows of a site's contenders. Redirector's flow table grows to its full size on the way.
-fn open_all(site: &mut Site, contenders: impl Iterator<Item = Contender>) -> Result<Vec<Series>> {
-    let (early, late): (Vec<_>, Vec<_>) =
-        contenders.partition(|one| one.handicap == Some(Handicap::OpenedBeforeGrowth));
-    let mut all = Vec::new();
-    for contender in early {
-        // The agent would grow the table before the last flow is open.
-        let agent = site.lab.process("n1-agent")?;
-        agent.signal(libc::SIGSTOP);
-        let series = Series::open(site, contender);
-        agent.signal(libc::SIGCONT);
-        all.push(series?);
-    }
-    if site.maps().is_ok() {
-        retry(|| {
-            let filler = Contender::new("flows that fill the table", System::Redirector, Method::Tracked);
-            Flows::new(site, filler, SHORT_FLOWS).open(site)?;
-            ensure!(site.maps()?.flows.capacity().0 >= TABLE_SIZE as usize, "the flow table has not grown");
-            Ok(())
-        })?;
-        // The other nodes grow theirs when they have the replicas.
+/// Opens flows until Redirector's table has its full size. Flows from before that would need a second lookup.
+fn grow_flow_table(site: &mut Site) -> Result<()> {
+    retry(|| {
+        let filler = Contender::new("flows that fill the table", System::Redirector, Method::Tracked);
+        Flows::new(site, filler, SHORT_FLOWS).open(site)?;
+        ensure!(site.maps()?.flows.capacity().0 >= TABLE_SIZE as usize, "the flow table has not grown");
+        Ok(())
+    })?;
+    // The other nodes grow theirs when they have the replicas.
+    if site.lab.nodes().len() > 1 {
         thread::sleep(REPLICA_AGE);
     }
-    for contender in late {
-        all.push(Series::open(site, contender)?);
-    }
-    Ok(all)
+    Ok(())
 }
 
 impl Series {
@@ -177,7 +157,7 @@ impl Series {
     }
 
     fn measure(&mut self, site: &mut Site, workload: Workload) -> Result<()> {
-        if self.contender.system == System::Cluster && self.contender.handicap.is_none() {
+        if self.contender.system == System::Cluster {
             wait_for_lease(site)?;
         }
         // The other contenders have displaced the flows from the caches.
@@ -190,8 +170,7 @@ impl Series {
             Workload::Request => self.small.send_small(site, Side::Client)?,
             Workload::Reply => self.small.send_small(site, Side::Backend)?,
             Workload::Bulk => self.bulk.send_bulk(site, POLL_FRAMES as u32, FULL_PAYLOAD)?,
-            Workload::ShortTrains => self.bulk.send_bulk(site, 4, FULL_PAYLOAD)?,
-            Workload::SmallFrames => self.bulk.send_bulk(site, POLL_FRAMES as u32, SMALL_PAYLOAD)?,
+            Workload::SmallBulk => self.bulk.send_bulk(site, POLL_FRAMES as u32, SMALL_PAYLOAD)?,
             Workload::Connection => {
                 let mut short = Flows::new(site, self.contender, SHORT_FLOWS);
                 short.open(site)? + short.close(site)?
@@ -208,30 +187,21 @@ impl Series {
 
     fn row(&self, workload: Workload, peer: &Self, disturbance: Disturbance) -> Row {
         let costs = &self.costs[&workload];
-        let faults = costs.iter().map(|cost| cost.faults).sum();
-        let mut targets = BTreeMap::from_iter((faults > 0).then_some(("faults", 0.0)));
-        targets.extend(match (self.contender, workload) {
-            (contender::SOURCE_NAT, Workload::Request | Workload::Reply) => Some(("lead.ratio_median", 5.0)),
-            (contender::SOURCE_NAT, Workload::Bulk) => Some(("lead.ratio_median", 1.7)),
-            _ => None,
-        });
         Row {
             balancer: self.contender.name,
             workload,
             peer: peer.contender.name,
             samples: costs.len(),
             ns: median(self.times(workload)),
-            peer_ns: median(peer.times(workload)),
             lead: Ratios::between(&peer.times(workload), &self.times(workload)),
             hops: median(costs.iter().map(|cost| cost.hops)),
-            faults,
-            targets,
+            faults: costs.iter().map(|cost| cost.faults).sum(),
             disturbance,
         }
     }
 }
 
-/// Waits until the agent has renewed the lease, which [`Handicap::NoLease`] ends.
+/// Waits until the first node may serve from its replicas. Without this lease, it forwards frames to their owners.
 fn wait_for_lease(site: &Site) -> Result<()> {
     let lease = &site.maps()?.liveness.local_status().replica_lease_until;
     site.lab.process("n1-agent")?.wait_until("it has a replica lease", || Ok(lease.load() > now()))

@@ -2,7 +2,6 @@
 
 use clap::ValueEnum;
 
-const NGINX_STREAM: &str = "nginx/modules/ngx_stream_module.so";
 const KUBERNETES_SERVER: &str = "kubernetes-server=1.34";
 
 /// What to prepare the machine for. Each includes the build.
@@ -118,10 +117,7 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("ipvsadm", "ipvsadm", Purpose::Bench, "configures IPVS, a balancer to compare with"),
     debian("nginx", "nginx", Purpose::Bench, "is the web server in the comparison"),
     debian("nginx", "nginx", Purpose::Test, "is the application in the tests of the examples"),
-    debian(NGINX_STREAM, "libnginx-mod-stream", Purpose::Bench, "makes nginx a balancer to compare with"),
-    debian("nsd", "nsd", Purpose::Bench, "is the DNS server in the comparison"),
     debian("wrk", "wrk", Purpose::Bench, "sends HTTP requests"),
-    debian("dnsperf", "dnsperf", Purpose::Bench, "sends DNS queries"),
     debian("iperf3", "iperf3", Purpose::Bench, "measures throughput"),
     debian("qemu-system-x86_64", "qemu-system-x86", Purpose::Full, "boots other kernels"),
     debian("busybox", "busybox-static", Purpose::Ci, "is the userspace of those kernels, and of the lab's pods"),

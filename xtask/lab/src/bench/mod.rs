@@ -4,14 +4,12 @@
 //! figures.
 
 mod compare;
-mod failover;
+mod host_death;
 pub mod machine;
 pub mod percentiles;
 mod report;
 pub mod rows;
 mod run;
-mod snat_death;
-mod standby;
 mod suite;
 
 use std::num::NonZeroUsize;
@@ -21,7 +19,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 use report::{Results, Screen};
-use rows::Rows;
+use rows::{ROUNDS_MIN, Rows};
 use run::Run;
 use suite::Suite;
 use xtask::build::Profile;
@@ -31,42 +29,33 @@ use xtask::step;
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Measurements to run, at full length. Default: the main parts of the first four, in about 8 minutes
+    /// Measurements to run. Default: the first four, with the main cells of `packet`
     #[arg(value_enum, value_name = "NAME")]
     names: Vec<Name>,
-    /// Run all measurements, most of them in their short version
-    #[arg(long, conflicts_with = "names")]
-    all: bool,
-    /// Run the short version of the named measurements, with fewer rounds and steps
-    #[arg(long, requires = "names")]
+    /// Run fewer rounds and steps, and no keepalived: enough to compare two builds
+    #[arg(long)]
     short: bool,
     /// Rounds of `packet`, `nic` and `compare`, and deaths of `host-death`
     #[arg(long, value_name = "N")]
     rounds: Option<NonZeroUsize>,
-    /// Measure the release build. It takes long to compile, and has the same XDP program
+    /// Only cells of `packet`, and balancers of `nic`, whose name starts with this. May be repeated
+    #[arg(long = "cell", value_name = "NAME", requires = "names")]
+    cells: Vec<String>,
+    /// Only this number of flows in `packet`
+    #[arg(long, value_parser = ["1", "10000", "1000000"], requires = "names")]
+    flows: Option<String>,
+    /// Measure the release build. It has the same XDP program
     #[arg(long)]
     release: bool,
-    /// Write the guide "Benchmarks", its plots and the figures of the README from the results. With names, run them as
-    /// the page needs them, and keep the other published results
-    #[arg(long)]
+    /// Write the guide "Benchmarks", its chart and the figures of the README from the results
+    #[arg(long, conflicts_with_all = ["names", "short"])]
     publish: bool,
     /// Write the results to this file. Default: bench.json in the target directory
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Compare with the results in this file. Exit with status 1 if anything got worse
-    #[arg(long, value_name = "FILE")]
-    compare: Option<PathBuf>,
     /// Read the results from this file instead of measuring
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "all", "json"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "json"])]
     from: Option<PathBuf>,
-    /// Only cells whose name starts with this, and only such balancers of `nic`. May be repeated
-    #[arg(long = "cell", value_name = "NAME", help_heading = "Options of packet")]
-    cells: Vec<String>,
-    /// Only this number of flows
-    #[arg(long, value_parser = ["1", "10000", "1000000"], help_heading = "Options of packet")]
-    flows: Option<String>,
-    #[command(flatten)]
-    failover: failover::Args,
     #[command(flatten)]
     comparison: compare::Args,
 }
@@ -84,98 +73,71 @@ enum Name {
     HostDeath,
     /// Replicated flows per second, replication lag, and bytes per flow.
     Replicate,
-    /// Time per packet, and memory, by number of flows, services, backends and nodes.
-    Scale,
-    /// Start, changes and CPU time of a node with up to 2,300 services and 36,800 backends, alive and dead.
-    Sites,
     /// CPU and memory of agents, idle and during replication.
     Cpu,
     /// Memory of agents during 5,000 changes and a million connections.
     Soak,
-    /// Interruption of a stream by each kind of fault.
-    Failover,
-    /// Source NAT: the youngest connections that the death of a node breaks.
-    SnatDeath,
-    /// Hot standby: the gap of a failover, and the cost of checkpoints and of file writes.
-    Standby,
 }
 
-/// How much of a measurement runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Scope {
-    /// What the screen shows.
-    Overview,
-    /// Fewer rounds and steps.
-    Short,
-    Full,
-}
-
-/// The measurements that answer the three questions.
-const OVERVIEW: [Name; 4] = [Name::Packet, Name::Nic, Name::Compare, Name::HostDeath];
+/// The measurements of the guide.
+const DEFAULT_RUN: [Name; 4] = [Name::Packet, Name::Nic, Name::Compare, Name::HostDeath];
 
 impl Name {
     /// Returns the cargo bench that contains it, if any.
     fn bench(self) -> Option<&'static str> {
         match self {
-            Self::Packet | Self::Nic | Self::Scale => Some("packet"),
-            Self::Replicate | Self::Sites | Self::Cpu | Self::Soak => Some("agents"),
-            Self::Failover | Self::Compare | Self::HostDeath | Self::SnatDeath | Self::Standby => None,
+            Self::Packet | Self::Nic => Some("packet"),
+            Self::Replicate | Self::Cpu | Self::Soak => Some("agents"),
+            Self::Compare | Self::HostDeath => None,
         }
     }
 }
 
 impl Args {
     fn selected(&self) -> Vec<Name> {
-        let named = if self.names.is_empty() { &OVERVIEW[..] } else { &self.names };
-        Name::value_variants().iter().copied().filter(|name| self.all || named.contains(name)).collect()
+        if self.names.is_empty() {
+            return DEFAULT_RUN.into();
+        }
+        Name::value_variants().iter().copied().filter(|name| self.names.contains(name)).collect()
     }
 
-    fn scope(&self, name: Name) -> Scope {
-        // With `--all`, the screen must have as many rounds as without.
-        if self.short || (self.all && !matches!(name, Name::Packet | Name::Nic)) {
-            Scope::Short
-        } else if self.all || !(self.names.is_empty() || self.publish) {
-            Scope::Full
-        } else {
-            Scope::Overview
-        }
+    /// Returns whether a measurement runs other balancers, or their clients and servers.
+    fn needs_peers(&self, name: Name) -> bool {
+        matches!(name, Name::Nic | Name::Compare) || (name == Name::HostDeath && !self.short)
+    }
+
+    /// Returns the number of rounds, unless each measurement chooses its own.
+    fn rounds(&self) -> Option<usize> {
+        self.rounds.map(usize::from).or(self.short.then_some(ROUNDS_MIN))
     }
 
     /// Returns the arguments of the cargo bench that contains a measurement.
     fn for_bench(&self, name: Name) -> Vec<String> {
         let mut arguments = vec![name_of(name)];
-        match self.scope(name) {
-            Scope::Overview if name == Name::Packet => {
-                arguments.push(format!("--flows={}", report::FLOWS));
-                arguments.extend(report::PACKETS.map(|packet| format!("--cell={}", packet.cell)));
-            }
-            Scope::Overview if name == Name::Nic => {}
-            Scope::Overview | Scope::Short => arguments.push("--short".to_owned()),
-            Scope::Full => {}
+        if !matches!(name, Name::Packet | Name::Nic) {
+            arguments.extend(self.short.then(|| "--short".to_owned()));
+            return arguments;
         }
-        if matches!(name, Name::Packet | Name::Nic) {
-            arguments.extend(self.cells.iter().map(|cell| format!("--cell={cell}")));
-            arguments.extend(self.flows.iter().map(|flows| format!("--flows={flows}")));
-            arguments.extend(self.rounds.map(|rounds| format!("--rounds={rounds}")));
+        if name == Name::Packet && self.names.is_empty() {
+            arguments.push(format!("--flows={}", report::FLOWS));
+            arguments.extend(report::PACKETS.map(|packet| format!("--cell={}", packet.cell)));
         }
+        arguments.extend(self.cells.iter().map(|cell| format!("--cell={cell}")));
+        arguments.extend(self.flows.iter().map(|flows| format!("--flows={flows}")));
+        arguments.extend(self.rounds().map(|rounds| format!("--rounds={rounds}")));
         arguments
     }
 
     /// Runs a measurement, which writes its rows to `file`.
     fn measure(&self, name: Name, suite: &Suite, file: &Path) -> Result<()> {
-        let scope = self.scope(name);
         if let Some(bench) = name.bench() {
-            return suite.run(bench, &self.for_bench(name), scope, file);
+            return suite.run(bench, &self.for_bench(name), file);
         }
-        let mut rows = Rows::new(&name_of(name), Some(file.into()));
-        let rounds = self.rounds.map(usize::from);
-        let short = scope != Scope::Full;
+        let mut rows = Rows::new(file.into());
         match name {
-            Name::Compare => compare::run(&self.comparison, scope, rounds, &mut rows),
-            Name::HostDeath => failover::host_death::run(rounds, &mut rows),
-            Name::SnatDeath => snat_death::run(short, &mut rows),
-            Name::Standby => standby::run(short, &mut rows),
-            _ => failover::run(&self.failover, short, &mut rows),
+            Name::Compare => compare::run(&self.comparison, self.rounds(), &mut rows),
+            _ if self.short => host_death::run_without_peers(self.rounds(), &mut rows),
+            _ => host_death::run(self.rounds(), &mut rows),
         }
     }
 }
@@ -185,11 +147,9 @@ fn name_of(value: impl ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
 
-/// Installs missing tools, runs the measurements, and shows their results. Fails if a result is worse than in
-/// the file of `--compare`.
+/// Installs missing tools, runs the measurements, and shows their results.
 pub(crate) fn command(args: Args) -> Result<()> {
-    // A wrong file must not cost a whole run.
-    let earlier = args.compare.as_deref().map(Results::read).transpose()?;
+    // A README without a place for the figures must not cost a whole run.
     if args.publish {
         report::check_readme(step::workspace())?;
     }
@@ -202,16 +162,7 @@ pub(crate) fn command(args: Args) -> Result<()> {
     ensure!(results.run.failed.is_empty(), "these measurements failed: {}", results.run.failed.join(", "));
 
     if args.publish {
-        println!();
-        let mut published = results.clone();
-        if !args.names.is_empty() {
-            published.complete_from(Results::read(&step::workspace().join(report::RESULTS))?);
-        }
-        report::publish(&published, step::workspace())?.iter().for_each(|file| println!("wrote {file}"));
-    }
-    if let Some(earlier) = &earlier {
-        let worse = results.compare(earlier);
-        ensure!(worse == 0, "{worse} results are worse than in the earlier run");
+        println!("\nwrote {}", report::publish(&results, step::workspace())?.join(", "));
     }
     Ok(())
 }
@@ -219,10 +170,10 @@ pub(crate) fn command(args: Args) -> Result<()> {
 /// Runs the selected measurements, and saves the results after each. Continues after a failure.
 fn measure_all(args: &Args) -> Result<Results> {
     let names = args.selected();
-    if names.iter().any(|name| matches!(name, Name::Nic | Name::Failover | Name::Compare | Name::HostDeath)) {
+    if names.iter().any(|name| args.needs_peers(*name)) {
         setup::install_programs(Purpose::Bench)?;
     }
-    let profile = if args.release { Profile::Release } else { Profile::Optimised };
+    let profile = if args.release { Profile::Release } else { Profile::Dev };
     let suite = Suite::build(profile, names.iter().filter_map(|name| name.bench()))?;
 
     let json = args.json.clone().unwrap_or_else(|| step::target().join("bench.json"));

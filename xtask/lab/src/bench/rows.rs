@@ -1,4 +1,4 @@
-//! Collects the rows of a measurement. Prints each and writes it to disk at once, in case a later one fails.
+//! Collects the rows of a measurement. Writes each to disk at once, in case a later one fails.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -8,34 +8,26 @@ use anyhow::{Context as _, Result};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::report::shape::{self, Shape};
-
 /// Fewest rounds whose median ignores an outlier.
-pub const ROUNDS_MIN: usize = 3;
+pub(super) const ROUNDS_MIN: usize = 3;
 
 /// The rows of one measurement, and their file.
 #[derive(Debug)]
 pub struct Rows {
-    shape: &'static Shape,
-    file: Option<PathBuf>,
+    file: PathBuf,
     rows: Vec<Value>,
 }
 
 impl Rows {
-    /// Creates an empty list for the measurement of this name.
-    pub fn new(name: &str, file: Option<PathBuf>) -> Self {
-        let shape = shape::ALL.iter().find(|shape| shape.name == name).expect("each measurement has a shape");
-        Self { shape, file, rows: Vec::new() }
+    pub fn new(file: PathBuf) -> Self {
+        Self { file, rows: Vec::new() }
     }
 
-    /// Prints a row, adds it, and writes all to the file.
+    /// Adds a row, and writes all to the file.
     pub fn push(&mut self, row: &impl Serialize) -> Result<()> {
-        let row = serde_json::to_value(row)?;
-        println!("  {}", self.shape.line(&row));
-        self.rows.push(row);
-        let Some(file) = &self.file else { return Ok(()) };
-        let text = serde_json::to_string_pretty(&self.rows)?;
-        fs::write(file, text + "\n").with_context(|| format!("cannot write {}", file.display()))
+        self.rows.push(serde_json::to_value(row)?);
+        let text = serde_json::to_string(&self.rows)?;
+        fs::write(&self.file, text).with_context(|| format!("cannot write {}", self.file.display()))
     }
 
     /// Ends the measurement with its result. If the host did not permit it, adds a row with the reason.
@@ -76,7 +68,7 @@ mod tests {
     fn only_a_refusal_of_the_host_is_no_failure() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let finish = |code| {
-            let mut rows = Rows::new("packet", Some(file.path().into()));
+            let mut rows = Rows::new(file.path().into());
             rows.push(&json!({"cell": "first"})).unwrap();
             let result = rows.finish(Err(host_error("a pinned thread", io::Error::from_raw_os_error(code))));
             (result.is_ok(), serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap())

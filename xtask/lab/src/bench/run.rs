@@ -12,7 +12,7 @@ use super::machine;
 const PEERS: [(&str, &str); 3] = [("HAProxy", "haproxy"), ("keepalived", "keepalived"), ("nftables", "nft")];
 
 /// What was measured, where and when.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Run {
     pub(super) command: String,
     pub(super) commit: String,
@@ -32,9 +32,9 @@ impl Run {
     pub(super) fn describe(profile: Profile) -> Self {
         let arguments: Vec<String> = env::args().skip(1).collect();
         let build = match profile {
-            _ if env::var_os("REDIRECTOR_BIN").is_some() => "the build in REDIRECTOR_BIN",
+            _ if env::var_os("REDIRECTOR_BIN").is_some() => "build in REDIRECTOR_BIN",
             Profile::Release => "release build",
-            _ => "optimised dev build",
+            Profile::Dev => "dev build",
         };
         Self {
             command: format!("cargo xtask {}", arguments.join(" ")),

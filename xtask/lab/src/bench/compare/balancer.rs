@@ -5,14 +5,11 @@ use std::ops::RangeInclusive;
 
 use anyhow::Result;
 
-use super::servers::{self, DNS_PORT, IPERF_PORT, SERVICES};
+use super::servers::{IPERF_PORT, PORTS};
 use crate::testbed::{Config, Lab, Pool, Role, Service, Vip, source_addresses, vip4};
 use crate::traffic::HTTP_PORT;
 
 const BACKEND: Role = Role::Backend(1);
-
-/// A second address of the backend. Replies from it go through the node that translates.
-pub(super) const NAT_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 77, 2, 101);
 
 /// The product's default of `flows4`.
 const DEFAULT_FLOWS: u32 = 1 << 20;
@@ -23,13 +20,8 @@ pub(super) enum Balancer {
     Direct,
     Redirector,
     Haproxy,
-    Nginx,
     Nftables,
     Ipvs,
-    /// Redirector in mode `nat`.
-    Nat,
-    /// Redirector with the servers on its own host.
-    Local,
     /// Redirector in mode `snat`.
     Snat,
     /// The same with three nodes.
@@ -38,22 +30,8 @@ pub(super) enum Balancer {
 
 impl Balancer {
     /// In the order of the results.
-    pub(super) const ALL: [Self; 10] = [
-        Self::Direct,
-        Self::Redirector,
-        Self::Local,
-        Self::Nat,
-        Self::Snat,
-        Self::SnatCluster,
-        Self::Nftables,
-        Self::Haproxy,
-        Self::Nginx,
-        Self::Ipvs,
-    ];
-
-    /// Those of the default run.
-    pub(super) const MAIN: [Self; 6] =
-        [Self::Redirector, Self::Snat, Self::SnatCluster, Self::Nftables, Self::Haproxy, Self::Ipvs];
+    pub(super) const ALL: [Self; 7] =
+        [Self::Direct, Self::Redirector, Self::Snat, Self::SnatCluster, Self::Nftables, Self::Haproxy, Self::Ipvs];
 
     /// Returns its name, with the method: only with DSR do the replies bypass the balancer.
     pub(super) fn name(self) -> &'static str {
@@ -61,22 +39,10 @@ impl Balancer {
             Self::Direct => "direct",
             Self::Redirector => "Redirector, DSR",
             Self::Haproxy => "HAProxy, TCP proxy",
-            Self::Nginx => "nginx, proxy",
             Self::Nftables => "nftables, source NAT",
             Self::Ipvs => "IPVS, DSR",
-            Self::Nat => "Redirector, NAT",
-            Self::Local => "Redirector, local backend",
             Self::Snat => "Redirector, source NAT",
             Self::SnatCluster => "Redirector, source NAT, 3 nodes",
-        }
-    }
-
-    /// Returns the peer whose rate is its target.
-    pub(super) fn peer(self) -> Option<Self> {
-        match self {
-            Self::Redirector | Self::Snat => Some(Self::Haproxy),
-            Self::SnatCluster => Some(Self::Nftables),
-            _ => None,
         }
     }
 
@@ -110,7 +76,7 @@ impl Balancer {
     pub(super) fn start(self, lab: &Lab) -> Result<()> {
         let name = self.host();
         let vip = self.address();
-        if matches!(self, Self::Haproxy | Self::Nginx | Self::Nftables | Self::Ipvs) {
+        if matches!(self, Self::Haproxy | Self::Nftables | Self::Ipvs) {
             lab.enable_offloads(&name)?;
             let host = lab.host(&name)?;
             host.ip(&[format!("address add {vip}/32 dev eth0")])?;
@@ -121,7 +87,7 @@ impl Balancer {
                 ("ipv4/conf/all/arp_announce", "2"),
             ])?;
         }
-        if matches!(self, Self::Nat | Self::Nftables | Self::Ipvs) {
+        if matches!(self, Self::Nftables | Self::Ipvs) {
             lab.host(&name)?.sysctl(&[
                 ("ipv4/ip_forward", "1"),
                 ("ipv4/conf/all/send_redirects", "0"),
@@ -130,34 +96,22 @@ impl Balancer {
         }
         match self {
             Self::Direct => Ok(()),
-            Self::Redirector => self.start_redirector(lab, "l2", BACKEND.v4()),
-            Self::Nat => {
-                let route = format!("route add default via {} table 100", Role::Node(self as u8).v4());
-                lab.host(servers::HOST)?.ip(&[route, format!("rule add from {NAT_BACKEND} table 100")])?;
-                self.start_redirector(lab, "nat", NAT_BACKEND)
-            }
-            Self::Local => {
-                servers::start(lab, &name, &[vip])?;
-                self.start_redirector(lab, "l2", Role::Node(self as u8).v4())
-            }
-            Self::Snat | Self::SnatCluster => self.start_redirector(lab, "snat", BACKEND.v4()),
+            Self::Redirector => self.start_redirector(lab, "l2"),
+            Self::Snat | Self::SnatCluster => self.start_redirector(lab, "snat"),
             Self::Haproxy => start_haproxy(lab, &name),
-            Self::Nginx => servers::start_nginx(lab, &name, &nginx_stream(vip)),
             Self::Nftables => lab.host(&name)?.nft(&dnat(vip)),
             Self::Ipvs => lab.host(&name)?.feed("ipvsadm", "ipvsadm", &["--restore"], &direct_routing(vip)),
         }
     }
 
     /// Starts its nodes with the default kind of service for the mode, and L4 checks.
-    fn start_redirector(self, lab: &Lab, mode: &str, backend: Ipv4Addr) -> Result<()> {
+    fn start_redirector(self, lab: &Lab, mode: &str) -> Result<()> {
         let vip = self.address();
-        let service = Vec::from(
-            SERVICES.map(|(protocol, port)| Service::new(&format!("{protocol}{port}"), vip.into(), protocol, port)),
-        );
+        let service = Vec::from(PORTS.map(|port| Service::new(&format!("tcp{port}"), vip.into(), "tcp", port)));
         let mut pool: Vec<Pool> =
             service.iter().map(|one| Pool::of_all(lab.topology(), &one.pool, mode, false)).collect();
         for one in pool.iter_mut().flat_map(|pool| &mut pool.backend) {
-            one.address = backend.into();
+            one.address = BACKEND.v4().into();
             one.path = Vec::new();
         }
         // iperf3 closes its port between two runs.
@@ -216,18 +170,6 @@ pub(in crate::bench) fn start_haproxy(lab: &Lab, host: &str) -> Result<()> {
     lab.start_server(host, "haproxy", haproxy, HTTP_PORT)
 }
 
-/// Returns the `stream` block of nginx. Its manual asks for `reuseport` with UDP, and for the number of replies.
-fn nginx_stream(vip: Ipv4Addr) -> String {
-    let backend = BACKEND.v4();
-    format!(
-        "stream {{
-            server {{ listen {vip}:{HTTP_PORT} reuseport backlog=4096; proxy_pass {backend}:{HTTP_PORT}; }}
-            server {{ listen {vip}:{IPERF_PORT} reuseport; proxy_pass {backend}:{IPERF_PORT}; }}
-            server {{ listen {vip}:{DNS_PORT} udp reuseport; proxy_responses 1; proxy_pass {backend}:{DNS_PORT}; }}
-        }}"
-    )
-}
-
 /// Returns the rules of nftables. Client and backend share a segment, so only source NAT brings the replies back.
 fn dnat(vip: Ipv4Addr) -> String {
     let backend = BACKEND.v4();
@@ -247,10 +189,10 @@ fn dnat(vip: Ipv4Addr) -> String {
 
 /// Returns the rules of IPVS for direct routing, its default and fastest method.
 fn direct_routing(vip: Ipv4Addr) -> String {
-    let rules = |(protocol, port)| {
-        let service = format!("--{protocol}-service {vip}:{port}");
+    let rules = |port| {
+        let service = format!("--tcp-service {vip}:{port}");
         let backend = BACKEND.v4();
         format!("-A {service} --scheduler rr\n-a {service} --real-server {backend}:{port} --gatewaying\n")
     };
-    SERVICES.map(rules).concat()
+    PORTS.map(rules).concat()
 }

@@ -1,88 +1,41 @@
-//! The results of a run: their file, their targets, and how they are shown.
+//! The results of a run: their file, and how they are shown.
 //!
-//! Every measurement gives a list of rows: objects with key fields, which identify the row, and figures. [`shape`]
-//! lists these fields. [`overview`] and [`nic`] answer the three questions from them, for the [`screen`] and
-//! the [`page`].
+//! Every measurement gives a list of rows, which are JSON objects. [`answers`] makes a table of each list, for the
+//! [`screen`] and the [`page`].
 
-mod compare;
-mod nic;
-mod overview;
+mod answers;
+mod chart;
+mod fields;
 mod page;
-mod plot;
 mod screen;
-pub(super) mod shape;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{self, Display, Formatter};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+pub(super) use answers::{FLOWS, PACKETS};
 use anyhow::{Context as _, Result};
-pub(super) use overview::{FLOWS, PACKETS};
-pub(super) use page::{RESULTS, check_readme, publish};
+pub(super) use page::{check_readme, publish};
 pub(super) use screen::Screen;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use shape::{Figure, Shape, number};
 use xtask::user;
 
 use super::run::Run;
 
 /// The results of one run.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Results {
     pub(super) run: Run,
-    /// The run of each measurement that this run has not repeated.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    earlier_runs: BTreeMap<String, Run>,
     /// The rows of each measurement, by its name.
     measurements: BTreeMap<String, Vec<Value>>,
 }
 
-/// A measured figure with a target.
-struct Target {
-    shape: &'static Shape,
-    row: String,
-    figure: &'static Figure,
-    value: f64,
-    limit: f64,
-}
-
-impl Target {
-    fn is_met(&self) -> bool {
-        self.figure.meets(self.value, self.limit)
-    }
-
-    fn wanted(&self) -> String {
-        format!("{} {}", if self.figure.more_is_better { '≥' } else { '≤' }, number(self.limit))
-    }
-}
-
-impl Display for Target {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} {}, target {}", self.row, self.figure.label, number(self.value), self.wanted())
-    }
-}
-
 impl Results {
     pub(super) fn new(run: Run) -> Self {
-        Self { run, ..Self::default() }
-    }
-
-    /// Adds the measurements that only `earlier` has.
-    pub(super) fn complete_from(&mut self, earlier: Self) {
-        for (name, rows) in &earlier.measurements {
-            if !self.measurements.contains_key(name) {
-                self.earlier_runs.insert(name.clone(), earlier.run_of(name).clone());
-                self.measurements.insert(name.clone(), rows.clone());
-            }
-        }
-    }
-
-    fn run_of(&self, name: &str) -> &Run {
-        self.earlier_runs.get(name).unwrap_or(&self.run)
+        Self { run, measurements: BTreeMap::new() }
     }
 
     /// Reads a file that [`Results::write`] has written.
@@ -100,36 +53,27 @@ impl Results {
         Ok(())
     }
 
-    /// Prints the changes since an earlier run, and returns how many figures got worse.
-    pub(super) fn compare(&self, before: &Self) -> usize {
-        let changes = compare::changes(self, before);
-        compare::show(&changes);
-        for (measurement, row) in compare::missing(self, before) {
-            println!("  only in the earlier run: {measurement}, {row}");
-        }
-        changes.iter().filter(|change| change.verdict == compare::Verdict::Worse).count()
+    /// Returns the rows of a measurement that have figures.
+    fn rows(&self, name: &str) -> Vec<&Value> {
+        self.measurements.get(name).into_iter().flatten().filter(|row| row["not_measured"].is_null()).collect()
     }
 
-    fn rows(&self, name: &str) -> &[Value] {
-        self.measurements.get(name).map_or(&[], Vec::as_slice)
-    }
+    /// Returns a sentence for each reason why rows are missing, and for each measurement that lost traffic.
+    fn caveats(&self) -> Vec<String> {
+        let mut reasons: Vec<&str> =
+            self.measurements.values().flatten().filter_map(|row| row["not_measured"].as_str()).collect();
+        reasons.sort_unstable();
+        reasons.dedup();
+        let mut caveats: Vec<String> = reasons.iter().map(|reason| format!("Not measured: {reason}.")).collect();
 
-    fn targets(&self) -> Vec<Target> {
-        let mut targets = Vec::new();
-        for shape in shape::ALL {
-            for row in self.rows(shape.name) {
-                targets.extend(shape.figures.iter().filter_map(|figure| {
-                    let value = shape::figure(row, figure.path)?;
-                    Some(Target { shape, row: shape.label(row), figure, value, limit: figure.target(row)? })
-                }));
+        for (name, field, what) in [("nic", "faults", "Frames lost or wrong"), ("compare", "failed", "Failed requests")]
+        {
+            let count: f64 = self.rows(name).iter().filter_map(|row| fields::figure(row, field)).sum();
+            if count > 0.0 {
+                caveats.push(format!("{what} in `{name}`: {}.", fields::number(count)));
             }
         }
-        targets
-    }
-
-    /// Returns the reasons why rows of a measurement are missing.
-    fn not_measured(&self, name: &str) -> BTreeSet<&str> {
-        self.rows(name).iter().filter_map(|row| row["not_measured"].as_str()).collect()
+        caveats
     }
 }
 

@@ -3,12 +3,16 @@
 /// A table whose first columns name the row. The others have figures, and are aligned to the right.
 pub(super) struct Table {
     /// Number of columns that name the row.
-    pub(super) keys: usize,
-    pub(super) head: Vec<String>,
-    pub(super) rows: Vec<Vec<String>>,
+    keys: usize,
+    head: Vec<String>,
+    rows: Vec<Vec<String>>,
 }
 
 impl Table {
+    pub(super) fn new<'a>(keys: usize, head: impl IntoIterator<Item = &'a str>, rows: Vec<Vec<String>>) -> Self {
+        Self { keys, head: head.into_iter().map(str::to_owned).collect(), rows }
+    }
+
     pub(super) fn text(&self) -> String {
         let lines = || [&self.head].into_iter().chain(&self.rows);
         let width = |column: usize| lines().map(|line| line[column].chars().count()).max().unwrap_or(0);
@@ -16,7 +20,8 @@ impl Table {
         for line in lines() {
             for (column, cell) in line.iter().enumerate() {
                 let width = width(column);
-                text += &if column < self.keys { format!("  {cell:<width$}") } else { format!("  {cell:>width$}") };
+                text += if column == 0 { "" } else { "  " };
+                text += &if column < self.keys { format!("{cell:<width$}") } else { format!("{cell:>width$}") };
             }
             text.push('\n');
         }

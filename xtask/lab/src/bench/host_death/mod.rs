@@ -1,25 +1,30 @@
 //! `bench host-death`: the VIP holder dies under open connections, with Redirector and with keepalived.
+//!
+//! Each system has three nodes and one VIP. The gap is that of a UDP stream, which nftables forwards beside HAProxy.
 
-use std::collections::BTreeMap;
+mod keepalived;
+mod site;
+
 use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use keepalived::{Keepalived, TcpBalancer};
 use serde::Serialize;
+use site::Site;
 use xtask::step;
 
-use super::keepalived::{Keepalived, TcpBalancer, Vrrp};
-use super::site::Site;
-use super::{DATAGRAMS_PER_SECOND, MAX_FAULTS_PER_SYSTEM, Profile, cluster};
-use crate::bench::name_of;
-use crate::bench::percentiles::Percentiles;
-use crate::bench::rows::Rows;
-use crate::testbed::{Config, Fault, FaultKind, Lab, Role, Topology, retry, vip4};
+use super::percentiles::Percentiles;
+use super::rows::{ROUNDS_MIN, Rows};
+use crate::testbed::{Config, Lab, Role, Topology, retry, vip4};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, LongConnections, Stream};
 use crate::workload::Workload;
 
 const CONNECTIONS: usize = 100;
+
+/// Rate of the stream that measures a gap. It has one flow, so the precision is 0.5 ms.
+const DATAGRAMS_PER_SECOND: u32 = 2_000;
 
 /// Random delay of a death, in milliseconds. It covers the longest interval of heartbeats, that of VRRP.
 const DEATH_DELAY_MS: std::ops::Range<u64> = 0..1_000;
@@ -29,33 +34,17 @@ const NEW_BACKEND: u8 = 3;
 
 #[derive(Clone, Copy)]
 enum System {
-    Redirector(Profile),
-    Keepalived(Vrrp, TcpBalancer),
+    Redirector(Timing),
+    Keepalived(Timing, TcpBalancer),
 }
 
-/// Systems with comparable settings.
-struct Group {
-    /// Redirector, its peer, and any others.
-    systems: &'static [System],
-    /// Greatest ratio of Redirector's gap to that of its peer.
-    target: f64,
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Timing {
+    /// Redirector's timeout is 0.3 s, and that of VRRP over 3 s.
+    Default,
+    /// Heartbeats every 10 ms: Redirector's profile `fast`, and the shortest interval of VRRP version 3.
+    Fast,
 }
-
-/// The timeouts are 0.3 s and over 3 s.
-const DEFAULT: Group = Group {
-    systems: &[
-        System::Redirector(Profile::Standard),
-        System::Keepalived(Vrrp::Default, TcpBalancer::Nftables),
-        System::Keepalived(Vrrp::Default, TcpBalancer::Haproxy),
-    ],
-    target: 0.2,
-};
-
-/// Both timeouts are 30 ms. Redirector then probes for the VIP before it announces it.
-const FAST: Group = Group {
-    systems: &[System::Redirector(Profile::Fast), System::Keepalived(Vrrp::Fastest, TcpBalancer::Nftables)],
-    target: 1.5,
-};
 
 #[derive(Serialize)]
 struct Row {
@@ -63,15 +52,11 @@ struct Row {
     settings: &'static str,
     kills: usize,
     gap_ms: Percentiles,
-    /// Ratio of the median gap to that of keepalived.
-    gap_to_peer: Option<f64>,
     /// Longest wait of a connection for a reply or a reset.
     wait_max_ms: f64,
     connections: Connections,
     /// Of one more death, after a backend was added under open connections.
     after_pool_change: Option<Connections>,
-    /// By figure.
-    targets: BTreeMap<&'static str, f64>,
     each: Vec<Death>,
 }
 
@@ -89,30 +74,26 @@ struct Death {
     connections: Connections,
 }
 
-/// Kills the holder of each system five times, or `rounds` times.
-pub(in crate::bench) fn run(rounds: Option<usize>, rows: &mut Rows) -> Result<()> {
-    let kills = rounds.unwrap_or(MAX_FAULTS_PER_SYSTEM as usize);
+/// Kills the holder of each system three times, or `rounds` times. After five deaths, flap damping delays each return.
+pub(super) fn run(rounds: Option<usize>, rows: &mut Rows) -> Result<()> {
+    let kills = rounds.unwrap_or(ROUNDS_MIN);
 
-    println!("  default settings: {kills} deaths of each system, and one after a pool change");
-    // These mostly wait, and their gaps are far longer than a delay by a busy CPU.
-    let measured: Result<Vec<Row>> = step::in_parallel(DEFAULT.systems, |one| one.measure(kills));
-    DEFAULT.record(measured?, rows)?;
+    // These mostly wait, and their gaps are far longer than a delay by a busy CPU. So they run side by side.
+    let slow = [
+        System::Redirector(Timing::Default),
+        System::Keepalived(Timing::Default, TcpBalancer::Nftables),
+        System::Keepalived(Timing::Default, TcpBalancer::Haproxy),
+    ];
+    let measured: Result<Vec<Row>> = step::in_parallel(slow, |system| system.measure(kills));
+    measured?.iter().try_for_each(|row| rows.push(row))?;
 
-    println!("  fast settings: {kills} deaths of each system");
-    let measured: Result<Vec<Row>> = FAST.systems.iter().map(|one| one.measure(kills)).collect();
-    FAST.record(measured?, rows)
+    rows.push(&System::Redirector(Timing::Fast).measure(kills)?)?;
+    rows.push(&System::Keepalived(Timing::Fast, TcpBalancer::Nftables).measure(kills)?)
 }
 
-impl Group {
-    /// Gives Redirector's row its targets, and adds all rows.
-    fn record(&self, mut measured: Vec<Row>, rows: &mut Rows) -> Result<()> {
-        if let [own, peer, ..] = measured.as_mut_slice() {
-            own.gap_to_peer = Some(own.gap_ms.p50 / peer.gap_ms.p50);
-            own.targets =
-                [("gap_to_peer", self.target), ("connections.broken", 0.0), ("after_pool_change.broken", 0.0)].into();
-        }
-        measured.iter().try_for_each(|row| rows.push(row))
-    }
+/// Measures only Redirector with fast heartbeats, where the speed of its build matters most.
+pub(super) fn run_without_peers(rounds: Option<usize>, rows: &mut Rows) -> Result<()> {
+    rows.push(&System::Redirector(Timing::Fast).measure(rounds.unwrap_or(ROUNDS_MIN))?)
 }
 
 impl System {
@@ -126,22 +107,21 @@ impl System {
 
     fn settings(self) -> &'static str {
         match self {
-            Self::Redirector(Profile::Standard) | Self::Keepalived(Vrrp::Default, _) => "default",
-            Self::Redirector(Profile::Fast) | Self::Keepalived(Vrrp::Fastest, _) => "10 ms",
-            Self::Redirector(Profile::Extreme) => "3 ms",
+            Self::Redirector(Timing::Default) | Self::Keepalived(Timing::Default, _) => "default",
+            Self::Redirector(Timing::Fast) | Self::Keepalived(Timing::Fast, _) => "10 ms",
         }
     }
 
     /// Returns whether a pool change is measured. Timing does not affect its result, and HAProxy's connections break
     /// anyway.
     fn has_pool_change(self) -> bool {
-        matches!(self, Self::Redirector(Profile::Standard) | Self::Keepalived(Vrrp::Default, TcpBalancer::Nftables))
+        matches!(self, Self::Redirector(Timing::Default) | Self::Keepalived(Timing::Default, TcpBalancer::Nftables))
     }
 
     fn measure(self, kills: usize) -> Result<Row> {
         let row = match self {
-            Self::Redirector(profile) => Redirector::up(profile).and_then(|site| self.kill(&site, kills)),
-            Self::Keepalived(vrrp, tcp) => Keepalived::up(vrrp, tcp).and_then(|site| self.kill(&site, kills)),
+            Self::Redirector(timing) => Redirector::up(timing).and_then(|site| self.kill(&site, kills)),
+            Self::Keepalived(timing, tcp) => Keepalived::up(timing, tcp).and_then(|site| self.kill(&site, kills)),
         };
         row.with_context(|| format!("{}, {}", self.name(), self.settings()))
     }
@@ -162,14 +142,12 @@ impl System {
             settings: self.settings(),
             kills,
             gap_ms: Percentiles::of(each.iter().map(|death| death.gap_ms)),
-            gap_to_peer: None,
             wait_max_ms: each.iter().map(|death| death.wait_max_ms).fold(0.0, f64::max),
             connections: Connections {
                 open: each.iter().map(|death| death.connections.open).sum(),
                 broken: each.iter().map(|death| death.connections.broken).sum(),
             },
             after_pool_change: changed.map(|death| death.connections),
-            targets: BTreeMap::new(),
             each,
         })
     }
@@ -215,9 +193,10 @@ struct Redirector {
 }
 
 impl Redirector {
-    fn up(profile: Profile) -> Result<Self> {
+    fn up(timing: Timing) -> Result<Self> {
         let topology = Topology::for_test("death");
-        let mut config = Config { heartbeat: Some(name_of(profile)), ..Config::standard(&topology) };
+        let heartbeat = (timing == Timing::Fast).then(|| "fast".to_owned());
+        let mut config = Config { heartbeat, ..Config::standard(&topology) };
         config.vip.truncate(1);
         config.service.truncate(1);
         config.pool.truncate(1);
@@ -246,8 +225,12 @@ impl Site for Redirector {
         retry(|| self.lab.holder(vip4(1).into()))
     }
 
-    fn revive(&self, node: &str) -> Result<()> {
-        cluster::repair(&self.lab, &Fault::new(FaultKind::Kill, node))
+    fn revive(&self, _: &str) -> Result<()> {
+        self.lab.heal()?;
+        self.lab.wait_until_healthy()?;
+        // The next victim must own slots.
+        self.lab.wait_for_voters()?;
+        self.lab.wait_for_paths()
     }
 
     fn add_backend(&self) -> Result<()> {

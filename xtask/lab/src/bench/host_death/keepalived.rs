@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use xtask::step;
 
+use super::Timing;
 use super::site::Site;
 use crate::bench::compare::start_haproxy;
 use crate::testbed::{Lab, Role, Topology, retry, vip4};
@@ -20,14 +21,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 const TWO_BACKENDS: [u8; 6] = [1, 2, 1, 2, 1, 2];
 /// The same with a third backend. It moves as few flows as any stateless hash can.
 const THREE_BACKENDS: [u8; 6] = [1, 2, 1, 2, 3, 3];
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Vrrp {
-    /// An advertisement each second.
-    Default,
-    /// Version 3 at its shortest interval, 10 ms, with real-time priority.
-    Fastest,
-}
 
 /// What balances the TCP connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +37,7 @@ pub(super) struct Keepalived {
 
 impl Keepalived {
     /// Brings the nodes up and waits until one holds the VIP.
-    pub(super) fn up(vrrp: Vrrp, tcp: TcpBalancer) -> Result<Self> {
+    pub(super) fn up(timing: Timing, tcp: TcpBalancer) -> Result<Self> {
         // Both kinds may be up at once.
         let name = if tcp == TcpBalancer::Haproxy { "haproxy" } else { "keepalived" };
         let topology = Topology::for_test(name);
@@ -56,7 +49,7 @@ impl Keepalived {
         }
         lab.route_vips_on_link()?;
         for (node, number) in lab.nodes().iter().zip(1..) {
-            lab.write_file(&format!("{node}-keepalived.conf"), &configuration(&topology, number, vrrp))?;
+            lab.write_file(&format!("{node}-keepalived.conf"), &configuration(&topology, number, timing))?;
         }
         let system = Self { lab, tcp };
         system.balance(&TWO_BACKENDS)?;
@@ -162,10 +155,10 @@ fn rules(node: u8, buckets: &[u8], tcp: TcpBalancer) -> String {
 
 /// Returns the configuration of a node. `nopreempt` makes the VIP move only once per fault. Priorities are far apart,
 /// so that two nodes do not take over at once.
-fn configuration(topology: &Topology, number: u8, vrrp: Vrrp) -> String {
-    let (tuning, interval) = match vrrp {
-        Vrrp::Default => ("", ""),
-        Vrrp::Fastest => ("vrrp_version 3\nvrrp_rt_priority 50\nvrrp_no_swap", "advert_int 0.01"),
+fn configuration(topology: &Topology, number: u8, timing: Timing) -> String {
+    let (tuning, interval) = match timing {
+        Timing::Default => ("", ""),
+        Timing::Fast => ("vrrp_version 3\nvrrp_rt_priority 50\nvrrp_no_swap", "advert_int 0.01"),
     };
     let node = Role::Node(number).name(topology.fabric);
     let priority = 254 - u32::from(number - 1) * 253 / u32::from(topology.nodes);
