@@ -19,7 +19,7 @@ pub enum Command {
     Sweep(chaos::sweep::Args),
     /// Run a cluster in network namespaces: up, down, exec, status, console, fault, heal.
     Lab(testbed::Args),
-    /// Start a cluster, send requests, and show their routes. Installs tools and builds first.
+    /// Start a cluster, and kill a node while clients use it. Installs tools and builds first.
     Demo(demo::Args),
     /// Run the server of a lab's backend.
     #[command(hide = true)]

@@ -7,10 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::flow_routes::Check;
-use super::maps::slots;
+use super::check::Check;
 use crate::testbed::{Config, Flow, Lab, client_addresses, vip4};
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Load, LoadReport, LongReport, Stream, StreamReport};
 use crate::workload::Workload;
@@ -22,13 +21,27 @@ const DATAGRAMS_PER_SECOND: u32 = 2000;
 const CONNECTIONS: usize = 48;
 /// Time limit for the requests. Usually they stop when the node is back.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(300);
+/// The clients run for this time before the death.
+const WARM_UP: Duration = Duration::from_secs(1);
 const FIRST_PORT: u16 = 20_000;
+
+/// Part of the output of `redirector maps slots -o json`.
+#[derive(Deserialize)]
+struct SlotTable {
+    nodes: Vec<SlotOwner>,
+}
+
+#[derive(Deserialize)]
+struct SlotOwner {
+    name: String,
+    owns: u64,
+}
 
 /// Who serves the VIP, the slots and the stream at one time.
 #[derive(Debug, Serialize)]
 struct Duties {
     holders: Vec<String>,
-    /// Slots by the node that serves them.
+    /// Number of slots of each node that owns any.
     slots: BTreeMap<String, u64>,
     /// Owner of the stream's flow.
     owner: Option<String>,
@@ -36,20 +49,19 @@ struct Duties {
 
 impl Duties {
     fn read(lab: &Lab, observer: &str, (source, target): Flow) -> Result<Self> {
+        let table: SlotTable = lab.ask(observer, &["maps", "slots"])?;
+        let owners = table.nodes.into_iter().filter(|node| node.owns > 0);
         Ok(Self {
             holders: lab.holders(target.ip())?,
-            slots: slots(lab, observer)?,
+            slots: owners.map(|node| (node.name, node.owns)).collect(),
             owner: lab.owner(observer, source, target)?,
         })
     }
 
-    /// Lists the nodes that serve more slots than before.
-    fn gains_since(&self, before: &Self) -> String {
-        let gains = self.slots.iter().filter_map(|(node, slots)| {
-            let more = slots.saturating_sub(*before.slots.get(node).unwrap_or(&0));
-            (more > 0).then(|| format!("{more} to {node}"))
-        });
-        gains.collect::<Vec<_>>().join(", ")
+    /// Prints a row of the table of duties.
+    fn print(&self, when: &str, nodes: &[String]) {
+        let slots: String = nodes.iter().map(|node| format!("{:>13}", self.slots.get(node).unwrap_or(&0))).collect();
+        println!("   {when:<18}{:<12}{slots}", self.holders.join(", "));
     }
 }
 
@@ -78,12 +90,15 @@ impl FailoverReport {
         let load = Load::new(web.clone(), REQUESTS_PER_SECOND, REQUESTS_TIMEOUT);
         let client = lab.client();
         let stop = AtomicBool::new(false);
+        println!("── Traffic");
+        println!("   {REQUESTS_PER_SECOND} HTTP requests a second, each on a new connection");
+        println!("   {CONNECTIONS} open connections, and a stream of {DATAGRAMS_PER_SECOND} datagrams a second");
         thread::scope(|scope| {
             let requests = scope.spawn(|| client.run(|| load.run_until(&stop, |_, _| {})));
             let report = Self::kill_and_revive(lab, &web);
             stop.store(true, Ordering::Relaxed);
             let requests = requests.join().unwrap_or_else(|payload| std::panic::resume_unwind(payload))?;
-            Ok(report?.with_requests(requests))
+            Ok(Self { requests, ..report? })
         })
     }
 
@@ -97,43 +112,40 @@ impl FailoverReport {
         let sources = (FIRST_PORT..).zip(addresses.iter().cycle()).map(|(port, ip)| SocketAddr::new(*ip, port));
         let flow = (lab.source_of(&victim, sources, target)?, target);
         let before = Duties::read(lab, observer, flow)?;
-        let all = before.slots.values().sum::<u64>();
-        let own = before.slots.get(&victim).unwrap_or(&0);
-        println!(
-            "   {victim} holds {vip} and serves {own} of {all} slots, under {REQUESTS_PER_SECOND} requests a second,"
-        );
-        println!("   {CONNECTIONS} open connections, and a stream of {DATAGRAMS_PER_SECOND} datagrams a second");
 
         let stream = Stream { per_second: DATAGRAMS_PER_SECOND, flows: vec![flow] };
         let mut workload = Workload::for_failover(lab, &stream, web, CONNECTIONS)?;
+        thread::sleep(WARM_UP);
+
         lab.kill(&victim)?;
-        println!("   {victim} is killed: processes, data plane and maps are gone, its carrier stays up");
+        println!("── Death");
+        println!("   {victim}, which holds {vip}, is killed: processes and maps are gone, its link stays up");
         let during = workload.measure_outage()?;
         workload.start_stream(&stream)?;
         let after = Duties::read(lab, observer, flow)?;
-        println!("   ► no reply for {:.1} ms; {} of {} datagrams lost", gap_ms(&during), during.lost, during.sent);
-        println!("   ► {vip} moved to {}", after.holders.join(", "));
-        println!("   ► its slots moved to their next owners: {}", after.gains_since(&before));
+        println!("   ► {}", describe(&during));
 
         let started = Instant::now();
         lab.heal()?;
-        println!("   {victim} restarts with empty maps");
         lab.wait_until_healthy()?;
         let seconds = started.elapsed().as_secs_f64();
+        println!("   {victim} restarts with empty maps, and is back after {seconds:.1} s");
         let in_the_end = Duties::read(lab, observer, flow)?;
         let (returned, long) = workload.measure_recovery()?;
         let served = lab.packet_counters(&victim)?.get("served").copied().unwrap_or(0);
-        println!("   ► {victim} holds the VIP and serves again after {seconds:.1} s, {served} packets so far;");
-        println!("     {} datagrams lost on its return, no reply for {:.1} ms", returned.lost, gap_ms(&returned));
+        println!("   ► {}", describe(&returned));
 
         let requests = LoadReport::default();
         Ok(Self { victim, before, after, in_the_end, during, returned, seconds, served, long, requests })
     }
 
-    fn with_requests(self, requests: LoadReport) -> Self {
-        println!("   {} of {} requests answered, slowest {} ms;", requests.ok, requests.sent, requests.max_us / 1000);
-        println!("   {} of {} connections broken", self.long.broken, self.long.opened);
-        Self { requests, ..self }
+    /// Prints who held the VIP, and who owned the slots, which are the hash ranges of flows.
+    pub(super) fn print_duties(&self, nodes: &[String]) {
+        let owners: String = nodes.iter().map(|node| format!("{:>13}", format!("slots of {node}"))).collect();
+        println!("\n   {:<18}{:<12}{owners}", "", "VIP holder");
+        self.before.print("before the death", nodes);
+        self.after.print("after the death", nodes);
+        self.in_the_end.print("after the return", nodes);
     }
 
     pub(super) fn checks(&self) -> Vec<Check> {
@@ -146,17 +158,20 @@ impl FailoverReport {
             && before.owner.as_ref() == Some(victim)
             && after.owner.as_ref().is_some_and(|owner| owner != victim);
         let is_back = in_the_end.holders == [victim.as_str()] && in_the_end.slots == before.slots && *served > 0;
+        let LoadReport { ok, sent, backends, .. } = requests;
+        let slowest_ms = requests.max_us / 1000;
         vec![
             Check::new(
-                format!("every request got a reply while {victim} was killed and came back"),
+                format!("{ok} of {sent} requests got a reply; the slowest took {slowest_ms} ms"),
                 is_answered,
                 requests,
             ),
-            Check::new(format!("none of {CONNECTIONS} connections broke"), is_unbroken, long),
+            Check::new(format!("{} backends shared them", backends.len()), backends.len() >= 2, backends),
+            Check::new(format!("{} of {CONNECTIONS} connections broke", long.broken), is_unbroken, long),
             Check::new(format!("another node took over {}", vip4(STATEFUL_VIP)), is_taken_over, after),
             Check::new(format!("{victim}'s slots and the stream's flow moved to other owners"), has_moved, after),
             Check::new(
-                format!("in the end all nodes are alive, and {victim} holds the VIP, owns slots and serves as before"),
+                format!("{victim} holds the VIP, owns its slots and serves again"),
                 is_back,
                 (in_the_end, served),
             ),
@@ -164,6 +179,7 @@ impl FailoverReport {
     }
 }
 
-fn gap_ms(stream: &StreamReport) -> f64 {
-    stream.gap_max_us as f64 / 1000.0
+fn describe(stream: &StreamReport) -> String {
+    let gap_ms = stream.gap_max_us / 1000;
+    format!("longest time without a reply: {gap_ms} ms; {} of {} datagrams lost", stream.lost, stream.sent)
 }

@@ -1,42 +1,22 @@
-//! `cargo xtask demo`: sends requests through a cluster, shows their routes, and kills a node while clients use it.
-//!
-//! It compares three sources for every flow: the reply at the client, the sniffer on the network, and the nodes' maps.
-//!
-//! ```text
-//! requests ── replies ──┐
-//!         └── sniffer ──┴─ routes ── checks ── diagram, JSON, exit status
-//!                 maps ─────────────┘
-//! users ── node killed ── node back ── checks ── terminal, JSON, exit status
-//! ```
+//! `cargo xtask demo`: kills a node of a cluster while clients use it, and checks what they saw.
 
-mod diagram;
+mod check;
 mod failover;
-mod flow_routes;
 pub mod kubernetes;
-mod maps;
 pub mod standby;
 
-use std::io::{IsTerminal, Write, stdout};
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::path::{self, PathBuf};
+use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use check::Check;
 use failover::FailoverReport;
-use flow_routes::{Check, FlowRoutes};
-use maps::Maps;
-use parking_lot::Mutex;
 use serde_json::json;
 use xtask::user;
 
-use crate::testbed::{self, Config, Lab, Topology};
-use crate::traffic::{HTTP_PORT, Load, LoadReport, Response};
+use crate::testbed::{self, Config, Lab, Topology, vip4};
 
 const LAB: &str = "demo";
-/// Requests to each of the four services.
-const REQUESTS_EACH: u32 = 300;
-const PER_SECOND: u32 = 400;
-const REQUESTS_MIN: u64 = 1000;
 
 /// Options of `cargo xtask demo`.
 #[derive(Debug, clap::Args)]
@@ -50,6 +30,9 @@ pub struct Args {
     /// Write the result to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
+    /// Run this redirector, such as a downloaded release, and compile only the lab
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -65,53 +48,65 @@ enum Other {
 }
 
 pub(crate) fn command(args: Args) -> Result<()> {
-    let started = Instant::now();
     match args.other {
-        Some(Other::Standby) => return run_step("two call servers and a witness in network namespaces", standby::run),
-        Some(Other::Kubernetes { keep: false }) => return kubernetes::run(),
-        Some(Other::Kubernetes { keep: true }) => return kubernetes::start_and_keep(),
-        None => {}
+        Some(Other::Standby) => run_step("two call servers and a witness in network namespaces", standby::run),
+        Some(Other::Kubernetes { keep: false }) => kubernetes::run(),
+        Some(Other::Kubernetes { keep: true }) => kubernetes::start_and_keep(),
+        None => run_cluster(&args),
     }
+}
+
+fn run_cluster(args: &Args) -> Result<()> {
+    let started = Instant::now();
+    if let Some(program) = &args.program {
+        ensure!(program.is_file(), "--program: there is no file {}", program.display());
+        let program = path::absolute(program)?;
+        testbed::BUILT_BINARY.get_or_init(|| program);
+    }
+
     let topology = Topology::new(LAB);
     let config = Config::standard(&topology).with_echo().with_holders();
-    let mut lab = run_step("lab: a client, 3 nodes and 3 backends in network namespaces", || {
-        testbed::bring_up(&topology, &config, false)
-    })?;
+    println!("── Cluster");
+    println!("   a client, {} nodes and {} backends, in network namespaces", topology.nodes, topology.backends);
+    println!("   {} VIPs: IPv4 and IPv6, with stateless and stateful services", config.vip.len());
+    let mut lab = testbed::bring_up(&topology, &config, false).context("cannot start the cluster")?;
     if args.keep {
         lab.keep()?;
     }
-    let sniffer = lab.watch()?;
-    let (load, replies) = run_step("requests from real sockets through the VIPs", || send(&lab, &config))?;
-    let routes = FlowRoutes::new(&config, replies, &sniffer.finish()?);
-    let maps = run_step("reading the nodes' maps", || Maps::read(&lab, &routes))?;
 
-    let mut checks = routes.checks();
-    let what = format!("every request got a reply, and there were at least {REQUESTS_MIN}");
-    checks.insert(0, Check::new(what, load.ok == load.sent && load.sent >= REQUESTS_MIN, &load));
-    checks.extend(maps.checks(&routes));
-    println!();
-    diagram::draw(&routes, &maps);
-    let death =
-        run_step("killing the node that holds a VIP while clients use it", || FailoverReport::run(&lab, &config))?;
-    checks.extend(death.checks());
-    println!();
-    diagram::checks(&checks);
+    let death = FailoverReport::run(&lab, &config)?;
+    death.print_duties(&lab.nodes());
+    let checks = death.checks();
+    println!("── Result");
+    checks.iter().for_each(Check::print);
 
     if let Some(path) = &args.json {
-        let seconds = started.elapsed().as_secs_f32();
-        let outcome =
-            json!({ "load": load, "routes": routes.totals(), "death": death, "checks": checks, "seconds": seconds });
+        let outcome = json!({ "death": death, "checks": checks, "seconds": started.elapsed().as_secs_f32() });
         user::write(path, &format!("{outcome:#}\n"))?;
     }
     if args.keep {
-        diagram::examples(&lab)?;
+        print_examples(&lab, args.program.is_some())?;
     } else {
         lab.down()?;
     }
-    match checks.iter().filter(|check| !check.wrong.is_empty()).count() {
-        0 => Ok(()),
-        failed => bail!("{failed} of {} checks failed", checks.len()),
+    check::ensure_all_hold(&checks)
+}
+
+/// Starts the console of a kept lab, and prints commands to try.
+fn print_examples(lab: &Lab, has_own_program: bool) -> Result<()> {
+    let exec = format!("cargo xtask lab exec --name {LAB}");
+    let program = testbed::binary()?;
+    println!("── The lab stays up. Watch http://{}/ while you try:", lab.start_console()?);
+    if has_own_program {
+        // `lab heal` starts the agent again.
+        println!("   export REDIRECTOR_BIN={}", program.display());
     }
+    println!("   {exec} c1 -- curl http://{}/", vip4(1));
+    println!("   {exec} n1 -- {} \\", program.display());
+    println!("       maps slots --watch --config {}", lab.config_file("n1").display());
+    println!("   cargo xtask lab fault --name {LAB} kill n1; cargo xtask lab heal --name {LAB}");
+    println!("   cargo xtask lab down --name {LAB}");
+    Ok(())
 }
 
 /// Runs a step, and prints its name and time.
@@ -121,32 +116,4 @@ fn run_step<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let result = work().with_context(|| what.to_owned())?;
     println!("   done in {:.1} s", started.elapsed().as_secs_f32());
     Ok(result)
-}
-
-/// Sends requests to all services in turn, and returns the replies.
-fn send(lab: &Lab, config: &Config) -> Result<(LoadReport, Vec<Response>)> {
-    let targets = config.targets(HTTP_PORT);
-    let total = REQUESTS_EACH * targets.len() as u32;
-    let duration = Duration::from_secs_f64(f64::from(total) / f64::from(PER_SECOND));
-    let load = Load::new(targets, PER_SECOND, duration);
-    let replies = Mutex::new(Vec::new());
-    let received = AtomicU64::new(0);
-    let record_reply = |_, response: &Response| {
-        replies.lock().push(response.clone());
-        progress(received.fetch_add(1, Ordering::Relaxed) + 1, u64::from(total));
-    };
-    let report = lab.client().run(|| load.run_until(&AtomicBool::new(false), record_reply))?;
-    if stdout().is_terminal() {
-        println!();
-    }
-    Ok((report, replies.into_inner()))
-}
-
-fn progress(received: u64, total: u64) {
-    const WIDTH: u64 = 40;
-    if stdout().is_terminal() && (received.is_multiple_of(20) || received == total) {
-        let full = "█".repeat((received * WIDTH / total) as usize);
-        print!("\r   {full:░<40} {received} of {total}");
-        let _ = stdout().flush();
-    }
 }
