@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use redirector_base::file;
 use redirector_base::file::SECRET;
-use redirector_policy::state::backup;
+use redirector_policy::state::backup::{self, BackupError};
 
 use super::target::NodeArgs;
 
@@ -41,8 +41,11 @@ fn ensure_replaceable(file: &Path, new: &backup::Backup) -> Result<()> {
     let name = file.display();
     let advice = "choose another file, or remove this one";
     let bytes = fs::read(file).with_context(|| format!("cannot read {name}"))?;
-    let old =
-        backup::Backup::open(&bytes).ok().with_context(|| format!("{name} exists, and is no backup: {advice}"))?;
+    let old = match backup::Backup::open(&bytes) {
+        Ok(old) => old,
+        Err(BackupError::Newer(format)) => bail!("{name} is a backup of format {format}, by another release: {advice}"),
+        Err(_) => bail!("{name} exists, and is no backup: {advice}"),
+    };
     ensure!(
         old.cluster == new.cluster && old.version <= new.version,
         "{name} has version {} of cluster {}, and this node has version {} of cluster {}: {advice}",
@@ -73,6 +76,7 @@ mod tests {
             (backup(1, 5).seal().unwrap(), true),
             (backup(1, 6).seal().unwrap(), false),
             (backup(2, 4).seal().unwrap(), false),
+            (br#"{"format": 2}"#.to_vec(), false),
             (b"[[vip]]".to_vec(), false),
         ] {
             fs::write(&file, old).unwrap();

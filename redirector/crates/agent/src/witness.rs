@@ -89,6 +89,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
     };
     let data = &config.node.data_dir;
     data_dir::prepare(data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
+    crate::config::store::check_format(data)?;
     let (handle, mut messages) = request::Handle::new(StatusCache::default());
     let _server = serve(&config, handle.clone())?;
     let breakers = Breakers::default();

@@ -1,5 +1,6 @@
-//! Writes of small files that survive a crash.
+//! Small files that survive a crash, and that name their format.
 
+use std::fmt::Display;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -53,16 +54,67 @@ pub fn seal(format: &str, value: &impl Serialize) -> io::Result<String> {
     Ok(format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes())))
 }
 
-/// Parses a line of [`seal`]. Returns `None` if it has another `format`, or is damaged.
-pub fn open<T: DeserializeOwned>(format: &str, text: &str) -> Option<T> {
-    let (checksum, json) = text.strip_suffix('\n')?.strip_prefix(format)?.strip_prefix(' ')?.split_once(' ')?;
-    let is_intact = checksum == format!("{:08x}", crc32c::crc32c(json.as_bytes()));
-    serde_json::from_str(json).ok().filter(|_| is_intact)
+/// Stored data that another release has written. It is not damaged, so its reader must leave it as it is.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnknownFormat {
+    #[error("written in format {found}, but this release reads only format {known}: run the release that wrote it")]
+    Version { found: String, known: String },
+    /// The checksum is right, so the writer has changed the format without raising its version.
+    #[error("written in an unknown variant of format {format} ({why}): run the release that wrote it")]
+    Content { format: String, why: String },
+}
+
+impl UnknownFormat {
+    pub fn version(found: impl Display, known: impl Display) -> Self {
+        Self::Version { found: found.to_string(), known: known.to_string() }
+    }
+
+    pub fn content(format: impl Display, why: impl Display) -> Self {
+        Self::Content { format: format.to_string(), why: why.to_string() }
+    }
+
+    /// Returns an error of the kind [`io::ErrorKind::Unsupported`] that names the file.
+    pub fn in_file(self, path: &Path) -> io::Error {
+        io::Error::new(io::ErrorKind::Unsupported, format!("{} was {self}", path.display()))
+    }
+}
+
+/// Why [`open`] rejects a line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OpenError {
+    #[error("damaged: wrong checksum")]
+    Damaged,
+    #[error(transparent)]
+    Unknown(#[from] UnknownFormat),
+}
+
+/// Parses a line of [`seal`]. Every format starts with its number and a space; another one may differ in all the rest.
+pub fn open<T: DeserializeOwned>(format: &str, text: &str) -> Result<T, OpenError> {
+    let (found, rest) = text.split_once(' ').ok_or(OpenError::Damaged)?;
+    if found != format {
+        let found: u8 = found.parse().map_err(|_| OpenError::Damaged)?;
+        return Err(UnknownFormat::version(found, format).into());
+    }
+    let (checksum, json) = rest.trim_end_matches('\n').split_once(' ').ok_or(OpenError::Damaged)?;
+    if checksum != format!("{:08x}", crc32c::crc32c(json.as_bytes())) {
+        return Err(OpenError::Damaged);
+    }
+    serde_json::from_str(json).map_err(|error| UnknownFormat::content(format, error).into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_format_is_not_damage() {
+        let line = seal("1", &[7]).unwrap();
+        assert_eq!(open("1", &line), Ok([7]));
+        assert_eq!(open::<[u8; 1]>("1", &line.replace("[7]", "[6]")), Err(OpenError::Damaged));
+        assert_eq!(open::<[u8; 1]>("1", "some other text"), Err(OpenError::Damaged));
+        assert_eq!(open::<[u8; 1]>("1", "2 anything"), Err(UnknownFormat::version(2, 1).into()));
+        assert!(matches!(open::<String>("1", &line), Err(OpenError::Unknown(UnknownFormat::Content { .. }))));
+    }
 
     #[test]
     fn failed_replacement_leaves_no_file() {

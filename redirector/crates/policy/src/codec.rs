@@ -90,7 +90,10 @@ pub enum FrameError {
     /// A newer version wrote it.
     #[error("unknown format {found}, this version reads formats up to {known}: upgrade this node")]
     Newer { found: u8, known: u8 },
-    /// The frame is intact, but has another kind, key or payload than expected.
+    /// The writer has changed the format without raising its version.
+    #[error("unknown variant of format {format}: run the release that wrote it")]
+    UnknownContent { format: u8 },
+    /// The frame is intact, but has another kind or key than expected.
     #[error("valid checksum, but wrong kind, key or cluster")]
     Foreign,
 }
@@ -99,7 +102,8 @@ pub enum FrameError {
 const VERSION: u8 = SupportedVersions::OWN.newest.0;
 /// Length of a frame's header, in bytes.
 pub const HEADER: usize = 16;
-/// Offset of the flags in the header.
+/// Offsets in the header.
+const FORMAT: usize = 1;
 const FLAGS: usize = 2;
 /// Flag for a payload that is compressed by LZ4, and starts with its uncompressed length.
 const COMPRESSED: u8 = 1;
@@ -133,13 +137,13 @@ pub fn seal_packed(kind: Kind, key: u64, payload: &impl Serialize) -> Vec<u8> {
 /// Checks a frame and decodes its JSON.
 pub fn open<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
     debug_assert!(kind.has_named_fields());
-    serde_json::from_slice(&payload(kind, key, frame)?).map_err(|_| FrameError::Foreign)
+    serde_json::from_slice(&payload(kind, key, frame)?).map_err(|_| unknown_content(frame))
 }
 
 /// Checks a frame and decodes its `postcard`.
 pub fn open_packed<T: DeserializeOwned>(kind: Kind, key: u64, frame: &[u8]) -> Result<T, FrameError> {
     debug_assert!(!kind.has_named_fields());
-    unpack(&payload(kind, key, frame)?).ok_or(FrameError::Foreign)
+    unpack(&payload(kind, key, frame)?).ok_or_else(|| unknown_content(frame))
 }
 
 /// Starts a frame. [`finish`] fills in its length.
@@ -174,13 +178,16 @@ fn payload(kind: Kind, key: u64, frame: &[u8]) -> Result<Cow<'_, [u8]>, FrameErr
     if !has_kind(frame, kind) || self::key(frame) != Some(key) {
         return Err(FrameError::Foreign);
     }
-    if frame[1] > VERSION {
-        return Err(FrameError::Newer { found: frame[1], known: VERSION });
+    match frame[FLAGS] {
+        0 => Ok(Cow::Borrowed(payload)),
+        COMPRESSED => decompress(payload).map(Cow::Owned).ok_or_else(|| unknown_content(frame)),
+        _ => Err(unknown_content(frame)),
     }
-    if frame[FLAGS] & COMPRESSED == 0 {
-        return Ok(Cow::Borrowed(payload));
-    }
-    decompress(payload).map(Cow::Owned).ok_or(FrameError::Foreign)
+}
+
+/// Returns the error for an intact frame that cannot be decoded.
+fn unknown_content(frame: &[u8]) -> FrameError {
+    FrameError::UnknownContent { format: frame[FORMAT] }
 }
 
 /// Decodes `postcard` that fills all of `bytes`.
@@ -226,13 +233,16 @@ pub fn key(frame: &[u8]) -> Option<u64> {
     frame.get(8..HEADER)?.try_into().ok().map(u64::from_le_bytes)
 }
 
-/// Checks the length and the checksum of a frame, and returns its payload.
-fn verified_payload(frame: &[u8]) -> Result<&[u8], FrameError> {
+/// Checks the length, the checksum and the format of a frame of any kind, and returns its payload.
+pub fn verified_payload(frame: &[u8]) -> Result<&[u8], FrameError> {
     let (body, checksum) = frame.split_last_chunk::<CHECKSUM>().ok_or(FrameError::Damaged)?;
     let (header, payload) = body.split_first_chunk::<HEADER>().ok_or(FrameError::Damaged)?;
     let length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]);
     if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) || length as usize != payload.len() {
         return Err(FrameError::Damaged);
+    }
+    if header[FORMAT] > VERSION {
+        return Err(FrameError::Newer { found: header[FORMAT], known: VERSION });
     }
     Ok(payload)
 }
@@ -247,7 +257,7 @@ mod tests {
         assert_eq!(open_packed(Kind::Entry, 7, &frame), Ok((1u8, "text".to_owned())));
         assert_eq!(open_packed::<(u8, String)>(Kind::Entry, 8, &frame), Err(FrameError::Foreign));
         assert_eq!(open_packed::<(u8, String)>(Kind::Mark, 7, &frame), Err(FrameError::Foreign));
-        assert_eq!(open_packed::<u8>(Kind::Entry, 7, &frame), Err(FrameError::Foreign));
+        assert_eq!(open_packed::<u8>(Kind::Entry, 7, &frame), Err(FrameError::UnknownContent { format: 1 }));
     }
 
     #[test]
@@ -261,7 +271,7 @@ mod tests {
         let body = endless.len() - CHECKSUM;
         let checksum = crc32c::crc32c(&endless[..body]);
         endless[body..].copy_from_slice(&checksum.to_le_bytes());
-        assert_eq!(open::<String>(Kind::Command, 7, &endless), Err(FrameError::Foreign));
+        assert_eq!(open::<String>(Kind::Command, 7, &endless), Err(FrameError::UnknownContent { format: 1 }));
     }
 
     #[test]

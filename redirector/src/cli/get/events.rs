@@ -77,5 +77,8 @@ fn row(event: &Event) -> Vec<String> {
         Event::Damaged { file, line, damage } => {
             cells!["-", "damaged", "-", format!("{}, line {line}: {damage}", file.display())]
         }
+        Event::Unknown { file, line, unknown_format } => {
+            cells!["-", "unknown", "-", format!("{}, line {line}: {unknown_format}", file.display())]
+        }
     }
 }

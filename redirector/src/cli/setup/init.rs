@@ -58,6 +58,7 @@ impl Init {
     pub(in crate::cli) fn run(self) -> Result<()> {
         let backup = self.from.as_deref().map(restore::read).transpose()?;
         let files = NodeFiles::read(self.node.path())?;
+        store::check_format(&files.node()?.data_dir)?;
         if !files.cluster_has("certificate") {
             if !self.force {
                 live_cluster::ensure_none(files.agent_port())?;

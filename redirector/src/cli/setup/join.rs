@@ -116,6 +116,7 @@ impl Join {
     /// Fails if this host serves, or has peers, in another cluster: that cluster is probably the one to keep.
     fn prior_state(&self, files: &NodeFiles, token: &Token) -> Result<PriorState> {
         let node = files.node()?;
+        store::check_format(&node.data_dir)?;
         if !["committed.json", "raft.redb"].iter().any(|file| node.data_dir.join(file).exists()) {
             return Ok(PriorState::Blank);
         }

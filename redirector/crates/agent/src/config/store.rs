@@ -1,7 +1,8 @@
 //! Files in the data directory: the running configuration with its version, a copy of the operator's file, the last
 //! incarnation, and the key of a node whose configuration has none.
 //!
-//! Each file is written under a second name and then renamed, and has a checksum. A damaged file is not used.
+//! Each file is written under a second name and then renamed, and has a checksum. A damaged file is not used. One of
+//! an unknown format is an error, and stays as it is.
 //!
 //! The configuration takes two files: a small *record* (version, history, keys) and the *content* (text and objects).
 //! So a large content is written once per version, and not each time that the record changes.
@@ -11,24 +12,25 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use redirector_base::file::{self, PUBLIC, SECRET};
+use redirector_base::file::{self, PUBLIC, SECRET, UnknownFormat};
 use redirector_node::heartbeats::incarnation::{Incarnation, IncarnationHistory};
 use redirector_policy::change::SavedConfig;
-use redirector_policy::codec;
+use redirector_policy::codec::{self, FrameError};
 use redirector_policy::event::{Event, Moment};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::event_log::EventLog;
 use crate::moment;
 
-/// File format.
+/// The file with the record.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct Stored<R> {
     format: u32,
     checksum: u32,
     /// Names the file with the content.
     content: u64,
-    record: SavedConfig,
+    record: R,
 }
 
 const FORMAT: u32 = 1;
@@ -36,7 +38,7 @@ const FORMAT: u32 = 1;
 /// The format field, which all versions can read.
 #[derive(Deserialize)]
 struct Format {
-    format: u32,
+    format: serde_json::Value,
 }
 
 fn path(data: &Path) -> PathBuf {
@@ -57,8 +59,9 @@ fn content_key(record: &SavedConfig) -> u64 {
     digest.wrapping_add(record.running_version().0)
 }
 
-fn checksum(content: u64, record: &SavedConfig) -> io::Result<u32> {
-    Ok(crc32c::crc32c(&serde_json::to_vec(&(content, record))?))
+/// Covers the record's JSON as it was written. So a record with other fields than this build has is still intact.
+fn checksum(content: u64, record: &str) -> u32 {
+    crc32c::crc32c(format!("[{content},{record}]").as_bytes())
 }
 
 /// Replaces a file atomically. After a crash, either the old or the new file is there.
@@ -135,15 +138,6 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    let format = serde_json::from_slice::<Format>(&bytes).map_or(FORMAT, |stored| stored.format);
-    // After a downgrade, the file of the newer release would otherwise count as damaged and be moved aside.
-    if format > FORMAT {
-        let message = format!(
-            "{} is of format {format}, but this version reads formats up to {FORMAT}: upgrade this node",
-            path.display()
-        );
-        return Err(io::Error::new(io::ErrorKind::Unsupported, message));
-    }
     match decode(data, &bytes)? {
         Some(record) => Ok(Some(record)),
         None => {
@@ -175,23 +169,46 @@ pub fn peek(data: &Path) -> io::Result<SavedConfig> {
     }
 }
 
+/// Fails if another release has saved the configuration in a format that this one does not know.
+pub fn check_format(data: &Path) -> io::Result<()> {
+    match peek(data) {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Decodes a record, and reads its content. `None` if one of them is damaged or missing.
 ///
 /// # Errors
-/// The content cannot be read. It may be intact, so it must not be moved aside.
+/// One of them has an unknown format, or the content cannot be read. They may be intact, so they must stay.
 fn decode(data: &Path, bytes: &[u8]) -> io::Result<Option<SavedConfig>> {
-    let Ok(Stored { format, checksum: expected, content: key, record }) = serde_json::from_slice(bytes) else {
-        return Ok(None);
-    };
-    if format != FORMAT || checksum(key, &record).ok() != Some(expected) {
-        return Ok(None);
+    let Ok(Format { format }) = serde_json::from_slice(bytes) else { return Ok(None) };
+    if format != FORMAT {
+        return Err(UnknownFormat::version(format, FORMAT).in_file(&path(data)));
     }
+    let Some((key, json)) = intact_record(bytes) else { return Ok(None) };
+    let record: SavedConfig =
+        serde_json::from_str(json).map_err(|error| UnknownFormat::content(FORMAT, error).in_file(&path(data)))?;
+
     let sealed = match fs::read(content_path(data, key)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         result => result?,
     };
-    let content = codec::open(codec::Kind::Content, key, &sealed).ok();
-    Ok(content.map(|content| SavedConfig { content, ..record }))
+    let unknown = match codec::open(codec::Kind::Content, key, &sealed) {
+        Ok(content) => return Ok(Some(SavedConfig { content, ..record })),
+        Err(FrameError::Damaged | FrameError::Foreign) => return Ok(None),
+        Err(FrameError::Newer { found, known }) => UnknownFormat::version(found, known),
+        Err(FrameError::UnknownContent { format }) => UnknownFormat::content(format, "other fields"),
+    };
+    Err(unknown.in_file(&content_path(data, key)))
+}
+
+/// Returns the key of the content and the JSON of the record, if their checksum is right.
+fn intact_record(bytes: &[u8]) -> Option<(u64, &str)> {
+    let stored: Stored<IgnoredAny> = serde_json::from_slice(bytes).ok()?;
+    let (_, last_field) = str::from_utf8(bytes).ok()?.split_once("\"record\":")?;
+    let json = last_field.trim_end().strip_suffix('}')?;
+    (checksum(stored.content, json) == stored.checksum).then_some((stored.content, json))
 }
 
 /// Writes the saved configuration atomically.
@@ -205,7 +222,8 @@ pub(crate) fn write(data: &Path, record: &SavedConfig) -> io::Result<()> {
     if !content.exists() {
         file::replace(&content, &codec::seal(codec::Kind::Content, key, &record.content), SECRET)?;
     }
-    let stored = Stored { format: FORMAT, checksum: checksum(key, record)?, content: key, record: record.clone() };
+    let checksum = checksum(key, &serde_json::to_string(record)?);
+    let stored = Stored { format: FORMAT, checksum, content: key, record };
     replace(&path(data), &serde_json::to_vec(&stored)?, SECRET)?;
     let old = |files: Vec<PathBuf>| files.into_iter().filter(|file| *file != content).try_for_each(fs::remove_file);
     // The new configuration is saved already, so a leftover file must not fail the change.
@@ -225,13 +243,18 @@ fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
 /// Returns an incarnation greater than all earlier ones of this host, and adds it to the history on disk.
 pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<Incarnation> {
     let path = data.join("incarnation");
-    let parse = |bytes: &[u8]| str::from_utf8(verify_checksum(bytes)?).ok()?.trim().parse().ok();
-    let mut history = match fs::read(&path) {
-        Ok(bytes) => parse(&bytes).unwrap_or_else(|| {
-            tracing::error!(file = %path.display(), "{}", Event::IncarnationDamaged);
-            event_log.record(Event::IncarnationDamaged);
-            IncarnationHistory::default()
-        }),
+    let mut history: IncarnationHistory = match fs::read(&path) {
+        Ok(bytes) => match verify_checksum(&bytes) {
+            Some(content) => String::from_utf8_lossy(content)
+                .trim()
+                .parse()
+                .map_err(|_| UnknownFormat::content(FORMAT, "other fields").in_file(&path))?,
+            None => {
+                tracing::error!(file = %path.display(), "{}", Event::IncarnationDamaged);
+                event_log.record(Event::IncarnationDamaged);
+                IncarnationHistory::default()
+            }
+        },
         Err(error) if error.kind() == io::ErrorKind::NotFound => IncarnationHistory::default(),
         Err(error) => return Err(error),
     };
@@ -245,11 +268,16 @@ pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<
 pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
     let path = data.join("key");
     match fs::read(&path) {
-        Ok(bytes) => verify_checksum(&bytes).and_then(|key| key.try_into().ok()).ok_or_else(|| {
-            let file = path.display();
-            let message = format!("{file} is damaged: remove it, and run `redirector unload` before the next start");
-            io::Error::new(io::ErrorKind::InvalidData, message)
-        }),
+        Ok(bytes) => {
+            let Some(key) = verify_checksum(&bytes) else {
+                let advice = "remove it, and run `redirector unload` before the next start";
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    format!("{} is damaged: {advice}", path.display()),
+                ));
+            };
+            key.try_into().map_err(|_| UnknownFormat::content(FORMAT, "another length").in_file(&path))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let mut key = [0; 16];
             getrandom::fill(&mut key).map_err(io::Error::other)?;
@@ -264,6 +292,7 @@ pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
 mod tests {
     use redirector_config::ConfigVersion;
     use redirector_policy::state::{Content, HeartbeatKeys};
+    use redirector_policy::version::ClusterVersion;
 
     use super::*;
 
@@ -287,18 +316,44 @@ mod tests {
     }
 
     #[test]
-    fn newer_format_is_rejected_and_kept() {
+    fn unknown_format_is_refused_and_kept() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
-        write(data, &record()).unwrap();
-        let newer = fs::read_to_string(path(data))
-            .unwrap()
-            .replace(&format!("\"format\":{FORMAT}"), &format!("\"format\":{}", FORMAT + 1));
-        fs::write(path(data), &newer).unwrap();
-        let rejected = read(data, &EventLog::none()).unwrap_err();
-        let expected = format!("is of format {}", FORMAT + 1);
-        assert!(rejected.to_string().contains(&expected) && rejected.to_string().contains("upgrade"), "{rejected}");
-        assert_eq!(fs::read_to_string(path(data)).unwrap(), newer);
+        let key = content_key(&record());
+        let content = content_path(data, key);
+        let renamed = serde_json::to_string(&record()).unwrap().replace("is_committed", "committed");
+        let sum = checksum(key, &renamed);
+        let renamed = format!(r#"{{"format":1,"checksum":{sum},"content":{key},"record":{renamed}}}"#);
+
+        for (file, bytes, format) in [
+            (path(data), br#"{"format":2,"anything":[]}"#.to_vec(), "written in format 2"),
+            (path(data), br#"{"format":0}"#.to_vec(), "written in format 0"),
+            (path(data), renamed.into_bytes(), "variant of format 1"),
+            (content.clone(), codec::seal_for(ClusterVersion(9), codec::Kind::Content, key, &()), "format 9"),
+            (content.clone(), codec::seal(codec::Kind::Content, key, &7), "variant of format 1"),
+        ] {
+            write(data, &record()).unwrap();
+            fs::write(&file, &bytes).unwrap();
+            for refusal in [read(data, &EventLog::none()).map(drop), peek(data).map(drop), check_format(data)] {
+                let refusal = refusal.unwrap_err().to_string();
+                assert!(refusal.contains(format) && !refusal.contains("damaged"), "{refusal}");
+            }
+            assert_eq!(fs::read(&file).unwrap(), bytes);
+            assert_eq!(fs::read_dir(data).unwrap().count(), 2);
+            fs::remove_file(&content).unwrap();
+        }
+    }
+
+    #[test]
+    fn key_and_incarnation_of_an_unknown_format_are_refused_and_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let files = ["key", "incarnation"].map(|name| data.join(name));
+        files.iter().for_each(|file| write_with_checksum(file, b"other", SECRET).unwrap());
+        for refusal in [own_key(data).map(drop), next_incarnation(data, &EventLog::none()).map(drop)] {
+            assert!(refusal.unwrap_err().to_string().contains("unknown variant of format 1"));
+        }
+        assert!(files.iter().all(|file| fs::read(file).unwrap().starts_with(b"other")));
     }
 
     #[test]

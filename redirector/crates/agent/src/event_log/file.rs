@@ -10,7 +10,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
-use redirector_base::file::seal;
+use redirector_base::file::{self, OpenError, seal};
 use serde::{Deserialize, Serialize};
 
 use super::LoggedEvent;
@@ -38,6 +38,14 @@ pub enum Entry {
         line: usize,
         /// What is wrong.
         damage: String,
+    },
+    /// A line that another release has written.
+    Unknown {
+        #[schema(value_type = String)]
+        file: PathBuf,
+        line: usize,
+        /// Its format, and what to do.
+        unknown_format: String,
     },
 }
 
@@ -108,24 +116,15 @@ pub fn read(data: &Path) -> io::Result<Vec<Entry>> {
         let is_torn = bytes.last().is_some_and(|last| *last != b'\n');
         let lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').collect();
         let count = lines.len() - usize::from(!is_torn);
-        entries.extend(lines[..count].iter().enumerate().map(|(at, line)| {
-            parse(line).map_or_else(|damage| Entry::Damaged { file: path.clone(), line: at + 1, damage }, Entry::Event)
-        }));
+        entries.extend(lines[..count].iter().zip(1..).map(|(bytes, line)| parse(bytes, &path, line)));
     }
     Ok(entries)
 }
 
-fn parse(line: &[u8]) -> Result<LoggedEvent, String> {
-    let mut parts = line.splitn(3, |byte| *byte == b' ');
-    let (Some(version), Some(sum), Some(json)) = (parts.next(), parts.next(), parts.next()) else {
-        return Err("incomplete".to_owned());
-    };
-    if sum != format!("{:08x}", crc32c::crc32c(json)).as_bytes() {
-        return Err("damaged: wrong checksum".to_owned());
+fn parse(bytes: &[u8], file: &Path, line: usize) -> Entry {
+    match file::open(VERSION, &String::from_utf8_lossy(bytes)) {
+        Ok(event) => Entry::Event(event),
+        Err(OpenError::Unknown(why)) => Entry::Unknown { file: file.to_owned(), line, unknown_format: why.to_string() },
+        Err(why @ OpenError::Damaged) => Entry::Damaged { file: file.to_owned(), line, damage: why.to_string() },
     }
-    if version != VERSION.as_bytes() {
-        let version = String::from_utf8_lossy(version);
-        return Err(format!("written in format {version}, but this version reads only format {VERSION}"));
-    }
-    serde_json::from_slice(json).map_err(|error| format!("unknown content: {error}"))
 }

@@ -27,6 +27,7 @@ fn messages(data: &TempDir) -> Vec<String> {
     let words = |entry| match entry {
         Entry::Event(event) => event.message,
         Entry::Damaged { line, damage, .. } => format!("{line}: {damage}"),
+        Entry::Unknown { line, unknown_format, .. } => format!("{line} is not damaged: {unknown_format}"),
     };
     read(data.path()).unwrap().into_iter().map(words).collect()
 }
@@ -142,6 +143,6 @@ fn newer_format_is_reported_as_such() {
     let present: u32 = super::file::VERSION.parse().unwrap();
     let newer = present + 1;
     fs::write(log(&data), text.replacen(&format!("{present} "), &format!("{newer} "), 1)).unwrap();
-    let expected = format!("1: written in format {newer}, but this version reads only format {present}");
-    assert_eq!(messages(&data), [expected]);
+    let expected = format!("1 is not damaged: written in format {newer}, but this release reads only format {present}");
+    assert!(messages(&data)[0].starts_with(&expected), "{:?}", messages(&data));
 }

@@ -22,13 +22,13 @@ fn outage_log_and_history_keep_their_format() {
     outage_log.advance(now);
     let data = tempfile::tempdir().unwrap();
     store::write(data.path(), &outage_log).unwrap();
-    assert_eq!(store::read(data.path(), &EventLog::none()), outage_log);
+    assert_eq!(store::read(data.path(), &EventLog::none()).as_ref(), Ok(&outage_log));
     let mut golden = Golden::default();
     let file = data.path().join(store::FILE);
     let text = fs::read_to_string(&file).unwrap();
     golden.line(text.trim_end());
     fs::write(&file, text.replace("7000", "7001")).unwrap();
-    assert_eq!(store::read(data.path(), &EventLog::none()), OutageLog::default(), "a damaged file is not used");
+    assert_eq!(store::read(data.path(), &EventLog::none()), Ok(OutageLog::default()), "a damaged file is not used");
 
     let event = Event::ServicesDown { services: [("web".to_owned(), 7000)].into(), is_local: false };
     let events = vec![LoggedEvent::new(event, now).unwrap()];

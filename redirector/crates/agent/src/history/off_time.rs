@@ -54,7 +54,8 @@ pub(crate) fn record_off_time(config: &Config, event_log: &EventLog) {
     let peers = config.members.iter().map(|member| member.id).filter(|id| *id != node).collect();
     let length_ms = now.at_ms.saturating_sub(start.corrected(now).at_ms);
 
-    let mut outage_log = store::read(data, event_log);
+    // The recorder reports an unknown format.
+    let Ok(mut outage_log) = store::read(data, event_log) else { return };
     outage_log.off_times.push(OffTime { start, length_ms, node, peers });
     if let Err(error) = store::write(data, &outage_log) {
         tracing::warn!(data = %data.display(), %error, "cannot record this node's downtime in the outage log");

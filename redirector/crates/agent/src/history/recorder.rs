@@ -44,7 +44,7 @@ pub(crate) struct HistoryRecorder {
     event_log: EventLog,
     pub(crate) failover_times: FailoverTimes,
     outage_log: OutageLog,
-    /// `None` after the end.
+    /// `None` after the end, and if the file has an unknown format.
     writer: Option<OutageLogWriter>,
     _last_seen: LastSeenWriter,
     reader: EventReader,
@@ -65,14 +65,24 @@ pub(crate) struct HistoryRecorder {
 impl HistoryRecorder {
     /// Reads the outage log, and starts the hooks.
     pub(crate) fn start(config: &Config, breakers: &Breakers, event_log: &EventLog) -> Result<Self> {
-        let mut outage_log = store::read(&config.node.data_dir, event_log);
+        let data = &config.node.data_dir;
+        let (mut outage_log, writer) = match store::read(data, event_log) {
+            Ok(outage_log) => {
+                let writer = OutageLogWriter::start(data.clone(), breakers.breaker("availability", DISK));
+                (outage_log, Some(writer.context("cannot start the thread that stores downtime")?))
+            }
+            // Forwarding does not depend on it.
+            Err(format) => {
+                tracing::error!("downtime is not stored: {}", format.in_file(&data.join(store::FILE)));
+                (OutageLog::default(), None)
+            }
+        };
         outage_log.end_span();
-        let writer = OutageLogWriter::start(config.node.data_dir.clone(), breakers.breaker("availability", DISK));
         Ok(Self {
             event_log: event_log.clone(),
             failover_times: FailoverTimes::default(),
             outage_log,
-            writer: Some(writer.context("cannot start the thread that stores downtime")?),
+            writer,
             _last_seen: LastSeenWriter::start(config.node.data_dir.clone())
                 .context("cannot start the thread that notes that the data plane runs")?,
             reader: EventReader::start(config.node.data_dir.clone())

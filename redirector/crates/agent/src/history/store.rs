@@ -7,7 +7,8 @@ use std::{fs, io, thread};
 
 use crossbeam::channel::{Receiver, Sender, bounded};
 use redirector_base::breaker::Breaker;
-use redirector_base::{file, worker};
+use redirector_base::file::{self, OpenError, UnknownFormat};
+use redirector_base::worker;
 use redirector_policy::event::Event;
 use redirector_status::history::OutageLog;
 
@@ -22,16 +23,20 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a stopping agent waits for the last write.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reads the outage log in a data directory. If it cannot be used, the time that it covered is unknown.
-pub(super) fn read(data: &Path, event_log: &EventLog) -> OutageLog {
-    let why = match fs::read_to_string(data.join(FILE)).map(|text| file::open(FORMAT, &text)) {
-        Ok(Some(outage_log)) => return outage_log,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return OutageLog::default(),
-        Ok(None) => "it is damaged".to_owned(),
+/// Reads the outage log in a data directory. If it is damaged, the time that it covered is unknown.
+///
+/// # Errors
+/// It has an unknown format, and must not be replaced.
+pub(super) fn read(data: &Path, event_log: &EventLog) -> Result<OutageLog, UnknownFormat> {
+    let why = match fs::read(data.join(FILE)).map(|bytes| file::open(FORMAT, &String::from_utf8_lossy(&bytes))) {
+        Ok(Ok(outage_log)) => return Ok(outage_log),
+        Ok(Err(OpenError::Unknown(format))) => return Err(format),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(OutageLog::default()),
+        Ok(Err(OpenError::Damaged)) => "it is damaged".to_owned(),
         Err(error) => error.to_string(),
     };
     event_log.record(Event::OutageLogUnreadable { file: FILE.to_owned(), error: why });
-    OutageLog::default()
+    Ok(OutageLog::default())
 }
 
 /// Writes an outage log, and returns when it is on disk.

@@ -8,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use redirector_base::file;
+use redirector_base::file::{self, OpenError};
 use redirector_dataplane::bpf::pin_lock;
 use redirector_policy::state::LogIndex;
 use redirector_policy::upgrade::Reaches;
@@ -77,14 +77,27 @@ impl Store {
 
     /// Reads the record. It is empty if there is none, or if it cannot be read.
     pub(super) fn read(&self) -> Record {
-        let Ok(text) = fs::read_to_string(self.record_path()) else { return Record::default() };
-        file::open(FORMAT, &text).unwrap_or_else(|| {
-            tracing::warn!(file = %self.record_path().display(), "the record of an upgrade is damaged, ignoring it");
+        self.open().unwrap_or_else(|why| {
+            tracing::warn!(file = %self.record_path().display(), "ignoring the record of an upgrade, which is {why}");
             Record::default()
         })
     }
 
+    fn open(&self) -> Result<Record, OpenError> {
+        let Ok(text) = fs::read_to_string(self.record_path()) else { return Ok(Record::default()) };
+        file::open(FORMAT, &text)
+    }
+
+    /// Fails if another release has written the record. That release may need it, and the copies that it names.
+    fn check_format(&self) -> io::Result<()> {
+        match self.open() {
+            Err(OpenError::Unknown(format)) => Err(format.in_file(&self.record_path())),
+            Ok(_) | Err(OpenError::Damaged) => Ok(()),
+        }
+    }
+
     fn write(&self, record: &Record) -> io::Result<()> {
+        self.check_format()?;
         file::replace(&self.record_path(), file::seal(FORMAT, record)?.as_bytes(), file::SECRET)
     }
 
@@ -135,6 +148,7 @@ impl Store {
 
     /// Stores a record, and removes all copies but its substitute.
     fn write_and_prune(&self, record: &Record) -> io::Result<()> {
+        self.check_format()?;
         let written = self.write(record);
         // Prune even if the write failed: on a full disk, this frees the space for the next attempt.
         let needed = record.substitute.as_ref().map(|substitute| self.0.join(&substitute.copy.0));

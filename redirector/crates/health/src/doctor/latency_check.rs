@@ -46,9 +46,8 @@ pub enum LatencyCheckError {
         /// Time of the measurement.
         at: String,
     },
-    /// The file is damaged.
-    #[error("the saved latency measurement is damaged: {}", .0.display())]
-    Damaged(PathBuf),
+    #[error("the latency measurement in {} is {}", .0.display(), .1)]
+    Unusable(PathBuf, file::OpenError),
     /// The file cannot be read.
     #[error("cannot read the saved latency measurement")]
     Disk(#[from] io::Error),
@@ -86,9 +85,8 @@ pub fn evaluate(config: &Config) -> Result<(), LatencyCheckError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(LatencyCheckError::Unmeasured),
         Err(error) => return Err(error.into()),
     };
-    let Some(measured) = std::str::from_utf8(&bytes).ok().and_then(|text| file::open::<Measured>(FORMAT, text)) else {
-        return Err(LatencyCheckError::Damaged(path));
-    };
+    let measured: Measured =
+        file::open(FORMAT, &String::from_utf8_lossy(&bytes)).map_err(|why| LatencyCheckError::Unusable(path, why))?;
     let HeartbeatTiming { interval, multiplier } = config.liveness.heartbeat;
     match measured.wakeups {
         _ if measured.boot_id != boot_id() => Err(LatencyCheckError::Unmeasured),
@@ -142,7 +140,7 @@ mod tests {
             let mut damaged = valid.clone();
             damaged[at] ^= 4;
             fs::write(path(&data), &damaged).unwrap();
-            assert!(matches!(evaluate(&config), Err(LatencyCheckError::Damaged(_))), "byte {at} was flipped");
+            assert!(matches!(evaluate(&config), Err(LatencyCheckError::Unusable(..))), "byte {at} was flipped");
         }
         let mut measured: Measured = file::open(FORMAT, std::str::from_utf8(&valid).unwrap()).unwrap();
         measured.boot_id = "another".to_owned();

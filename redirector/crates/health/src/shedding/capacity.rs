@@ -116,19 +116,16 @@ impl Capacity {
         file::replace(&path(data), file::seal(FORMAT, self)?.as_bytes(), PUBLIC)
     }
 
-    /// Reads the stored capacity. Returns `None` if there is none, or if the file is damaged, which is logged.
+    /// Reads the stored capacity. Returns `None` if there is none, or if the file is unusable, which is logged.
     pub fn read(data: &Path) -> Option<Self> {
         let path = path(data);
         let file = File::open(&path).ok()?;
-        let mut text = String::new();
-        let known = file.take(MAX_FILE_BYTES).read_to_string(&mut text).ok().and_then(|_| file::open(FORMAT, &text));
-        if known.is_none() {
-            tracing::warn!(
-                file = %path.display(),
-                "damaged file ignored: measure again with `redirector doctor --capacity`"
-            );
-        }
-        known
+        let mut bytes = Vec::new();
+        file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
+        let warn = |why: &file::OpenError| {
+            tracing::warn!(file = %path.display(), %why, "file ignored: measure again with `redirector doctor --capacity`");
+        };
+        file::open(FORMAT, &String::from_utf8_lossy(&bytes)).inspect_err(warn).ok()
     }
 }
 

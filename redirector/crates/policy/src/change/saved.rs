@@ -9,6 +9,7 @@ use crate::state::{ClusterState, Content, ContentChange, HeartbeatKeys, History,
 
 /// The running configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SavedConfig {
     /// Increases by one with each change.
     pub version: ConfigVersion,

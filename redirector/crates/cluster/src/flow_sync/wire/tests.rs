@@ -180,7 +180,8 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
     let bytes = encode_batch(HEAD, &[sample_flow()]);
     assert_eq!(Batch::read(&bytes, 8), Err(FOREIGN));
     let newer = BatchError::Frame(FrameError::Newer { found: 2, known: 1 });
-    for (at, value, rejected) in [(0, Kind::FlowsResponse as u8, FOREIGN), (1, 2, newer), (20, 2, FOREIGN)] {
+    let unknown = BatchError::Frame(FrameError::UnknownContent { format: 1 });
+    for (at, value, rejected) in [(0, Kind::FlowsResponse as u8, FOREIGN), (1, 2, newer), (20, 2, unknown)] {
         let changed = with_new_checksum(bytes.clone(), |bytes| bytes[at] = value);
         assert_eq!(Batch::read(&changed, CLUSTER), Err(rejected), "{value} at {at}");
     }

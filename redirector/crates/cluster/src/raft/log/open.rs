@@ -29,7 +29,7 @@ pub enum OpenError {
     #[error("cannot start consensus")]
     Io(#[from] io::Error),
     #[error("cannot read the {what} in the Raft log: {error}")]
-    Newer { what: &'static str, error: FrameError },
+    UnknownFormat { what: &'static str, error: FrameError },
     #[error(
         "the Raft log belongs to node {} of cluster {}: give this node its own `data_dir`",
         .0.node,
@@ -48,6 +48,12 @@ impl<D: Disk> OpenedLog<D> {
         };
         if records.is_empty() {
             return Ok(Self::Empty(disk));
+        }
+        // A newer format may have other kinds of records. Those that this build looks for would then seem to be lost.
+        for frame in records.values() {
+            if let Err(error @ FrameError::Newer { .. }) = codec::verified_payload(frame) {
+                return Err(OpenError::UnknownFormat { what: "records", error });
+            }
         }
         let lost = |what: &str| format!("its {what} is missing or damaged");
         let Some(identity) = record::<Identity>(&records, Kind::Identity, 0, "identity", codec::open_packed)? else {
@@ -110,7 +116,9 @@ fn record<T>(
 ) -> Result<Option<T>, OpenError> {
     match records.get(&key(kind, index)).map(|bytes| open(kind, index, bytes)) {
         Some(Ok(record)) => Ok(Some(record)),
-        Some(Err(error @ FrameError::Newer { .. })) => Err(OpenError::Newer { what, error }),
+        Some(Err(error @ (FrameError::Newer { .. } | FrameError::UnknownContent { .. }))) => {
+            Err(OpenError::UnknownFormat { what, error })
+        }
         Some(Err(FrameError::Damaged | FrameError::Foreign)) | None => Ok(None),
     }
 }

@@ -1,17 +1,22 @@
 //! The [`Disk`] of a real node: the records of the Raft log, in one `redb` file.
 
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, StorageError, TableDefinition, TableError};
+use redirector_base::file::UnknownFormat;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::disk::{Batch, Disk, Key};
 
 const RECORDS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("records");
+
+/// The format of the files that `redb` writes.
+const FILE_FORMAT: u8 = 3;
 
 /// Cache size of `redb` in bytes. It is small, since the log keeps its entries in memory anyway.
 const CACHE_BYTES: usize = 1 << 20;
@@ -62,7 +67,22 @@ fn open(path: &PathBuf) -> Result<Database, redb::Error> {
         // A full disk leaves a part of the file, which would count as a damaged log.
         let _ = fs::remove_file(path);
     }
+    if database.is_err()
+        && let Some(found) = newer_file_format(path)
+    {
+        let unknown = UnknownFormat::version(found, FILE_FORMAT);
+        return Err(redb::Error::Io(io::Error::other(format!("the database was {unknown}"))));
+    }
     Ok(database?)
+}
+
+/// Returns the format of a file that a newer `redb` has written, since `redb` reports that as corruption. Both commit
+/// slots of the header start with the format. Damage would hardly change them alike.
+fn newer_file_format(path: &Path) -> Option<u8> {
+    let mut header = [0; 256];
+    fs::File::open(path).ok()?.read_exact(&mut header).ok()?;
+    let (first, second) = (header[64], header[192]);
+    (header.starts_with(b"redb") && first == second && first > FILE_FORMAT).then_some(first)
 }
 
 /// Allocates the holes of the file, and its reserve. So a failover can be committed while other files fill the disk.

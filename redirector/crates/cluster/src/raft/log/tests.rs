@@ -136,6 +136,36 @@ fn foreign_log_and_newer_format_are_errors() {
 }
 
 #[test]
+fn unknown_format_does_not_count_as_a_lost_log() {
+    let mut only_newer = written(Memory::default()).disk;
+    only_newer.records.retain(|key, _| key.0 == Kind::Entry as u8);
+    only_newer.records.values_mut().for_each(|record| set_format(record, 200));
+    let mut other_snapshot = written(Memory::default()).disk;
+    other_snapshot.records.insert(key(Kind::Snapshot, 5), codec::seal(Kind::Snapshot, 5, &"other fields"));
+
+    for (disk, format) in [(only_newer, "format 200"), (other_snapshot, "unknown variant of format 1")] {
+        let Err(error) = open(disk) else { panic!("{format} was opened") };
+        assert!(error.to_string().contains(format), "{error}");
+    }
+}
+
+#[test]
+fn file_of_a_newer_database_is_left_as_it_is() {
+    let scratch = tempfile::tempdir().unwrap();
+    let path = scratch.path().join("consensus.redb");
+    drop(written(File::new(path.clone())));
+    let mut newer = std::fs::read(&path).unwrap();
+    for slot in [64, 192] {
+        newer[slot] += 1;
+    }
+    std::fs::write(&path, &newer).unwrap();
+
+    let Ok(OpenedLog::Unreadable(_, error)) = open(File::new(path.clone())) else { panic!("it counts as damaged") };
+    assert!(error.to_string().contains("written in format 4"), "{error}");
+    assert!(std::fs::read(&path).unwrap() == newer);
+}
+
+#[test]
 fn failed_write_changes_nothing_and_may_be_repeated() {
     let mut log = written(Memory::default());
     let before = (content(&log), log.disk.records.clone());

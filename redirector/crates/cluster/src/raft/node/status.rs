@@ -36,7 +36,7 @@ impl Counters {
         match error {
             FrameError::Damaged => self.bad_checksums += 1,
             FrameError::Newer { .. } => self.newer_formats += 1,
-            FrameError::Foreign => self.foreign += 1,
+            FrameError::UnknownContent { .. } | FrameError::Foreign => self.foreign += 1,
         }
     }
 }

@@ -13,6 +13,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use redirector_base::file::UnknownFormat;
 use redirector_policy::lease::History;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,9 @@ use super::journal_frames::{self, Frames, SECTOR};
 use crate::files::entry::EntryKind;
 use crate::stream::operation::RecoveredFiles;
 
-const FORMAT: &[u8] = b"redirector-manifest-2\n";
+/// The first line ends with the number of the format.
+const FIRST_LINE: &[u8] = b"redirector-manifest-2\n";
+const FORMAT: u8 = 2;
 
 /// Zeros that are kept after the last frame, in bytes. With them, a full disk still allows removals and promotions.
 const PREALLOCATED_BYTES: u64 = 256 << 10;
@@ -77,11 +80,17 @@ impl Journal {
             return Self::create(path, Vec::new());
         }
         let bytes = fs::read(path)?;
-        let Frames { payloads, end } = journal_frames::decode(&bytes, FORMAT.len());
-        let mut records = if bytes.starts_with(FORMAT) { Vec::new() } else { vec![Record::Lost] };
+        if let Some(found) = named_format(&bytes).filter(|found| *found != FORMAT) {
+            return Err(UnknownFormat::version(found, FORMAT).in_file(path));
+        }
+        let Frames { payloads, end } = journal_frames::decode(&bytes, FIRST_LINE.len());
+        let mut records = if bytes.starts_with(FIRST_LINE) { Vec::new() } else { vec![Record::Lost] };
         for payload in &payloads {
-            let frame = payload.and_then(|payload| postcard::from_bytes(payload).ok());
-            records.extend(frame.unwrap_or_else(|| vec![Record::Lost]));
+            match payload.map(postcard::from_bytes::<Vec<Record>>) {
+                Some(Ok(frame)) => records.extend(frame),
+                Some(Err(error)) => return Err(UnknownFormat::content(FORMAT, error).in_file(path)),
+                None => records.push(Record::Lost),
+            }
         }
         // Rewrite the file if its last frame is truncated: with more zeros, that would pass for a harmless torn write.
         if payloads.last() == Some(&None) {
@@ -153,7 +162,7 @@ impl Journal {
     }
 
     fn write_new(path: &Path, records: &[Record]) -> io::Result<Self> {
-        let mut bytes = [FORMAT, &encode(records)?].concat();
+        let mut bytes = [FIRST_LINE, &encode(records)?].concat();
         let end = bytes.len() as u64;
         let capacity = end + 2 * PREALLOCATED_BYTES;
         bytes.resize(capacity as usize, 0);
@@ -170,6 +179,12 @@ impl Journal {
     fn sync_directory(&self) -> io::Result<()> {
         File::open(self.path.with_file_name(""))?.sync_all()
     }
+}
+
+/// Returns the format that the first line names. `None` if that line is damaged.
+fn named_format(bytes: &[u8]) -> Option<u8> {
+    let line = bytes.split(|byte| *byte == b'\n').next()?;
+    str::from_utf8(line).ok()?.strip_prefix("redirector-manifest-")?.parse().ok()
 }
 
 fn encode(records: &[Record]) -> io::Result<Vec<u8>> {

@@ -98,6 +98,22 @@ fn unsynced_changes_are_never_taken_for_damage() {
 }
 
 #[test]
+fn journal_of_an_unknown_format_is_refused_and_kept() {
+    let (storage, _) = begun();
+    let journal = storage.path().join("manifest/journal");
+    let unknown_record = journal_frames::encode(&[1, 99]).unwrap();
+    for (bytes, format) in [
+        (b"redirector-manifest-3\nanything".to_vec(), "written in format 3"),
+        ([b"redirector-manifest-2\n".as_slice(), &unknown_record, &[0; 1024]].concat(), "variant of format 2"),
+    ] {
+        fs::write(&journal, &bytes).unwrap();
+        let Err(error) = Store::load(storage.path()) else { panic!("{format} was opened") };
+        assert!(error.to_string().contains(format), "{error}");
+        assert_eq!(fs::read(&journal).unwrap(), bytes);
+    }
+}
+
+#[test]
 fn synced_file_that_is_missing_or_shorter_is_damage() {
     let harms: [fn(&Path) -> io::Result<()>; 3] =
         [|file| fs::remove_file(file), |file| fs::write(file, "d"), |file| fs::remove_dir_all(file.parent().unwrap())];
