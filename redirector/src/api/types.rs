@@ -73,7 +73,7 @@ pub(crate) struct Switchover {
 pub(crate) struct UpgradeOptions {
     /// Absolute path of the new binary on each host [default: the path from which its agent was started].
     #[arg(long, value_name = "FILE")]
-    pub(super) binary: Option<String>,
+    pub(crate) binary: Option<String>,
     /// How long each node is watched with a small share, and then in full service [default: 30s].
     #[arg(long, value_name = "TIME", value_parser = duration_text)]
     pub(super) watch: Option<String>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use redirector_agent::upgrade::check_own_binary;
 use redirector_base::clock::TimeExt as _;
+use redirector_policy::version::ProtocolVersion;
 use redirector_status::upgrade::{MemberStep, UpgradeState, UpgradeStatus};
 use redirector_types::time::Time;
 
@@ -57,8 +58,19 @@ impl Upgrade {
     pub(super) fn run(self) -> Result<()> {
         let Self { action, options, dry_run, node, output } = self;
         match action {
-            None if dry_run => output.print(&check_own_binary(node.path())?),
-            None => start(&node.agent()?, |client| client.post_json("/v1/upgrade/start", &options)),
+            None if dry_run => {
+                let build = check_own_binary(node.path())?;
+                check_protocol(&node.agent()?)?;
+                output.print(&build)
+            }
+            None => {
+                let agent = node.agent()?;
+                // Without `--binary`, this command runs the new binary.
+                if options.binary.is_none() {
+                    check_protocol(&agent)?;
+                }
+                start(&agent, |client| client.post_json("/v1/upgrade/start", &options))
+            }
             Some(Action::Resume(node)) => start(&node.agent()?, |client| client.post("/v1/upgrade/resume")),
             Some(Action::Follow(node)) => {
                 let agent = node.agent()?;
@@ -71,6 +83,15 @@ impl Upgrade {
                 output::print(format!("{}\n", changed.changes.join("\n")))
             }
         }
+    }
+}
+
+/// Fails if the binary of this command cannot work together with the running agent. Each agent runs this check of the
+/// new binary before it restarts, so it also stops an agent that knows no protocol but its own.
+fn check_protocol(agent: &NodeAgent) -> Result<()> {
+    match agent.client().get::<UpgradeStatus>("/v1/upgrade") {
+        Err(ClientError::NoAgent(..)) => Ok(()),
+        status => Ok(ProtocolVersion::OWN.check_upgrade_from(status?.protocol)?),
     }
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use aya::maps::loaded_maps;
 use aya::programs::loaded_programs;
 use lab::testbed::{Config, Topology, binary};
-use redirector_ebpf::abi::ABI_VERSION;
+use redirector_policy::version::MAP_LAYOUT;
 
 use crate::harness::agents::data_plane_ids;
 use crate::harness::requests::ensure_served;
@@ -103,7 +103,7 @@ fn commands_require_root(cluster: &Cluster) -> Result<()> {
 }
 
 fn pins_of_another_version_are_kept(cluster: &Cluster) -> Result<()> {
-    let other = cluster.pins("n1")?.join(format!("v{}", ABI_VERSION + 1));
+    let other = cluster.pins("n1")?.join(format!("v{}", MAP_LAYOUT + 1));
     fs::create_dir_all(&other)?;
     let error = cluster.run_err("n1", &["load"])?;
     let advice = format!("redirector unload --pins {}", cluster.pins("n1")?.display());

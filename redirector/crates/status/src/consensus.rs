@@ -279,7 +279,7 @@ impl ConsensusStatus {
         let mut reasons: Vec<String> = self.problem.iter().chain(&self.disk_problem).cloned().collect();
         reasons.extend(self.stopped.iter().map(|why| format!("consensus has stopped on this node: {why}")));
         for (nodes, what) in [
-            (&self.incompatible, "and this node have no cluster version in common: upgrade the older one"),
+            (&self.incompatible, "and this node run releases that cannot work together: upgrade the older one"),
             (&self.refused_by, "does not accept this node as a member"),
             (&self.unlisted, "tries to connect, but has no [[member]] here"),
             (&self.rivals, "is in a cluster without this node"),

@@ -1,7 +1,7 @@
 //! The state of a rolling upgrade, as `status`, the metrics and `redirector upgrade` show it.
 
 use redirector_policy::state::{ClusterState, LogIndex, RolloutProgress, RolloutState, Step};
-use redirector_policy::version::ClusterVersion;
+use redirector_policy::version::{ClusterVersion, ProtocolVersion};
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -30,6 +30,10 @@ pub struct UpgradeStatus {
     pub failure: Option<String>,
     /// The cluster version that `redirector upgrade finish` would commit, if all members support a newer one.
     pub next_cluster_version: Option<u8>,
+    /// The protocol that this agent speaks. A rolling upgrade cannot change it.
+    #[serde(default = "ProtocolVersion::first")]
+    #[schema(value_type = u8)]
+    pub protocol: ProtocolVersion,
 }
 
 /// Whether a rolling upgrade goes on.
@@ -141,6 +145,7 @@ impl UpgradeStatus {
             stopped_at,
             failure,
             next_cluster_version,
+            protocol: ProtocolVersion::OWN,
         }
     }
 

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Topology, vip4};
 use lab::traffic::HTTP_PORT;
-use redirector_ebpf::abi::ABI_VERSION;
+use redirector_policy::version::MAP_LAYOUT;
 use redirector_status::upgrade::{MemberStep, UpgradeState};
 
 use super::site::{CRASH, HANG, Site, ensure_undisturbed, start_clients, upgrade_with};
@@ -41,12 +41,12 @@ fn cluster_goes_to_the_next_release_and_back() -> Result<()> {
     let output = site.upgrade("n1", &[])?;
     ensure!(output.contains("`redirector upgrade finish` raises"), "{output}");
     site.ensure_all_run(&next)?;
-    ensure_layout(&site, ABI_VERSION + 1)?;
+    ensure_layout(&site, MAP_LAYOUT + 1)?;
 
     let output = site.upgrade("n2", &["--binary", &site.old.display().to_string()])?;
     ensure!(!output.contains("finish"), "{output}");
     site.ensure_all_run(&site.old)?;
-    ensure_layout(&site, ABI_VERSION)?;
+    ensure_layout(&site, MAP_LAYOUT)?;
     ensure_undisturbed(clients)
 }
 
@@ -91,7 +91,7 @@ fn each_bad_binary_is_caught_at_the_first_node() -> Result<()> {
     site.ensure_caught(&site.script("crashes", &next, CRASH)?, &[], "has crashed")?;
     site.ensure_caught(&site.script("hangs", &next, HANG)?, &["--timeout", "5s"], "hangs")?;
     site.ensure_caught(&build::dropping(&next, lab.directory())?, &[], "test packets")?;
-    ensure_layout(&site, ABI_VERSION)?;
+    ensure_layout(&site, MAP_LAYOUT)?;
 
     // The node whose turn it is loses its power. It boots with the new binary installed.
     site.install(&next)?;

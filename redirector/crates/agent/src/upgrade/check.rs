@@ -12,7 +12,7 @@ use redirector_base::net::reserved_port::BLOCK;
 use redirector_dataplane::program::loader;
 use redirector_health::backend::test_packets::PacketTest;
 use redirector_policy::upgrade::turn::{Build, Checked, Digest};
-use redirector_policy::version::ClusterVersion;
+use redirector_policy::version::{ClusterVersion, ProtocolVersion};
 use rustix::fs::Mode;
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
@@ -28,6 +28,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Checks that this binary can run the member with this configuration file. Nothing that runs is touched.
 pub fn check_own_binary(file: &Path) -> Result<Build> {
     let mut config = crate::config::load_running(file)?;
+    saved_config::check_format(&config.node.data_dir)?;
     if !config.is_witness() {
         match saved_config::peek(&config.node.data_dir) {
             Ok(saved) => config = saved.content.for_node(&config, "the running configuration")?,
@@ -62,6 +63,7 @@ impl Check {
         let advice = format!("run `{} upgrade --dry-run` there to see why", path.display());
         let build = run_self_check(&store.binary(&digest), &file).await;
         let build = build.map_err(|error| anyhow::anyhow!("the new binary fails its check ({error:#}): {advice}"))?;
+        build.protocol.check_upgrade_from(ProtocolVersion::OWN)?;
         ensure!(
             build.cluster_versions.contains(cluster_version),
             "the cluster version is {cluster_version}, but release {} supports only {}",

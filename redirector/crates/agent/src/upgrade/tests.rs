@@ -8,7 +8,7 @@ use redirector_policy::state::LogIndex;
 use redirector_policy::upgrade::Reach;
 use redirector_policy::upgrade::trial::ToGuard;
 use redirector_policy::upgrade::turn::{Build, Digest, Verdict};
-use redirector_policy::version::SupportedVersions;
+use redirector_policy::version::{ProtocolVersion, SupportedVersions};
 
 use super::check::check_trust;
 use super::store::{FORMAT, Record, Store, Substitute, Trial};
@@ -82,11 +82,25 @@ fn named_binary_needs_its_name_and_safe_permissions() {
 }
 
 #[test]
+fn record_of_an_unknown_format_keeps_its_copies() {
+    let data = tempfile::tempdir().unwrap();
+    let store = Store::new(data.path());
+    let copy = store.save_binary(&mut tempfile::tempfile().unwrap()).unwrap();
+    let record = data.path().join("upgrade/record");
+    fs::write(&record, "2 anything").unwrap();
+
+    assert!(store.end_turn().unwrap_err().to_string().contains("written in format 2"));
+    assert!(store.choose(trial(&copy, &copy), &copy, &store.binary(&copy)).is_err());
+    assert!(fs::read_to_string(record).unwrap() == "2 anything" && store.binary(&copy).exists());
+}
+
+#[test]
 fn formats_shared_between_releases_match_their_golden_file() {
     let old = Digest("01".to_owned());
     let new = Digest("02".to_owned());
     let record = Record { trial: Some(trial(&old, &new)), substitute: Some(Substitute { installed: new, copy: old }) };
-    let build = Build { release: "1.2.3".to_owned(), cluster_versions: SupportedVersions::new(1, 2), map_layout: 3 };
+    let cluster_versions = SupportedVersions::new(1, 2);
+    let build = Build { release: "1.2.3".to_owned(), cluster_versions, map_layout: 3, protocol: ProtocolVersion(4) };
     let mut golden = Golden::default();
     golden.line(file::seal(FORMAT, &record).unwrap().trim_end());
     golden.line(serde_json::to_string(&build).unwrap());

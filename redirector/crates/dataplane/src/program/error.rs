@@ -7,13 +7,13 @@ use aya::EbpfError;
 use aya::maps::MapError;
 use aya::programs::ProgramError;
 use redirector_base::bpf::link::Mode;
-use redirector_ebpf::abi::ABI_VERSION;
+use redirector_policy::version::MAP_LAYOUT;
 
 /// The data plane cannot be loaded, attached or adopted.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error(
-        "{path} holds the data plane of another version of redirector ({found}, this one is v{ABI_VERSION}): use that \
+        "{path} holds the data plane of another version of redirector ({found}, this one is v{MAP_LAYOUT}): use that \
          version, or stop its forwarding with `redirector unload --pins {parent}` and start again"
     )]
     OtherVersion { path: PathBuf, parent: String, found: String },

@@ -12,8 +12,9 @@ use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use redirector_base::bpf::link::Mode;
 use redirector_base::process::has_capabilities;
 use redirector_config::Config;
-use redirector_ebpf::abi::{ABI_VERSION, EVERY_INTERFACE};
+use redirector_ebpf::abi::EVERY_INTERFACE;
 pub use redirector_object::OBJECT;
+use redirector_policy::version::MAP_LAYOUT;
 use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
@@ -106,7 +107,7 @@ const PINNED_DECAP: &[&str] = &["DECAP_CONFIG", "DECAP_SOURCES", "DECAP_VIPS", "
 
 /// Returns the directory of this version's pins.
 pub fn directory(pins: &Path) -> PathBuf {
-    pins.join(format!("v{ABI_VERSION}"))
+    pins.join(format!("v{MAP_LAYOUT}"))
 }
 
 /// The capabilities that [`is_permitted`] asks for.

@@ -3,13 +3,12 @@
 
 use std::path::PathBuf;
 
-use redirector_ebpf::abi::ABI_VERSION;
 use serde::{Deserialize, Serialize};
 
 use super::{Condition, Reaches};
 use crate::planner::TurnOutcome;
 use crate::state::Step;
-use crate::version::SupportedVersions;
+use crate::version::{MAP_LAYOUT, ProtocolVersion, SupportedVersions};
 
 /// Why a trial without a verdict counts as rolled back.
 pub const INTERRUPTED: &str = "its agent or its host was restarted before the new binary was kept";
@@ -21,15 +20,22 @@ pub struct Build {
     pub release: String,
     /// The cluster versions in which it can take part.
     pub cluster_versions: SupportedVersions,
-    /// The ABI version of the BPF maps. Only binaries with the same one can share maps.
+    /// Only binaries with the same layout can share maps.
     pub map_layout: u32,
+    #[serde(default = "ProtocolVersion::first")]
+    pub protocol: ProtocolVersion,
 }
 
 impl Build {
     /// Describes the running binary.
     pub fn own() -> Self {
         let release = env!("CARGO_PKG_VERSION").to_owned();
-        Self { release, cluster_versions: SupportedVersions::OWN, map_layout: ABI_VERSION }
+        Self {
+            release,
+            cluster_versions: SupportedVersions::OWN,
+            map_layout: MAP_LAYOUT,
+            protocol: ProtocolVersion::OWN,
+        }
     }
 }
 
@@ -121,7 +127,7 @@ pub fn next_action(step: Step, attempt: &Attempt, condition: &Condition, force: 
 
 /// Returns whether the data plane must be unloaded for a new binary.
 pub fn changes_layout(build: &Build, condition: &Condition) -> bool {
-    condition.has_data_plane && build.map_layout != ABI_VERSION
+    condition.has_data_plane && build.map_layout != MAP_LAYOUT
 }
 
 /// Returns whether to drain the node first. With the same map layout that is optional, since an agent's restart loses

@@ -150,7 +150,8 @@ fn report_failure(peer: &Peer, error: &DialError) {
         // The peer may have connected while this attempt waited.
         counters.dial_failure = (!is_connected).then_some(failure);
         counters.refuses_this_node = is_refused && !is_connected;
-        counters.has_no_common_version = matches!(error, DialError::NoCommonVersion);
+        counters.has_no_common_version =
+            matches!(error, DialError::NoCommonVersion | DialError::Welcome(FrameError::Version { .. }));
         counters.rejected_certificates += u64::from(is_certificate_rejected);
     });
     let address = peer.address();

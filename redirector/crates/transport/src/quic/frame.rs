@@ -5,7 +5,7 @@
 //! ```text
 //! offset  bytes  field
 //!      0      4  magic, "RDTP"
-//!      4      1  version, 1
+//!      4      1  protocol version
 //!      5      1  channel: 0 consensus, 1 flows, 2 control
 //!      6      1  kind: 0 one-way, 1 request, 2 response, 3 accepted, 4 go-away
 //!      7      1  0
@@ -15,10 +15,12 @@
 //!
 //! There is no checksum: QUIC authenticates every byte.
 
+use redirector_policy::version::ProtocolVersion;
+
 use super::Channel;
 
 /// Protocol version of this node.
-pub(super) const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = ProtocolVersion::OWN.0;
 
 /// Bytes before the payload.
 pub(super) const HEADER: usize = 12;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, IdleTimeout, TransportConfig, VarInt};
-use redirector_policy::version::{ClusterVersion, SupportedVersions};
+use redirector_policy::version::{ClusterVersion, ProtocolVersion, SupportedVersions};
 use rustls::client::Resumption;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
@@ -14,9 +14,9 @@ use super::clock::Clock;
 use super::{Identity, StartError};
 use crate::crypto::provider;
 
-/// Protocol name for ALPN (RFC 7301), before the version.
+/// Protocol name for ALPN (RFC 7301), before the cluster version. The frames carry the protocol version.
 const PROTOCOL: &str = "redirector/";
-/// The same for the connections of a supervisor, to an agent or to another supervisor.
+/// The name for a supervisor's connections, to an agent or to another supervisor, before the protocol version.
 const SUPERVISOR_PROTOCOL: &str = "redirector-supervisor/";
 
 /// Interval of keepalives on a connection without other traffic. The node that dialled sends them.
@@ -48,14 +48,13 @@ pub(super) struct Configs {
 
 /// Creates both configurations of an agent.
 pub(super) fn configs(identity: &Identity, requests: u32, versions: SupportedVersions) -> Result<Configs, StartError> {
-    let own = protocols(PROTOCOL, versions);
-    build(identity, requests, [own.clone(), protocols(SUPERVISOR_PROTOCOL, versions)].concat(), own)
+    let own = protocols(versions);
+    build(identity, requests, [own.clone(), vec![supervisor_protocol()]].concat(), own)
 }
 
 /// Creates both configurations of a supervisor.
 pub(super) fn supervisor_configs(identity: &Identity) -> Result<Configs, StartError> {
-    let own = protocols(SUPERVISOR_PROTOCOL, SupportedVersions::OWN);
-    build(identity, 0, own.clone(), own)
+    build(identity, 0, vec![supervisor_protocol()], vec![supervisor_protocol()])
 }
 
 /// TLS session resumption is off, so each connection checks the current certificates.
@@ -100,8 +99,12 @@ fn build(
 }
 
 /// Returns the names for ALPN, the newest first. So TLS chooses the newest version that both nodes support.
-fn protocols(name: &str, versions: SupportedVersions) -> Vec<Vec<u8>> {
-    versions.numbers().rev().map(|version| format!("{name}{version}").into_bytes()).collect()
+fn protocols(versions: SupportedVersions) -> Vec<Vec<u8>> {
+    versions.numbers().rev().map(|version| format!("{PROTOCOL}{version}").into_bytes()).collect()
+}
+
+fn supervisor_protocol() -> Vec<u8> {
+    format!("{SUPERVISOR_PROTOCOL}{}", ProtocolVersion::OWN.0).into_bytes()
 }
 
 fn negotiated_protocol(connection: &Connection) -> Option<String> {
