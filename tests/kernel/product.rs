@@ -7,9 +7,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Json, Lab, Topology};
+use lab::testbed::{Config, Lab, Topology};
 use lab::traffic::{HTTP_PORT, KeptConnection, fetch};
 use redirector_health::doctor::{self, TestMode};
+use serde_json::Value;
 use xtask::step;
 
 /// Time limit for any expected event, on an emulated CPU too.
@@ -42,7 +43,7 @@ fn cluster_serves_fails_over_and_unloads() -> Result<()> {
     ensure_counted(&lab, &["arp-reply-sent", "nd-reply-sent", "served"])?;
 
     wait_until("all probes reach the VIPs", || {
-        let paths: Vec<Json> = lab.paths("n1")?;
+        let paths: Vec<Value> = lab.paths("n1")?;
         Ok(!paths.is_empty() && paths.iter().all(|path| path["health"]["probe"]["succeeded"].as_u64() > Some(0)))
     })?;
 

@@ -1,10 +1,12 @@
 //! Damaged tables of a running node are found, repaired and logged, without effect on other nodes.
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Json, Topology};
+use lab::testbed::{Config, Topology};
 use redirector_dataplane::bpf::batch;
 use redirector_ebpf::tables::{MaglevEntry, Slot};
 use redirector_tables::liveness::LivenessTables as _;
+use serde::Deserialize as _;
+use serde_json::Value;
 
 use crate::harness::{Cluster, wait_until};
 
@@ -16,9 +18,9 @@ fn tables(cluster: &Cluster, node: &str) -> Result<Tables> {
 
 /// Returns the events of a kind in a node's event log: the affected node and the message.
 fn events(cluster: &Cluster, node: &str, kind: &str) -> Result<Vec<(Option<u64>, String)>> {
-    let all: Vec<Json> = cluster.lab.ask(node, &["get", "events"])?;
+    let all: Vec<Value> = cluster.lab.ask(node, &["get", "events"])?;
     let those = all.iter().filter(|one| one["kind"] == kind);
-    those.map(|one| Ok((one["node"].parse()?, one["message"].parse()?))).collect()
+    those.map(|one| Ok((one["node"].as_u64(), String::deserialize(&one["message"])?))).collect()
 }
 
 /// Returns the digests of slots and pools that each node reports in heartbeats.

@@ -4,8 +4,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use lab::testbed::{Json, Role, Topology};
+use lab::testbed::{Role, Topology};
 use redirector_base::proc::CpuTime;
+use serde::Deserialize as _;
+use serde_json::Value;
 
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::servers::Worker;
@@ -31,25 +33,25 @@ struct Timing {
 }
 
 fn timing(cluster: &Cluster, node: &str) -> Result<Timing> {
-    let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
+    let nodes: Vec<Value> = cluster.lab.ask(node, &["get", "nodes"])?;
     let sender = &nodes.iter().find(|node| node["self"] == true).context("the node itself")?["sender"];
     ensure!(sender["real_time"] == true, "the sender of {node} has no real-time priority: {sender}");
-    let [timer_state]: [Json; 1] = cluster.lab.ask(node, &["maps", "dump", "TIMER_STATE"])?;
+    let [timer_state]: [Value; 1] = cluster.lab.ask(node, &["maps", "dump", "TIMER_STATE"])?;
     let mut suspicions = 0;
     let mut gap_max_us = 0;
     for peer in nodes.iter().filter(|node| node["self"] == false) {
-        suspicions += peer["measured"]["suspicions"].parse::<u64>()?;
+        suspicions += u64::deserialize(&peer["measured"]["suspicions"])?;
         for link in peer["measured"]["links"].as_array().context("the links of a peer")? {
-            gap_max_us = link["gap_us"]["max"].parse::<u64>()?.max(gap_max_us);
+            gap_max_us = u64::deserialize(&link["gap_us"]["max"])?.max(gap_max_us);
         }
     }
     Ok(Timing {
         suspicions,
         gap_max_us,
-        timer_gap_max_us: timer_state["value"]["gap_max_us"].parse()?,
-        late_p99_us: sender["lateness_us"]["p99"].parse()?,
-        late_max_us: sender["lateness_us"]["max"].parse()?,
-        skipped_rounds: sender["skipped"].parse()?,
+        timer_gap_max_us: u64::deserialize(&timer_state["value"]["gap_max_us"])?,
+        late_p99_us: u64::deserialize(&sender["lateness_us"]["p99"])?,
+        late_max_us: u64::deserialize(&sender["lateness_us"]["max"])?,
+        skipped_rounds: u64::deserialize(&sender["skipped"])?,
     })
 }
 

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use fixtures::packet::tcp_between;
-use lab::testbed::{Between, Config, Json, Role, Topology, vip4};
+use lab::testbed::{Between, Config, Role, Topology, vip4};
 use lab::traffic::{HTTP_PORT, fetch};
 use redirector_base::net::interface;
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::proc::CpuTime;
 use redirector_ebpf::reason::Reason;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use serde_json::Value;
 use xtask::step;
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, wait_until};
@@ -178,7 +179,7 @@ mod long {
             let time = CpuTime::per_cpu()?[busy].since(before);
             let softirq = time.percent(time.softirq);
             ensure!(softirq > 70.0, "inconclusive: soft interrupts take only {softirq:.0} % of the CPU");
-            let health: Json = cluster.lab.ask("n1", &["get", "health"])?;
+            let health: Value = cluster.lab.ask("n1", &["get", "health"])?;
             ensure!(health["load"]["level"] == 0, "with {softirq:.0} % of soft interrupts: {}", health["load"]);
             ensure_nothing_is_denied(cluster, busy)
         })

@@ -6,9 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Json, Pool, Ports, Service, Topology, Vip, vip4};
+use lab::testbed::{Config, Pool, Ports, Service, Topology, Vip, vip4};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, Stream, Streaming, fetch};
 use redirector::api::view::ProblemKind;
+use serde_json::Value;
 
 use crate::harness::clients::open_busy;
 use crate::harness::consensus::nodes;
@@ -96,7 +97,8 @@ fn overloaded_node_denies_by_priority_and_says_so() -> Result<()> {
 }
 
 fn ensure_denials_are_counted(cluster: &Cluster) -> Result<()> {
-    let denied: Vec<Json> = cluster.lab.ask::<Json>("n1", &["get", "stats"])?["denied"].parse()?;
+    let stats: Value = cluster.lab.ask("n1", &["get", "stats"])?;
+    let denied = stats["denied"].as_array().context("no denied flows are listed")?;
     let found: BTreeSet<_> =
         denied.iter().map(|row| ["service", "priority", "reason"].map(|key| row[key].as_str())).collect();
     let expected = [
@@ -117,7 +119,7 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     // With this table, the lab leaves `count_softirq` on.
     config.more = "[shedding]\n".into();
     let cluster = Cluster::up(&topology, config)?;
-    let health = || -> Result<Json> { cluster.lab.ask("n1", &["get", "health"]) };
+    let health = || -> Result<Value> { cluster.lab.ask("n1", &["get", "health"]) };
     ensure!(health()?["load"]["capacity"] == 0, "the capacity is known before the measurement");
     let streaming = start_stream(&cluster, 30_000)?;
     // Other load on the machine may make the measurement fail.
@@ -127,7 +129,7 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     while measured.is_none() && Instant::now() < deadline {
         let result = cluster.run("n1", &["doctor", "--capacity", "--duration", "2s", "-o", "json"])?;
         output = crate::harness::output_text(&result);
-        measured = result.status.success().then(|| serde_json::from_slice::<Json>(&result.stdout)).transpose()?;
+        measured = result.status.success().then(|| serde_json::from_slice::<Value>(&result.stdout)).transpose()?;
     }
     drop(streaming.finish()?);
     ensure!(measured.is_some() || !output.contains("the hypervisor gave"), "inconclusive: {output}");
@@ -139,8 +141,7 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
     let share = number("softirq_percent")?;
     ensure!(seen > 1_000.0 && (5.0..=100.0).contains(&share), "{measured:#}");
     ensure!(
-        (capacity * share / 100.0 / seen - 1.0).abs() < 0.01
-            && measured["interfaces"].parse::<Vec<String>>()? == ["eth0"],
+        (capacity * share / 100.0 / seen - 1.0).abs() < 0.01 && measured["interfaces"] == serde_json::json!(["eth0"]),
         "{measured:#}"
     );
     ensure!(output.contains("the agent uses it from now on"), "{output}");

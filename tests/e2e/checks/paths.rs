@@ -5,9 +5,10 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lab::testbed::{Between, Config, Json, Place, Topology};
+use lab::testbed::{Between, Config, Place, Topology};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, LongConnections};
 use redirector::api::view::{Path, PathState, ProblemKind};
+use serde_json::Value;
 
 use crate::harness::clients::{ensure_calls_stay, open_busy, start_calls, wait_for_lines};
 use crate::harness::traffic::ensure_unbroken;
@@ -146,7 +147,7 @@ mod long {
         let target = cluster.config.targets(HTTP_PORT)[0].to_string();
         let mut seen = BTreeSet::new();
         for port in 5000..5064 {
-            let why: Json = cluster.lab.ask("n1", &["why", "tcp", &format!("10.77.3.1:{port}"), &target])?;
+            let why: Value = cluster.lab.ask("n1", &["why", "tcp", &format!("10.77.3.1:{port}"), &target])?;
             let reason = reasons[usize::from(why["backend"] == "b2")];
             ensure!(why["path"].as_u64() == Some(rank) && why["path_reason"] == reason, "{why:#}");
             seen.insert(reason);

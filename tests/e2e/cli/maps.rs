@@ -4,8 +4,10 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Json, Role, Topology, source_addresses};
+use lab::testbed::{Config, Role, Topology, source_addresses};
 use lab::traffic::HTTP_PORT;
+use serde::Deserialize as _;
+use serde_json::Value;
 
 use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, wait_until};
@@ -55,11 +57,11 @@ fn ensure_line(text: &str, words: &str) -> Result<()> {
 }
 
 fn every_map_fits_the_screen(cluster: &Cluster) -> Result<()> {
-    let listed: Vec<Json> = cluster.lab.ask("n1", &["maps", "list"])?;
+    let listed: Vec<Value> = cluster.lab.ask("n1", &["maps", "list"])?;
     let mut commands = ["list", "services", "slots", "flows"].map(String::from).to_vec();
     for map in &listed {
         ensure!(map["memory_bytes"].as_u64().is_some(), "{map}");
-        commands.push(format!("dump {}", map["name"].parse::<String>()?));
+        commands.push(format!("dump {}", String::deserialize(&map["name"])?));
     }
     for command in commands {
         let text = maps(cluster, &command)?;
@@ -75,13 +77,13 @@ fn every_map_fits_the_screen(cluster: &Cluster) -> Result<()> {
 }
 
 fn flows_are_cut_and_found(cluster: &Cluster) -> Result<()> {
-    let view: Json = cluster.lab.ask("n1", &arguments("flows --service stateful4 --owner n1 --limit 1"))?;
-    let [flow]: [Json; 1] = view["flows"].parse()?;
-    let client: String = flow["source"].parse()?;
-    let vip: String = flow["destination"].parse()?;
-    let source: String = flow["translated_source"].parse()?;
+    let view: Value = cluster.lab.ask("n1", &arguments("flows --service stateful4 --owner n1 --limit 1"))?;
+    let [flow] = <[Value; 1]>::deserialize(&view["flows"])?;
+    let client = String::deserialize(&flow["source"])?;
+    let vip = String::deserialize(&flow["destination"])?;
+    let source = String::deserialize(&flow["translated_source"])?;
     ensure!(source.starts_with(&format!("{}:", source_addresses(1)[0])), "{flow}");
-    let backend = format!("stateful4/{}", flow["backend"].parse::<String>()?);
+    let backend = format!("stateful4/{}", String::deserialize(&flow["backend"])?);
     ensure_line(&maps(cluster, &format!("lookup FLOWS4 tcp {client} {vip}"))?, &format!("backend {backend}"))?;
     ensure_line(&maps(cluster, &format!("lookup SNAT_PORTS {client}"))?, &source)?;
     ensure_line(&maps(cluster, "flows --limit 5")?, "newest 5 shown.")?;
@@ -116,9 +118,9 @@ fn services_have_backends_and_counters(cluster: &Cluster) -> Result<()> {
         ensure_line(&text, &format!("{}/b1 {} {} eth0 alive 1", pool.name, pool.backend[0].address, pool.mode))?;
     }
 
-    let view: Json = cluster.lab.ask("n1", &arguments("services stateful6"))?;
-    let [service]: [Json; 1] = view["services"].parse()?;
-    let backends: Vec<Json> = view["backends"].parse()?;
+    let view: Value = cluster.lab.ask("n1", &arguments("services stateful6"))?;
+    let [service] = <[Value; 1]>::deserialize(&view["services"])?;
+    let backends = Vec::<Value>::deserialize(&view["backends"])?;
     let connections: u64 = backends.iter().filter_map(|backend| backend["connections"].as_u64()).sum();
     ensure!(connections > 0 && service["connections"].as_u64() == Some(connections), "{view}");
     Ok(())

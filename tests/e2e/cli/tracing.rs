@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Json, VIPS4};
+use lab::testbed::VIPS4;
 use lab::traffic::{HTTP_PORT, ask, fetch};
+use serde_json::Value;
 
 use crate::harness::{Cluster, REPLY_TIMEOUT, output_text, wait_until};
 
@@ -15,7 +16,7 @@ const UNUSED_PORT: u16 = 9;
 fn traced_reasons(cluster: &Cluster) -> Result<Vec<String>> {
     let log = cluster.log("n1-trace")?;
     // The last line may be incomplete.
-    let decisions = log.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
+    let decisions = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     Ok(decisions.filter_map(|decision| decision["reason"].as_str().map(str::to_owned)).collect())
 }
 
@@ -75,8 +76,8 @@ fn trace_filters_and_counts(cluster: &Cluster, vip: SocketAddr) -> Result<()> {
         Ok(!trace.alive())
     })?;
     let log = cluster.log("n1-filtered")?;
-    let decisions: Vec<Json> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    let is_wanted = |decision: &Json| decision["vip"].as_str() == Some(wanted.as_str());
+    let decisions: Vec<Value> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    let is_wanted = |decision: &Value| decision["vip"].as_str() == Some(wanted.as_str());
     ensure!(decisions.len() == 20 && decisions.iter().all(is_wanted), "{log}");
     Ok(())
 }

@@ -62,7 +62,7 @@ pub(super) fn wait_until_redundant(cluster: &Cluster, hosts: &[&str]) -> Result<
     wait_until(&format!("{hosts:?} are a redundant cluster"), || {
         for node in &names {
             let status = consensus_status(cluster, node)?;
-            let members = status["members"].as_array().unwrap_or_default().iter();
+            let members = status["members"].as_array().into_iter().flatten();
             let voters = members.filter(|member| member["raft_role"] == "voter" && member["is_connected"] == true);
             if status["redundant"] != true || voters.count() != hosts.len() {
                 return Ok(false);

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context as _, Result};
-use lab::testbed::{Config, Json, Topology};
+use lab::testbed::{Config, Topology};
 use redirector_ebpf::tables::ForwardedBy;
+use serde_json::Value;
 
 use crate::harness::consensus::{have_applied_config, nodes, slot_tables_match_on, wait_until_member};
 use crate::harness::traffic::finish_lossless;
@@ -40,7 +41,7 @@ fn missing(cluster: &Cluster, names: &[String], weights: &[u32]) -> Result<Optio
     let all: u32 = weights.iter().sum();
     for by in names {
         let seen = nodes(cluster, by)?;
-        let owners: Vec<Json> = values_of(cluster, by, "nodes", "slots")?;
+        let owners: Vec<Value> = values_of(cluster, by, "nodes", "slots")?;
         if seen.len() != weights.len() || owners.iter().filter(|one| one["primary"] != 0).count() != weights.len() {
             return Ok(Some(format!("{by} lists other nodes: {seen:?}, {owners:?}")));
         }
@@ -49,7 +50,7 @@ fn missing(cluster: &Cluster, names: &[String], weights: &[u32]) -> Result<Optio
         }
         for ((node, weight), name) in seen.iter().zip(weights).zip(names) {
             let share = SLOTS * u64::from(*weight) / u64::from(all);
-            let is_share = |slots: &Json| slots.as_u64().is_some_and(|slots| slots.abs_diff(share) <= share / 20);
+            let is_share = |slots: &Value| slots.as_u64().is_some_and(|slots| slots.abs_diff(share) <= share / 20);
             let is_member = node["cluster_state"]["state"] == "up" && node["cluster_state"]["raft_role"] == "voter";
             let Some(owner) = owners.iter().find(|one| one["node"] == *name) else {
                 return Ok(Some(format!("{by}: {name} owns no slots")));

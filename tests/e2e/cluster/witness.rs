@@ -2,7 +2,8 @@
 //! state.
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Json, Lab, Topology};
+use lab::testbed::{Config, Lab, Topology};
+use serde_json::Value;
 
 use crate::harness::consensus::{apply_change, committed_state, consensus_status, nodes};
 use crate::harness::traffic::finish_unbroken;
@@ -12,7 +13,7 @@ use crate::harness::{Cluster, wait_until};
 const HOST: &str = Lab::WITNESS_HOST;
 const ID: u8 = 9;
 
-fn witness(cluster: &Cluster, by: &str) -> Result<Json> {
+fn witness(cluster: &Cluster, by: &str) -> Result<Value> {
     let all = nodes(cluster, by)?;
     let found = all.into_iter().find(|one| one["id"] == ID);
     found.with_context(|| format!("{by} does not show the witness"))
@@ -45,7 +46,9 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     ensure!(seen.len() == 3 && seen.iter().all(|one| one["state"] == "reached"), "the witness shows {seen:?}");
     cluster.ensure_fails(HOST, &["apply", &cluster.file(HOST)], "is a witness")?;
     cluster.ensure_fails(HOST, &["init"], "is a witness")?;
-    wait_until("a node is the Raft leader", || Ok(consensus_status(&cluster, "n1")?["leader"] != ID))?;
+    wait_until("a node is the Raft leader", || {
+        Ok(matches!(consensus_status(&cluster, "n1")?["leader"].as_u64(), Some(1 | 2)))
+    })?;
 
     let traffic = cluster.start_workload()?;
     // The death of the leader also needs the vote of the witness.
@@ -80,7 +83,10 @@ fn cluster_with_witness_survives_any_single_failure() -> Result<()> {
     cluster.lab.start_witness()?;
     wait_until("the witness is back", || is_whole(&cluster))?;
     wait_until("the witness has the whole log", || {
-        Ok(consensus_status(&cluster, HOST)?["last_index"] == consensus_status(&cluster, "n1")?["last_index"]
+        let last_index = |host| consensus_status(&cluster, host).map(|status| status["last_index"].as_u64());
+        let of_witness = last_index(HOST)?;
+        Ok(of_witness.is_some()
+            && of_witness == last_index("n1")?
             && consensus_status(&cluster, HOST)?["role"] == "follower")
     })?;
     finish_unbroken(traffic).map(drop)

@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Json, Lab, Role, Vip, vip4, vip6};
+use lab::testbed::{Config, Lab, Role, Vip, vip4, vip6};
 use serde::Serialize;
+use serde_json::Value;
 use toml::{Table, toml};
 use xtask::step;
 
@@ -107,7 +108,7 @@ fn start_cluster(lab: &Lab, vip: Vec<Vip>, tables: &Tables) -> Result<()> {
     lab.start_agents()?;
     lab.nodes().iter().try_for_each(|node| {
         wait_until(&format!("{node} has checked all backends"), || {
-            let backends: Vec<Json> = lab.ask(node, &["get", "backends"])?;
+            let backends: Vec<Value> = lab.ask(node, &["get", "backends"])?;
             let mut states = backends.iter().map(|backend| &backend["health"]["state"]);
             Ok(!backends.is_empty() && states.all(|state| !state.is_null() && state != "joining"))
         })

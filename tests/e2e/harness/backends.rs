@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use lab::testbed::{Json, Role, client_addresses};
+use lab::testbed::{Role, client_addresses};
 use lab::traffic::{ECHO_PORT, HTTP_PORT, ask, fetch};
 use redirector::api::view::Backend;
+use serde_json::Value;
 use xtask::step;
 
 use crate::harness::traffic::Idle;
@@ -46,7 +47,7 @@ pub(crate) fn has_state(cluster: &Cluster, backend: &str, state: &str) -> Result
 }
 
 fn has_state_on(cluster: &Cluster, node: &str, backend: &str, state: &str) -> Result<bool> {
-    let mut listed: Vec<Json> = cluster.lab.ask(node, &["get", "backends"])?;
+    let mut listed: Vec<Value> = cluster.lab.ask(node, &["get", "backends"])?;
     listed.retain(|one| one["name"] == backend);
     Ok(!listed.is_empty() && listed.iter().all(|one| one["health"]["state"] == state))
 }

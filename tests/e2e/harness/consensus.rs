@@ -3,18 +3,19 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use lab::testbed::{Json, binary};
+use lab::testbed::binary;
 use redirector_ebpf::abi::INTERFACES_MAX;
 use redirector_ebpf::tables::Slot;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
+use serde_json::Value;
 use xtask::step;
 
 use crate::harness::views::holds_on_all;
 use crate::harness::{Cluster, WAIT_TIMEOUT, output_text, wait_at_most, wait_for, wait_until};
 
 /// Returns `get nodes` of a node as JSON.
-pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Json>> {
+pub(crate) fn nodes(cluster: &Cluster, by: &str) -> Result<Vec<Value>> {
     cluster.lab.ask(by, &["get", "nodes"])
 }
 
@@ -67,8 +68,8 @@ pub(crate) fn have_applied_config(cluster: &Cluster, nodes: &[String]) -> Result
     })
 }
 
-pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Json> {
-    let nodes: Vec<Json> = cluster.lab.ask(node, &["get", "nodes"])?;
+pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Value> {
+    let nodes: Vec<Value> = cluster.lab.ask(node, &["get", "nodes"])?;
     let own = nodes.into_iter().find(|one| one["self"] == true).context("the node lists itself")?;
     Ok(own["consensus"].clone())
 }
@@ -77,8 +78,8 @@ pub(crate) fn consensus_status(cluster: &Cluster, node: &str) -> Result<Json> {
 pub(crate) fn wait_until_member(cluster: &Cluster, node: &str) -> Result<()> {
     wait_at_most(2 * WAIT_TIMEOUT, &format!("{node} is a member"), || {
         let status = consensus_status(cluster, node)?;
-        let mut members = status["members"].as_array().unwrap_or_default().iter();
-        let is_accepted = status["refused_by"].as_array().is_some_and(<[Json]>::is_empty);
+        let mut members = status["members"].as_array().into_iter().flatten();
+        let is_accepted = status["refused_by"].as_array().is_some_and(Vec::is_empty);
         let has_role = members.any(|member| member["name"] == node && !member["raft_role"].is_null());
         Ok(has_role && is_accepted && status["quorum"] == true)
     })

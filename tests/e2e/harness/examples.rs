@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, HostProfile, Json, Lab, Role, Topology, Vip, retry, vip4, vip6};
+use lab::testbed::{Config, HostProfile, Lab, Role, Topology, Vip, retry, vip4, vip6};
 use lab::traffic::KeptConnection;
 use redirector_config::CLUSTER_FILE;
 use toml::{Table, Value};
@@ -208,7 +208,7 @@ pub(crate) fn wait_until_all_is_well(lab: &Lab) -> Result<()> {
         retry(|| {
             let status = lab.redirector(&node, &["status"])?.output()?;
             ensure!(status.status.success(), "{node}: {}", output_text(&status));
-            for finding in lab.ask::<Vec<Json>>(&node, &["doctor"])? {
+            for finding in lab.ask::<Vec<serde_json::Value>>(&node, &["doctor"])? {
                 ensure!(finding["level"] == "ok" || finding["level"] == "note", "{node}: {finding:#}");
             }
             Ok(())

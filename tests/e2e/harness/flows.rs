@@ -1,12 +1,13 @@
 //! Tracked flows and their copies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::Result;
-use lab::testbed::{Config, Json};
+use lab::testbed::Config;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::tables::names::kind;
+use serde_json::Value;
 
 use crate::harness::views::{holds_on_all, replication};
 use crate::harness::{Cluster, wait_until};
@@ -41,10 +42,9 @@ pub(crate) fn flows_off_maglev_choice(cluster: &Cluster, node: &str) -> Result<B
 /// Returns whether these other nodes have acknowledged all flows of a node.
 pub(crate) fn is_in_sync(cluster: &Cluster, node: &str, to: &[impl AsRef<str>]) -> Result<bool> {
     let Some(counters) = replication(cluster, node)? else { return Ok(false) };
-    let peers: BTreeMap<String, Json> = counters["peers"].parse()?;
-    let has_all = |peer: &Json| peer["state"] == "in-sync" && peer["backlog"] == 0;
+    let has_all = |peer: &Value| peer["state"] == "in-sync" && peer["backlog"] == 0;
     let others = to.iter().map(AsRef::as_ref).filter(|other| *other != node);
-    Ok(others.filter_map(|other| other.strip_prefix('n')).all(|id| peers.get(id).is_some_and(has_all)))
+    Ok(others.filter_map(|other| other.strip_prefix('n')).all(|id| has_all(&counters["peers"][id])))
 }
 
 /// Waits until the flows of each node have all their replicas.

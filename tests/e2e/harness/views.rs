@@ -6,13 +6,15 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lab::testbed::{Json, ObservedRoute, client_addresses};
+use lab::testbed::{ObservedRoute, client_addresses};
 use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::{Flow, Node, Owner, Path, ProblemKind, Summary};
 use redirector::api::why::Explanation;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Slot};
 use redirector_status::problem::ClusterProblem;
+use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::harness::{Cluster, ensure_all_ok, output_text, raw_frames, wait_for, wait_until};
 
@@ -182,25 +184,32 @@ pub(crate) fn new_flow(target: SocketAddr) -> (SocketAddr, SocketAddr) {
 }
 
 /// Returns the counters of a node's flow replication. `None`: its agent does not respond.
-pub(crate) fn replication(cluster: &Cluster, node: &str) -> Result<Option<Json>> {
+pub(crate) fn replication(cluster: &Cluster, node: &str) -> Result<Option<Value>> {
     Ok(values_of(cluster, node, "nodes", "replication")?.pop())
 }
 
 /// Returns the values of one field in a list of `get`, for the entries where it is not `null`.
 pub(crate) fn values_of<T: DeserializeOwned>(cluster: &Cluster, node: &str, list: &str, field: &str) -> Result<Vec<T>> {
-    let entries: Vec<Json> = cluster.lab.ask(node, &["get", list])?;
-    entries.iter().map(|entry| &entry[field]).filter(|value| !value.is_null()).map(|value| Ok(value.parse()?)).collect()
+    let entries: Vec<Value> = cluster.lab.ask(node, &["get", list])?;
+    let mut values = Vec::new();
+    for entry in &entries {
+        let value = entry.get(field).with_context(|| format!("no field `{field}` in {entry}"))?;
+        values.extend(Option::<T>::deserialize(value)?);
+    }
+    Ok(values)
 }
 
 /// Returns the value of a metric in `get health` of n1.
 pub(crate) fn health_metric(cluster: &Cluster, name: &str) -> Result<Option<f64>> {
-    let metrics: Vec<Json> = cluster.lab.ask::<Json>("n1", &["get", "health"])?["metrics"].parse()?;
+    let health: Value = cluster.lab.ask("n1", &["get", "health"])?;
+    let metrics = health["metrics"].as_array().context("no metrics are listed")?;
     Ok(metrics.iter().find(|metric| metric["name"] == name).and_then(|metric| metric["value"].as_f64()))
 }
 
 /// Returns the circuit breakers in `get health`.
 pub(crate) fn breakers<T: DeserializeOwned>(cluster: &Cluster, node: &str) -> Result<Vec<T>> {
-    Ok(cluster.lab.ask::<Json>(node, &["get", "health"])?["breakers"].parse()?)
+    let health: Value = cluster.lab.ask(node, &["get", "health"])?;
+    Ok(Vec::deserialize(&health["breakers"])?)
 }
 
 /// Returns the numbers of slots by owner from `get nodes`, and checks their sum.

@@ -4,8 +4,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Fault, FaultKind, Json, Topology, vip4};
+use lab::testbed::{Fault, FaultKind, Topology, vip4};
 use lab::traffic::{HTTP_PORT, Load};
+use serde::Deserialize as _;
+use serde_json::Value;
 
 use crate::harness::consensus::{consensus_status, wait_until_redundant};
 use crate::harness::traffic::finish_unbroken;
@@ -17,7 +19,7 @@ const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// Returns the planned holder of the first VIP, and its successor.
 fn holder_and_successor(cluster: &Cluster) -> Result<(String, String)> {
-    let ranks: Vec<u8> = consensus_status(cluster, "n1")?["vips"][&vip4(1).to_string()].parse()?;
+    let ranks = Vec::<u8>::deserialize(&consensus_status(cluster, "n1")?["vips"][vip4(1).to_string()])?;
     Ok((format!("n{}", ranks[0]), format!("n{}", ranks[1])))
 }
 
@@ -48,7 +50,7 @@ fn successor_with_a_full_log_pipe_takes_over() -> Result<()> {
     wait_until_redundant(cluster)?;
     ensure_served(cluster, || cluster.lab.kill(&holder).map(drop))?;
     ensure!(wait_for_holder(cluster, vip4(1).into())? == successor, "another node took over");
-    let health: Json = cluster.lab.ask(&successor, &["get", "health"])?;
+    let health: Value = cluster.lab.ask(&successor, &["get", "health"])?;
     ensure!(health["dropped_log_lines"] == 0, "a few lines did not fit into the queue: {health}");
     Ok(())
 }

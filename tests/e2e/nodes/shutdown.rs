@@ -3,8 +3,10 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Json, Topology};
+use lab::testbed::Topology;
 use lab::traffic::HTTP_PORT;
+use redirector::api::view::Incidents;
+use serde_json::Value;
 
 use crate::harness::examples::{
     SiteFiles, answering_host, kill_nginx, start_nginx, wait_for_hosts, wait_until_all_is_well,
@@ -26,7 +28,7 @@ fn node_is_drained_from_shutdown_to_boot() -> Result<()> {
 
 fn reboot_is_no_incident(cluster: &Cluster) -> Result<()> {
     let lab = &cluster.lab;
-    let incidents = || anyhow::Ok(lab.ask::<Json>("n2", &["get", "incidents"])?["incidents"].clone());
+    let incidents = || anyhow::Ok(lab.ask::<Incidents>("n2", &["get", "incidents"])?.incidents);
     let ensure_n2_serves = || {
         for target in dual_stack(1, HTTP_PORT).into_iter().cycle().take(20) {
             ensure!(answering_host(lab, target, WAIT_TIMEOUT)? == "n2", "n1 has served {target}");
@@ -44,7 +46,7 @@ fn reboot_is_no_incident(cluster: &Cluster) -> Result<()> {
     ensure_n2_serves()?;
     wait_for_event(cluster, "n2", "stopped after its drain")?;
     let after = incidents()?;
-    ensure!(after.as_array().map(<[_]>::len) <= before.as_array().map(<[_]>::len), "{after:#}");
+    ensure!(after.len() <= before.len(), "{after:#?}");
 
     lab.heal()?;
     start_nginx(lab, "n1", HTTP_PORT)?;
@@ -56,7 +58,7 @@ fn drain_of_the_operator_stays(cluster: &Cluster) -> Result<()> {
     cluster.lab.drain("n1")?;
     cluster.run_ok("n1", &["at-shutdown"])?;
     cluster.run_ok("n1", &["at-boot"])?;
-    let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
+    let nodes: Vec<Value> = cluster.lab.ask("n1", &["get", "nodes"])?;
     ensure!(nodes[0]["cluster_state"]["state"] == "drained", "{:#}", nodes[0]);
     Ok(())
 }

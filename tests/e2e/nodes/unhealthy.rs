@@ -5,10 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Json, Topology};
+use lab::testbed::Topology;
 use lab::traffic::{HTTP_PORT, Load};
 use redirector::api::view::ProblemKind;
 use redirector_dataplane::network::vip_routes::TABLE;
+use serde::Deserialize as _;
+use serde_json::Value;
 use xtask::step;
 
 use crate::harness::bird::routes;
@@ -19,8 +21,8 @@ use crate::harness::views::{breakers, problems};
 use crate::harness::{Cluster, RECOVERY_TIMEOUT, all_service_kinds, ensure_all_ok, wait_at_most, wait_until};
 
 /// Returns a node's entry in `get nodes` of n1.
-fn node_entry(cluster: &Cluster, name: &str) -> Result<Json> {
-    let nodes: Vec<Json> = cluster.lab.ask("n1", &["get", "nodes"])?;
+fn node_entry(cluster: &Cluster, name: &str) -> Result<Value> {
+    let nodes: Vec<Value> = cluster.lab.ask("n1", &["get", "nodes"])?;
     nodes.into_iter().find(|node| node["name"] == name).with_context(|| format!("{name} is a node"))
 }
 
@@ -38,7 +40,7 @@ fn announces_route(cluster: &Cluster) -> Result<bool> {
 fn has_drained(cluster: &Cluster) -> Result<bool> {
     let n3 = node_entry(cluster, "n3")?;
     Ok(n3["state"] == "draining"
-        && n3["health"].as_u64() < Some(80)
+        && n3["health"].as_u64().is_some_and(|health| health < 80)
         && n3["primary_slots"] == 0
         && !announces_route(cluster)?)
 }
@@ -46,7 +48,7 @@ fn has_drained(cluster: &Cluster) -> Result<bool> {
 fn has_its_share(cluster: &Cluster) -> Result<bool> {
     let n2 = node_entry(cluster, "n2")?;
     let n3 = node_entry(cluster, "n3")?;
-    let slots = |node: &Json| node["primary_slots"].parse::<u64>();
+    let slots = |node: &Value| u64::deserialize(&node["primary_slots"]);
     Ok(n3["state"] == "alive" && slots(&n3)? > 0 && slots(&n3)?.abs_diff(slots(&n2)?) < 10 && announces_route(cluster)?)
 }
 
@@ -72,12 +74,12 @@ fn fail_and_repair_disk(cluster: &Cluster) -> Result<()> {
     wait_until("n3 has its share", || has_its_share(cluster))?;
     cluster.lab.freeze("n3")?;
     wait_until("n3 has drained because its disk hangs", || has_drained(cluster))?;
-    let health: Json = cluster.lab.ask("n3", &["get", "health"])?;
+    let health: Value = cluster.lab.ask("n3", &["get", "health"])?;
     let metrics = health["metrics"].as_array().context("metrics")?;
     let fsync = metrics.iter().find(|metric| metric["name"] == "fsync-ms").context("a metric for the disk")?;
     ensure!(fsync["severity"] == "bad" && health["is_draining"] == true, "{health:#}");
     wait_until("n3 shows the breakers of hanging disk accesses", || {
-        let breakers: Vec<Json> = breakers(cluster, "n3")?;
+        let breakers: Vec<Value> = breakers(cluster, "n3")?;
         let is_open = |name: &str| {
             let breaker = breakers.iter().find(|breaker| breaker["name"] == name);
             breaker.is_some_and(|breaker| {

@@ -7,9 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Cut, Json, Pool, Role, Topology, vip4, vip6};
+use lab::testbed::{Config, Cut, Pool, Role, Topology, vip4, vip6};
 use lab::traffic::HTTP_PORT;
-use redirector::api::view::Incidents;
+use redirector::api::view::{Backend, Incidents};
 use redirector_dataplane::maps::held_vips;
 use xtask::step;
 
@@ -256,9 +256,10 @@ mod long {
 
         lab.partition(&[&node], &[&others[..], &["b1", "b2"]].concat(), Cut::BothWays)?;
         wait_until("the node has found both backends dead, and has no quorum", || {
-            let backends: Vec<Json> = lab.ask(&node, &["get", "backends"])?;
+            let is_alive =
+                |backend: &Backend| backend.health.as_ref().is_some_and(|it| it.state.to_string() == "alive");
             let has_no_quorum = consensus_status(&cluster, &node)?["quorum"] == false;
-            Ok(has_no_quorum && backends.iter().all(|backend| backend["health"]["state"] != "alive"))
+            Ok(has_no_quorum && !backends(&cluster, &node)?.iter().any(is_alive))
         })?;
         wait_for_vips("a node without backends keeps only the VIPs of the web too", [false, true], [false, true])?;
         wait_for_hosts(lab, &[database], &["b1"], Instant::now()).map(drop)

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::testbed::{Config, Json, Topology, VIPS4, binary};
+use lab::testbed::{Config, Topology, VIPS4, binary};
 use lab::traffic::{HTTP_PORT, fetch};
 use redirector::api::view::ProblemKind;
+use serde_json::Value;
 
 use super::run_on_node;
 use crate::harness::backends::has_state;
@@ -19,7 +20,7 @@ const LOSS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the numbers of served packets and of driver drops from `get stats`.
 fn served_and_dropped(cluster: &Cluster) -> Result<(u64, u64)> {
-    let stats: Json = cluster.lab.ask("n1", &["get", "stats"])?;
+    let stats: Value = cluster.lab.ask("n1", &["get", "stats"])?;
     let served = stats["reasons"]["served"].as_u64().context("no count of served packets")?;
     let dropped = stats["driver_drops"]["eth0"].as_u64().context("no count of driver drops on eth0")?;
     Ok((served, dropped))
@@ -66,9 +67,9 @@ fn drops_are_named_on_every_node(cluster: &Cluster, vip: SocketAddr) -> Result<(
 
 fn command_of_doctor_ends_the_drops(cluster: &Cluster, vip: SocketAddr) -> Result<()> {
     let doctor = cluster.lab.host("n1")?.command(binary()?).args(["doctor", "eth0", "-o", "json"]).output()?;
-    let findings: Vec<Json> = serde_json::from_slice(&doctor.stdout).with_context(|| output_text(&doctor))?;
+    let findings: Vec<Value> = serde_json::from_slice(&doctor.stdout).with_context(|| output_text(&doctor))?;
     let is_lost =
-        |one: &&Json| one["message"].as_str().is_some_and(|message| message.starts_with("frames that XDP sends here"));
+        |one: &&Value| one["message"].as_str().is_some_and(|message| message.starts_with("frames that XDP sends here"));
     let finding = findings.iter().find(is_lost).with_context(|| format!("not found: {findings:#?}"))?;
     ensure!(finding["level"] == "error", "{finding}");
     let command = finding["fix"].as_str().context("the finding has no fix")?;

@@ -4,8 +4,9 @@ use std::fs;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Json, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
+use lab::testbed::{Config, Lab, Pool, Role, Service, Topology, VIPS4, VIPS6, Vip, vip4};
 use lab::traffic::HTTP_PORT;
+use serde_json::Value;
 use xtask::step;
 
 use crate::product::{HEARTBEATS, ensure_counted, fetch_all, wait_until};
@@ -45,9 +46,9 @@ fn site_in_a_vlan_serves_backends_with_the_kernels_tunnels() -> Result<()> {
     let nic = step::read(lab.host("n1")?.command("ip").args(["link", "show", "dev", "eth0"]))?;
     ensure!(nic.contains(" xdp "), "the NIC has no native program: {nic}");
     wait_until("all next hops answer probes in the VLAN", || {
-        let paths: Vec<Json> = lab.paths("n1")?;
+        let paths: Vec<Value> = lab.paths("n1")?;
         let is_probed =
-            |path: &Json| path["vlan"].as_u64() == Some(12) && path["health"]["probe"]["succeeded"].as_u64() > Some(0);
+            |path: &Value| path["vlan"].as_u64() == Some(12) && path["health"]["probe"]["succeeded"].as_u64() > Some(0);
         Ok(paths.len() == config.pool.len() && paths.iter().all(is_probed))
     })?;
 

@@ -5,8 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Json, Lab, Pool, Service, Topology, Vip};
+use lab::testbed::{Config, Lab, Pool, Service, Topology, Vip};
 use lab::traffic::HTTP_PORT;
+use serde_json::Value;
 
 use crate::harness::backends::{answering, wait_for_backends};
 use crate::harness::consensus::wait_until_redundant;
@@ -54,13 +55,13 @@ fn hundreds_of_pools_of_the_same_hosts_cause_no_suspicion() -> Result<()> {
     cluster.lab.steer("198.18.0.0/16", &["n1"])?;
     // Several checks of each service.
     thread::sleep(Duration::from_secs(12));
-    let mut paths: Vec<Json> = Vec::new();
+    let mut paths: Vec<Value> = Vec::new();
     // The command shows no states if the agent responds late.
     wait_until("all paths have a result", || {
         paths = cluster.lab.paths("n1")?;
         Ok(paths.iter().all(|path| !path["health"].is_null() && path["health"]["state"] != "unchecked"))
     })?;
-    let is_well = |path: &&Json| path["health"]["state"] == "alive" && path["health"]["failures"] == 0;
+    let is_well = |path: &&Value| path["health"]["state"] == "alive" && path["health"]["failures"] == 0;
     let well = paths.iter().filter(is_well).count();
     ensure!(well == 700 * 14, "only {well} paths are alive and have never failed");
     let died = cluster.lab.unplug("b1")?;

@@ -3,8 +3,9 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::testbed::{Config, Json, Topology};
+use lab::testbed::{Config, Topology};
 use redirector::api::view::ProblemKind;
+use serde_json::Value;
 
 use super::run_steps;
 use crate::harness::consensus::{apply_change, consensus_status, have_applied_config, nodes, slot_tables_match};
@@ -27,7 +28,7 @@ fn cluster_returns_after_a_loss_of_data() -> Result<()> {
     )
 }
 
-fn backup(cluster: &Cluster, node: &str) -> Result<(String, Json)> {
+fn backup(cluster: &Cluster, node: &str) -> Result<(String, Value)> {
     let file = cluster.lab.directory().join(format!("{node}.backup"));
     let name = file.display().to_string();
     cluster.ensure_prints(node, &["backup", &name], "cluster 7, version")?;

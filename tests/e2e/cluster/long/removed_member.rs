@@ -11,7 +11,7 @@ use xtask::step;
 
 use super::run_steps;
 use crate::harness::consensus::{nodes, wait_until_member};
-use crate::harness::views::{committed_state, wait_until_node_sees};
+use crate::harness::views::{self, committed_state, wait_until_node_sees};
 use crate::harness::{Cluster, output_text, wait_at_most, wait_until};
 
 /// Removes several members in one change, which only the API can.
@@ -66,7 +66,7 @@ fn member_joins_only_after_the_confirmation(cluster: &Cluster) -> Result<()> {
     let all = all.split_once('\n').context("the line with the version")?.1;
     let all = cluster.lab.write_file("all.toml", all)?.display().to_string();
     let is_member = || -> Result<bool> {
-        Ok(nodes(cluster, "n1")?.iter().any(|node| node["name"] == "n3" && !node["cluster_state"].is_null()))
+        Ok(views::nodes(cluster, "n1")?.get("n3").is_some_and(|node| node.cluster_state.is_some()))
     };
     let lists_n3 = |node: &str| -> Result<bool> {
         Ok(cluster.run_ok(node, &["get", "config"])?.contains("[[member]]\nname = \"n3\"\n"))

@@ -47,6 +47,8 @@ pub struct Instance {
     pub node: String,
     pub role: String,
     pub is_last_resort: bool,
+    /// The attribute makes the field required. Otherwise a renamed one would read as no problem.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub problem: Option<String>,
     pub copied_bytes: Option<u64>,
 }

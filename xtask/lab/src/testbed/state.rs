@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use xtask::step;
 
+use super::Lab;
 use super::agents::wait_for;
-use super::{Json, Lab};
 
 /// Time limit until the cluster is healthy.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,6 +41,12 @@ struct Path {
     alive: bool,
 }
 
+/// Part of the output of `get stats -o json`.
+#[derive(Debug, Deserialize)]
+struct Stats {
+    reasons: BTreeMap<String, u64>,
+}
+
 /// Part of the output of `why -o json`.
 #[derive(Debug, Deserialize)]
 struct Why {
@@ -52,8 +58,7 @@ impl Lab {
     pub fn ask<T: DeserializeOwned>(&self, node: &str, args: &[impl AsRef<str>]) -> Result<T> {
         let mut command = self.redirector(node, args)?;
         let text = step::read(command.args(["-o", "json"]))?;
-        let parsed = serde_json::from_str(&text).and_then(|json: Json| json.parse());
-        parsed.with_context(|| format!("cannot parse the output of {command:?} on {node}"))
+        serde_json::from_str(&text).with_context(|| format!("cannot parse the output of {command:?} on {node}"))
     }
 
     /// Returns the paths of all backends, from `get backends` of a node.
@@ -68,7 +73,7 @@ impl Lab {
 
     /// Returns a node's packet counters by reason, without zeros.
     pub fn packet_counters(&self, node: &str) -> Result<BTreeMap<String, u64>> {
-        let mut reasons: BTreeMap<String, u64> = self.ask::<Json>(node, &["get", "stats"])?["reasons"].parse()?;
+        let Stats { mut reasons } = self.ask(node, &["get", "stats"])?;
         reasons.retain(|_, count| *count > 0);
         Ok(reasons)
     }
