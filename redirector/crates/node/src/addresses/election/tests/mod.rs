@@ -1,5 +1,3 @@
-mod cluster;
-
 use std::net::Ipv4Addr;
 
 use redirector_types::node::NodeId;
