@@ -2,6 +2,7 @@
 
 mod commands;
 mod markdown;
+mod released;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,11 +46,12 @@ fn is_named(path: &Path, name: &str) -> bool {
     path.ends_with(name) || path.iter().filter(|part| *part != "src").collect::<PathBuf>().ends_with(name)
 }
 
-/// Returns the README and all guides, by their path from the root.
+/// Returns the README, the changelog and all guides, by their path from the root.
 fn guides() -> BTreeMap<PathBuf, Page> {
     let names = walk(&root().join(DOCS)).into_iter().map(|path| path.strip_prefix(root()).unwrap().to_owned());
-    let paths = names.filter(|path| path.extension().is_some_and(|ending| ending == "md")).chain(["README.md".into()]);
-    paths.map(|path: PathBuf| (path.clone(), Page::parse(&read(path)))).collect()
+    let paths = names.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
+    let paths = paths.chain(["README.md", "redirector/CHANGELOG.md"].map(PathBuf::from));
+    paths.map(|path| (path.clone(), Page::parse(&read(path)))).collect()
 }
 
 /// Fails with all mistakes that `find` returns for the guides.
