@@ -24,10 +24,3 @@ outages! {
     SWITCHOVER = 2_000 ms: "A floating VIP or a pool with one active backend moves to another server",
     PARTIAL_FAILURE = 8_000 ms: "A host loses an address, a route or its large frames, and another host can serve",
 }
-
-/// The nodes are partitioned, and a backend's link fails for a second.
-pub const BACKEND_LINK_FLAP_IN_PARTITION: Duration = Duration::from_millis(2_400);
-/// A backend dies while an agent is stopped.
-pub const BACKEND_FAILURE_WITHOUT_AGENT: Duration = Duration::from_millis(1_300);
-/// A node without an agent loses its last peer.
-pub const LAST_PEER_WITHOUT_AGENT: Duration = Duration::from_millis(2_300);

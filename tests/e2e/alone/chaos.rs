@@ -1,14 +1,10 @@
 //! A short run of `cargo xtask chaos`.
 
-use anyhow::{Result, ensure};
-use lab::chaos::{Layout, run_round};
-use promises::Tally;
+use crate::harness::chaos::chaos;
 
+/// The first two episodes get the times of the table, since a drain is no fault. The site has three nodes.
 #[test]
-fn one_round_of_chaos_has_no_failure() -> Result<()> {
-    let mut tally = Tally::default();
-    let failures = run_round(Layout::Tier, 1, 1, &[], &mut tally)?;
-    println!("{tally}");
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(())
+fn one_round_of_chaos_has_no_failure() -> anyhow::Result<()> {
+    let episodes = ["--episode=kill n1", "--episode=dead-backend b2 + drain n3", "--episode=kill-agent n3 + kill n2"];
+    chaos("tier", 1, 1, &episodes)
 }

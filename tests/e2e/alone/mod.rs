@@ -3,6 +3,7 @@
 mod chaos;
 mod false_suspicions;
 mod floods;
+mod known_faults;
 mod long;
 mod overload;
 mod shedding;

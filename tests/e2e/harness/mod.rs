@@ -3,6 +3,7 @@
 pub(crate) mod agents;
 pub(crate) mod backends;
 pub(crate) mod bird;
+pub(crate) mod chaos;
 pub(crate) mod clients;
 pub(crate) mod consensus;
 pub(crate) mod examples;
@@ -48,7 +49,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a lab with servers, agents and decapsulators, and waits until all are ready.
+    /// Starts a lab with servers, agents and any decapsulators, and waits until all are ready.
     pub(crate) fn up(topology: &Topology, config: Config) -> Result<Self> {
         let cluster = Self::without_agents(topology, config)?;
         cluster.lab.start_agents()?;
@@ -60,7 +61,9 @@ impl Cluster {
         let mut lab = Lab::up(topology)?;
         lab.serve()?;
         lab.configure(&config)?;
-        lab.start_decaps()?;
+        if config.needs_decapsulators() {
+            lab.start_decaps()?;
+        }
         Ok(Self { lab, config })
     }
 
@@ -344,7 +347,7 @@ pub(crate) fn wait_at_most(limit: Duration, what: &str, mut holds: impl FnMut() 
         if Instant::now() > deadline {
             bail!("timeout after {limit:?}, waiting until {what}");
         }
-        pause_after_poll(poll_start);
+        pause_after_poll(poll_start, Duration::from_millis(500));
     }
 }
 
@@ -357,11 +360,12 @@ pub(crate) fn ensure_for(duration: Duration, mut check: impl FnMut() -> Result<(
         if poll_start >= end {
             return Ok(());
         }
-        pause_after_poll(poll_start);
+        // This pause is shorter than that of a wait, so that a brief violation shows.
+        pause_after_poll(poll_start, Duration::from_millis(250));
     }
 }
 
 /// Polls run commands. Without a longer pause, they take most of the CPU from the cluster.
-fn pause_after_poll(poll_start: Instant) {
-    thread::sleep((3 * poll_start.elapsed()).clamp(Duration::from_millis(50), Duration::from_millis(250)));
+fn pause_after_poll(poll_start: Instant, longest: Duration) {
+    thread::sleep((3 * poll_start.elapsed()).clamp(Duration::from_millis(50), longest));
 }

@@ -1,25 +1,19 @@
-//! The traffic that runs during a fault, for the demo, chaos, the benchmarks and the tests.
+//! The traffic that runs during a fault, for the demo, the benchmarks and the tests.
 //!
 //! | part | shows | results from |
 //! |---|---|---|
 //! | stream of datagrams | gaps, losses, flows that change their backend | [`Workload::finish`] |
 //! | long connections | breaks, wrong data | [`Workload::finish`] |
-//! | recorded clients, idle connections | time and result of each request | [`Workload::collect`] |
+//! | idle connections | time and result of each request | [`Clients::collect`] |
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use parking_lot::RwLock;
 
 use crate::testbed::{Host, Lab};
-use crate::traffic::recorded::{Client, IdleClient};
-use crate::traffic::{
-    KeptConnection, LongConnections, LongReport, Observation, Pattern, Stream, StreamReport, Streaming,
-};
+use crate::traffic::{Clients, LongConnections, LongReport, Stream, StreamReport, Streaming};
 
 /// Time between two lines of a connection while a failover is measured.
 const LINE_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,27 +32,13 @@ pub struct Workload {
     host: Host,
     stream: Option<Streaming>,
     long: LongConnections,
-    idle: Vec<IdleClient>,
-    recorder: Sender<Observation>,
-    observations: Receiver<Observation>,
-    /// Each busy client holds this for reading while it waits for a response.
-    waiting: Arc<RwLock<()>>,
+    pub idle: Clients,
 }
 
 impl Workload {
     /// Returns a workload without traffic.
     pub fn new(lab: &Lab) -> Self {
-        let (recorder, observations) = mpsc::channel();
-        let long = LongConnections::default();
-        Self {
-            host: lab.client(),
-            stream: None,
-            long,
-            idle: Vec::new(),
-            recorder,
-            observations,
-            waiting: Arc::default(),
-        }
+        Self { host: lab.client(), stream: None, long: LongConnections::default(), idle: Clients::new(lab) }
     }
 
     /// Starts the workload that measures a failover: long connections to `web`, and a stream. Waits until it is stable.
@@ -88,35 +68,6 @@ impl Workload {
         Ok(())
     }
 
-    /// Opens further idle connections, with one request each.
-    pub fn open_idle(
-        &mut self,
-        web: &[SocketAddr],
-        count: usize,
-        connect_timeout: Duration,
-        reply_timeout: Duration,
-    ) -> Result<()> {
-        self.host.run(|| {
-            for number in 0..count {
-                let connection = KeptConnection::open(web, number, connect_timeout)?;
-                self.idle.push(IdleClient::new(connection, reply_timeout)?);
-            }
-            Ok(())
-        })?
-    }
-
-    /// Starts further clients that record each request. They get their targets in turn.
-    pub fn start_clients(&mut self, pattern: Pattern, targets: &[SocketAddr], count: usize) -> Result<()> {
-        self.host.run(|| {
-            for (number, target) in targets.iter().cycle().take(count).enumerate() {
-                let client = Client::new(pattern, *target, number);
-                let recorder = self.recorder.clone();
-                let waiting = self.waiting.clone();
-                thread::spawn(move || client.run(&recorder, &waiting));
-            }
-        })
-    }
-
     /// Returns the time since the start of the stream. Zero without a stream.
     pub(crate) fn streaming_for(&self) -> Duration {
         self.stream.as_ref().map_or(Duration::ZERO, Streaming::elapsed)
@@ -140,29 +91,6 @@ impl Workload {
     /// Returns whether the long connections have exchanged enough lines to have assured flows.
     pub fn is_warmed_up(&self) -> bool {
         self.lines() > 10 * self.long.opened()
-    }
-
-    /// Sends a request on every third idle connection.
-    pub(crate) fn wake_some_idle(&mut self) {
-        self.idle.iter_mut().step_by(3).for_each(IdleClient::wake);
-    }
-
-    /// Wakes all idle connections, waits for them and for the busy clients, and returns the observations since the last
-    /// call. A broken idle connection is reported once.
-    pub fn collect(&mut self) -> Vec<Observation> {
-        self.idle.iter_mut().for_each(IdleClient::wake);
-        let sent = Instant::now();
-        let mut all = Vec::new();
-        self.idle.retain_mut(|client| {
-            let observation = client.observe(sent);
-            let is_open = observation.result.is_ok();
-            all.push(observation);
-            is_open
-        });
-
-        drop(self.waiting.write());
-        all.extend(self.observations.try_iter());
-        all
     }
 
     /// Continues the stream after a fault until replies come again, within limits. Then ends it, and returns its results.

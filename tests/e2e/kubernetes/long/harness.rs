@@ -6,8 +6,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::kubernetes::{Kubernetes, Pod, PodNetwork};
 use lab::testbed::{Topology, retry};
-use lab::traffic::{CONNECTION_TIMEOUT, ECHO_PORT, HTTP_PORT, KeptConnection, Pattern, RESPONSE_TIMEOUT};
-use lab::workload::Workload;
+use lab::traffic::{CONNECTION_TIMEOUT, Clients, ECHO_PORT, HTTP_PORT, KeptConnection, RESPONSE_TIMEOUT};
 use serde_json::{Value, json};
 
 pub(super) const WORKERS: [&str; 3] = ["n1", "n2", "n3"];
@@ -126,10 +125,10 @@ pub(super) fn without_failed_requests<T>(
     targets: &[SocketAddr],
     change: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let mut workload = Workload::new(&site.lab);
-    workload.start_clients(Pattern::NatWeb, targets, 6)?;
+    let mut clients = Clients::new(&site.lab);
+    clients.start_requests(targets, 60)?;
     let result = change()?;
-    let requests = workload.collect();
+    let requests = clients.collect();
     let failed: Vec<_> = requests.iter().filter(|request| request.result.is_err()).collect();
     println!("{} of {} requests have failed", failed.len(), requests.len());
     ensure!(failed.is_empty() && !requests.is_empty(), "{failed:?}");

@@ -116,7 +116,7 @@ fn drained_worker_is_switched_off_without_a_broken_connection() -> Result<()> {
     let near = serve(&site, service("near", json!({ "trafficDistribution": "PreferSameNode" })), &pods)?;
     older.extend(site.connect(&near, 100)?);
     older.retain(|one| !pods.iter().any(|pod| pod.name == one.backend && pod.worker == worker));
-    let passes_worker = |one: &KeptConnection| translating_worker(one).as_ref() == Some(&worker);
+    let passes_worker = |one: &KeptConnection| one.snat_address().is_some_and(|it| translating_worker(it) == worker);
     let mut before = site.connect(&web, 100)?;
     before.retain(|one| passes_worker(one) && pods.iter().any(|pod| pod.name == one.backend && pod.worker != worker));
 

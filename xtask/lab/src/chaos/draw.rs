@@ -119,3 +119,21 @@ fn with_argument(fault: Fault, random: &mut Rng) -> Fault {
         _ => fault,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn episodes_have_one_fault_or_two_with_different_targets() {
+        let mut random = Rng::with_seed(1);
+        let episodes: Vec<_> = (0..200).map(|number| faults(Shape::nth(Layout::Tier, number), &mut random)).collect();
+        for episode in &episodes {
+            assert!(
+                matches!(&episode[..], [_]) || matches!(&episode[..], [a, b] if a.target != b.target),
+                "{episode:?}"
+            );
+        }
+        assert!([1, 2].iter().all(|count| episodes.iter().any(|episode| episode.len() == *count)));
+    }
+}

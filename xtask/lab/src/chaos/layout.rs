@@ -136,6 +136,6 @@ impl Layout {
 }
 
 /// Returns the backends' gateways in a site with NAT, for IPv4 and IPv6.
-pub(super) fn gateways() -> [IpAddr; 2] {
+fn gateways() -> [IpAddr; 2] {
     [vip4(254).into(), vip6(254).into()]
 }

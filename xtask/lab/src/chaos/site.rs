@@ -1,7 +1,5 @@
 //! The clusters that chaos runs on. All settings have their defaults.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::Instant;
 use std::{fmt, fs};
 
@@ -9,21 +7,17 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use xtask::step;
 
+use super::faults::STOPPED_AGENTS;
 use super::layout::Layout;
-use super::promise::STOPPED_AGENTS;
 use super::router::{self, Router};
 use crate::testbed::{
-    Config, Fabric, Fault, FaultKind, HostProfile, Json, Lab, Role, Topology, client_addresses, retry, vip4, vip6,
+    Config, Fabric, Fault, FaultKind, HostProfile, Lab, Role, Topology, client_addresses, retry, vip4, vip6,
 };
 use crate::traffic::{ECHO_PORT, HTTP_PORT, Server};
 
 /// Number of backends. Each pool begins with three of them.
 pub(super) const BACKENDS: u8 = 4;
 
-/// The node that answers ARP or ND for each address.
-pub(super) type Holders = BTreeMap<IpAddr, String>;
-
-/// The shape of a site.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub(super) layout: Layout,
@@ -47,6 +41,11 @@ impl Shape {
             return Self { layout, nodes, has_witness, is_routed: true, has_two_nics: false };
         }
         Self { layout, nodes, has_witness, is_routed: number % 8 >= 4, has_two_nics: number % 16 == 10 }
+    }
+
+    /// Returns the number of voters, if the services need a quorum.
+    pub(super) fn voters(self) -> Option<u8> {
+        (self.layout == Layout::Database).then_some(self.nodes + u8::from(self.has_witness))
     }
 
     fn topology(self, name: &str) -> Topology {
@@ -190,20 +189,6 @@ impl Site {
         Ok(())
     }
 
-    /// Reads the holders from the neighbour tables of the client and the backends, so that no node has a say.
-    pub(super) fn holders(&self) -> Result<Holders> {
-        let mut holders = Holders::new();
-        for host in self.lab.topology().hosts().into_iter().filter(|host| !matches!(host, Role::Node(_))) {
-            let entries = step::read(self.lab.role(host).command("ip").arg("neighbour"))?;
-            for (address, entry) in entries.lines().filter_map(|line| line.split_once(' ')) {
-                if let Some(node) = (1..=self.shape.nodes).find(|&node| entry.contains(&Role::Node(node).mac())) {
-                    holders.entry(address.parse()?).or_insert(format!("n{node}"));
-                }
-            }
-        }
-        Ok(holders)
-    }
-
     /// Returns what `status` says on each node that can run it.
     pub(super) fn statuses(&self) -> Vec<Status> {
         // Side by side, since each call waits for the nodes that have failed.
@@ -223,7 +208,7 @@ impl Site {
     }
 
     fn ensure_whole_at(&self, node: &str) -> Result<()> {
-        for one in self.lab.ask::<Vec<Json>>(node, &["get", "nodes"])? {
+        for one in self.lab.ask::<Vec<serde_json::Value>>(node, &["get", "nodes"])? {
             let name = &one["name"];
             let state = &one["cluster_state"]["state"];
             ensure!(*state == "up" && one["alive"] == true || *state == "witness", "{name} does not serve for {node}");
@@ -231,7 +216,7 @@ impl Site {
                 ensure!(one["consensus"]["redundant"] == true, "{node} is not redundant: {}", one["consensus"]);
             }
         }
-        for one in self.lab.ask::<Vec<Json>>(node, &["get", "backends"])? {
+        for one in self.lab.ask::<Vec<serde_json::Value>>(node, &["get", "backends"])? {
             let state = &one["health"]["state"];
             let is_well = ["alive", "unwatched", "active", "standby"].iter().any(|well| *state == *well);
             ensure!(is_well, "{} is {state} for {node}", one["name"]);

@@ -10,6 +10,8 @@ use anyhow::{Context as _, Result, ensure};
 use fastrand::Rng;
 use xtask::step;
 
+use super::results::{Origin, Results};
+use super::verdict::Verdict;
 use crate::testbed::{Fault, FaultKind, GROUP, GroupOptions, GroupSite, HostProfile, Lab, postgres, retry};
 use crate::traffic::writers::Writers;
 use crate::traffic::{POSTGRES_PORT, PostgresSession};
@@ -20,8 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Writes that must be acknowledged before the faults, and after them. So a saved image lacks some.
 const PROGRESS_WRITES: usize = 50;
 
-/// Runs one round with a standby group. Returns the report of the episode that has failed, if one has.
-pub fn run_standby_round(seed: u64, round: u64) -> Result<Vec<String>> {
+pub(super) fn run_round(seed: u64, round: u64, results: &mut Results) -> Result<()> {
     let mut random = Rng::with_seed(seed << 32 ^ round);
     println!("round {round}: PostgreSQL on 2 nodes and a witness");
     let site = GroupSite::up("chaos", GroupOptions { tcp_port: Some(POSTGRES_PORT), ..GroupOptions::default() })?;
@@ -32,21 +33,19 @@ pub fn run_standby_round(seed: u64, round: u64) -> Result<Vec<String>> {
     site.wait_until_redundant()?;
     let writers = retry(|| site.lab.client().run(|| Writers::start(site.target, WRITERS))?)?;
 
+    let replay = format!("chaos --site standby --seed {seed} --round {round}");
+    let origin = Origin { lab: &site.lab, logs: format!("chaos/standby-{seed}-{round}"), replay };
     for faults in draw(&mut random) {
         let names = faults.iter().map(ToString::to_string).collect::<Vec<_>>().join(" + ");
-        match run_episode(&site, &writers, &faults, &mut random) {
-            Ok(summary) => println!("  {names}: {summary}"),
-            // Later episodes would report the same loss again.
-            Err(error) => {
-                println!("  {names}: FAILED: {error:#}");
-                let logs = step::target().join(format!("chaos/standby-{seed}-{round}"));
-                site.lab.save_logs(&logs)?;
-                let replay = format!("cargo xtask chaos --site standby --seed {seed} --round {round}");
-                return Ok(vec![format!("{names}\n  {error:#}\n  logs: {}\n  replay: {replay}", logs.display())]);
-            }
+        let outcome = run_episode(&site, &writers, &faults, &mut random);
+        let has_failed = outcome.is_err();
+        results.record(&origin, names, outcome.map(|line| Verdict { summary: vec![line], ..Verdict::default() }))?;
+        // Later episodes would report the same loss again.
+        if has_failed {
+            break;
         }
     }
-    Ok(Vec::new())
+    Ok(())
 }
 
 /// Returns the faults of each episode. All leave one copy with every acknowledged write.

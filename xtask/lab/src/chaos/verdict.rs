@@ -1,141 +1,128 @@
-//! Evaluates what the clients saw in an episode. No I/O.
+//! Evaluates by the [promise](promises::History::promise) what the clients saw in an episode. No I/O.
 //!
-//! - A flow keeps its backend, unless that backend has failed. So does a connection that was opened during a fault.
-//! - Outside the [promised](super::promise) outage, every new request and every datagram gets a response.
-//! - An open connection continues with its first retransmission after the outage.
-//! - In a pool with one active backend, one backend gives all these responses.
+//! - Outside the promised outages, every new request and every datagram gets a response.
+//! - A flow keeps its backend, and a connection continues with its first retransmission after an outage.
+//! - Always, a response reaches the client that has asked, and one backend of a pool with `one_active` serves at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use promises::{Exemption, Tally};
+use promises::{Exemption, Outage, Tally};
 
-use super::layout::Layout;
-use super::promise::{BAD_LINKS, Promise};
-use super::site::{Holders, Shape, Status};
-use crate::testbed::{Fault, FaultKind as Kind};
-use crate::traffic::{Observation, Pattern, RESPONSE_TIMEOUT};
+use super::episode::Episode;
+use crate::traffic::{Failure, Observation, Pattern, RESPONSE_TIMEOUT};
 
-pub(super) struct Episode {
-    pub(super) shape: Shape,
-    pub(super) faults: Vec<Fault>,
-    /// The holders before the faults.
-    pub(super) holders: Holders,
-    /// When the cluster last said that it is redundant.
-    pub(super) began: Instant,
-    /// When faults were injected, and healed.
-    pub(super) disturbances: Vec<Range<Instant>>,
-    /// Time from the healing until the cluster was redundant again.
-    pub(super) recovery: Duration,
-    pub(super) observations: Vec<Observation>,
-    /// Why the idle connections could not be opened during the faults.
-    pub(super) connect_error: Option<anyhow::Error>,
-    /// What `status` said just before the healing. Empty after a short fault.
-    pub(super) statuses: Vec<Status>,
+/// The result of an episode.
+#[derive(Debug, Default)]
+pub(super) struct Verdict {
+    /// What the faults have cost.
+    pub(super) summary: Vec<String>,
+    pub(super) failures: Vec<String>,
+    /// Failures that no stall explains.
+    pub(super) astray: Vec<String>,
+    /// For how long the lab's own timer has stalled, if that makes the episode void.
+    pub(super) stall: Option<Duration>,
+    pub(super) tally: Tally,
 }
 
-impl Episode {
-    /// Returns a line for each rule and kind of traffic with a failure, and counts the exemptions.
-    pub(super) fn failures(&self, tally: &mut Tally) -> Vec<String> {
-        let mut failures = self.describe("broken", self.broken(tally));
-        failures.extend(self.describe("unanswered", self.unanswered(tally)));
+impl Episode<'_> {
+    /// Adds a line for each rule and kind of traffic with a failure, and counts the exemptions.
+    pub(super) fn evaluate(&self, verdict: &mut Verdict) {
+        let Verdict { summary, failures, astray, tally, .. } = verdict;
+        summary.insert(0, self.last_loss());
+        failures.extend(self.describe("broken", self.broken(tally)));
+        failures.extend(self.describe("lost", self.unexcused_losses(tally)));
         failures.extend(self.describe("stalled", self.stalled(tally)));
-        failures.extend(self.connect_error.iter().map(|error| format!("cannot connect during the fault: {error:#}")));
-        failures.extend(self.wrong_statements(tally));
 
-        let promised = self.requests().filter(|one| self.outage_at(one, one.sent).is_none());
-        let answering: BTreeSet<&String> = promised.filter_map(|one| one.result.as_ref().ok()).collect();
-        if self.shape.layout == Layout::Database && answering.len() > 1 {
-            failures.push(format!("several backends were active: {answering:?}"));
+        let misdirected = self.observations.iter().filter(|one| one.result == Err(Failure::Astray));
+        astray.extend(self.describe("astray", misdirected.collect()));
+        if self.history.voters.is_some() {
+            astray.extend(self.split_brain());
         }
-        failures
     }
 
-    /// Returns what the faults have cost, in one line.
-    pub(super) fn summary(&self) -> String {
-        let failed = self.requests().filter(|one| one.result.is_err());
-        let since_fault = |one: &Observation| {
-            let last = self.disturbances.iter().rfind(|disturbance| disturbance.start <= one.sent)?;
-            Some(one.sent - last.start)
-        };
-        let last_loss = match failed.filter_map(since_fault).max() {
-            Some(time) => format!("last lost request after {:.1} s", time.as_secs_f64()),
-            None => "no lost request".to_owned(),
-        };
-        format!("{last_loss}, redundant {:.0} s after healing", self.recovery.as_secs_f64())
+    /// Returns the new requests and the datagrams without a response.
+    pub(super) fn losses(&self) -> impl Iterator<Item = &Observation> {
+        self.observations.iter().filter(|one| one.is_lost() && one.sent >= self.began)
     }
 
-    fn promise(&self) -> Promise<'_> {
-        Promise { shape: self.shape, faults: &self.faults, holders: &self.holders, disturbances: &self.disturbances }
+    /// Returns the longest of the outages that a request has met.
+    pub(super) fn outage_of(&self, one: &Observation) -> Option<Outage> {
+        let has_met =
+            |outage: &Outage| outage.time.start <= self.at(one.ended()) && self.at(one.sent) < outage.time.end;
+        self.outages(one).into_iter().filter(has_met).max_by_key(|outage| outage.time.end)
     }
 
-    /// Returns the new requests and the datagrams.
-    fn requests(&self) -> impl Iterator<Item = &Observation> {
-        self.observations.iter().filter(|one| one.pattern <= Pattern::Sip && one.sent >= self.began)
+    /// Returns by when the response on an open connection is due. `None` if the connection may break.
+    pub(super) fn deadline(&self, one: &Observation) -> Option<Duration> {
+        if one.flow.is_none() || self.flow_exemption(one).is_some() {
+            return None;
+        }
+        let sent = self.at(one.sent);
+        let mut deadline = sent + RESPONSE_TIMEOUT;
+        for Outage { time, .. } in self.outages(one) {
+            if time.start < deadline && sent < time.end {
+                // TCP doubles its timeout, so its next retransmission may take as long as the whole outage.
+                let backoff = time.end - time.start.min(sent);
+                deadline = deadline.max(time.end.saturating_add(backoff).saturating_add(RESPONSE_TIMEOUT));
+            }
+        }
+        Some(deadline)
     }
 
     /// Returns the times in which the packets of a client may be lost, in order.
-    fn outages(&self, one: &Observation) -> Vec<Range<Instant>> {
-        let outage = self.promise().outage(one.pattern);
-        let all = self.disturbances.iter().map(|time| time.start..time.end + outage);
-        match self.lasting_outage(one) {
-            Some(_) => all.reduce(|first, last| first.start..last.end).into_iter().collect(),
-            None => all.filter(|_| !outage.is_zero()).collect(),
+    fn outages(&self, one: &Observation) -> Vec<Outage> {
+        if self.exemptions.spares(one) {
+            return Vec::new();
         }
+        let mut outages = self.exemptions.outages(self, one);
+        outages.extend_from_slice(self.promise.outages());
+        outages.sort_by_key(|outage| outage.time.start);
+        outages
     }
 
-    fn lasting_outage(&self, one: &Observation) -> Option<Exemption> {
-        let promise = self.promise();
-        let stall = if one.flow.is_some() { promise.lasting_stall() } else { None };
-        promise.lasting_outage(one.target.ip()).or(stall)
+    /// Returns why the flow of a request may have broken by its end.
+    fn flow_exemption(&self, one: &Observation) -> Option<Exemption> {
+        let flow = one.flow.as_ref()?;
+        let opened = self.at(flow.opened);
+        if let Some(exemption) = self.promise.connection_exemption(opened, self.at(one.ended())) {
+            return Some(exemption);
+        }
+        if let Some(outage) = self.outages(one).iter().find(|outage| outage.time.contains(&opened)) {
+            return Some(outage.exemption);
+        }
+        self.exemptions.flow(self, one, flow)
     }
 
-    /// Returns why a request that this client sends at `time` may fail.
-    fn outage_at(&self, one: &Observation, time: Instant) -> Option<Exemption> {
-        let is_near =
-            self.outages(one).iter().any(|outage| outage.start < time + RESPONSE_TIMEOUT && time < outage.end);
-        is_near.then(|| self.lasting_outage(one).unwrap_or(Exemption::FAILOVER))
-    }
-
-    fn unanswered(&self, tally: &mut Tally) -> Vec<&Observation> {
-        let mut unanswered = Vec::new();
-        for one in self.requests().filter(|one| one.result.is_err()) {
-            match self.outage_at(one, one.sent) {
-                Some(exemption) => tally.excuse(exemption),
-                None if self.may_have_changed_servers(one) => tally.excuse(Exemption::SERVERS_APART),
-                None => unanswered.push(one),
+    fn unexcused_losses(&self, tally: &mut Tally) -> Vec<&Observation> {
+        let mut lost = Vec::new();
+        for one in self.losses() {
+            match self.outage_of(one) {
+                Some(outage) => tally.excuse(outage.exemption),
+                None => lost.push(one),
             }
         }
-        unanswered
-    }
-
-    /// In split brain, each announcement of a VIP draws the client to the other server, which resets a request in flight.
-    fn may_have_changed_servers(&self, one: &Observation) -> bool {
-        let is_reset =
-            one.took < RESPONSE_TIMEOUT && one.result.as_ref().is_err_and(|error| !error.contains("refused"));
-        let is_before_healing = self.disturbances.last().is_some_and(|healing| one.sent < healing.end);
-        self.promise().are_servers_apart() && one.pattern == Pattern::Web && is_reset && is_before_healing
+        lost
     }
 
     /// Returns the requests that show a broken connection, or a UDP flow on another backend.
     fn broken(&self, tally: &mut Tally) -> Vec<&Observation> {
-        let mut flows = BTreeMap::new();
+        let mut last_of_flows = BTreeMap::new();
         let mut broken = Vec::new();
         for one in &self.observations {
-            let Some((backend, opened)) = &one.flow else { continue };
-            let exemption =
-                flows.entry((one.target, *opened)).or_insert_with(|| self.flow_exemption(one, backend, *opened));
+            let Some(flow) = &one.flow else { continue };
+            last_of_flows.insert((one.target, flow.opened), one);
             let is_broken = match &one.result {
-                Ok(answering) => answering != backend,
-                Err(_) => one.pattern != Pattern::Sip,
+                Ok(backend) => *backend != flow.backend,
+                Err(failure) => one.pattern.is_connection() && *failure != Failure::Pending,
             };
-            if is_broken && exemption.is_none() {
+            if is_broken && self.flow_exemption(one).is_none() {
                 broken.push(one);
             }
         }
-        for exemption in flows.into_values() {
-            match exemption {
+        for one in last_of_flows.into_values() {
+            match self.flow_exemption(one) {
                 Some(exemption) => tally.exempt_connection(exemption),
                 None => tally.check_connection(),
             }
@@ -143,70 +130,66 @@ impl Episode {
         broken
     }
 
-    /// Returns why a flow may break.
-    fn flow_exemption(&self, one: &Observation, backend: &str, opened: Instant) -> Option<Exemption> {
-        let promise = self.promise();
-        if let Some(exemption) = promise.backend_exemption(backend) {
-            return Some(exemption);
-        }
-        let is_new = opened >= self.began;
-        match one.pattern {
-            Pattern::Sip if promise.affects(backend, &BAD_LINKS) => Some(Exemption::SERVER_ON_BAD_LINK),
-            // These flows never end, so a new one has just left another backend.
-            Pattern::Sip if is_new || promise.affects(backend, &[Kind::ShortCutBackend]) => {
-                Some(Exemption::UDP_FOLLOWS_HEALTH)
-            }
-            _ if is_new => promise.new_connection_exemption(one.target.ip()).or(self.outage_at(one, opened)),
-            _ => None,
-        }
-    }
-
-    /// Returns the requests of busy connections that have waited longer than the outages explain.
+    /// Returns the requests of open connections that have waited longer than the outages explain.
     fn stalled(&self, tally: &mut Tally) -> Vec<&Observation> {
-        let promise = self.promise();
-        let busy = self.observations.iter().filter(|one| one.pattern == Pattern::Busy && one.sent >= self.began);
+        let has_waited = |one: &&Observation| one.pattern.is_connection() && one.took > RESPONSE_TIMEOUT;
         let mut stalled = Vec::new();
-        for one in busy.filter(|one| one.result.is_ok() && one.took > RESPONSE_TIMEOUT) {
-            let Some((backend, _)) = &one.flow else { continue };
-            match promise.backend_exemption(backend) {
-                // The connection is counted as exempt already.
-                Some(_) => {}
-                None if one.sent + one.took <= self.response_deadline(one) => tally.excuse(Exemption::TCP_BACKOFF),
-                None if promise.affects(backend, &BAD_LINKS) => tally.excuse(Exemption::SERVER_ON_BAD_LINK),
-                None => stalled.push(one),
+        for one in self.observations.iter().filter(has_waited).filter(|one| one.sent >= self.began) {
+            let Some(deadline) = self.deadline(one) else { continue };
+            if self.at(one.ended()) > deadline {
+                stalled.push(one);
+            } else if one.result.is_ok() {
+                tally.excuse(Exemption::TCP_BACKOFF);
             }
         }
         stalled
     }
 
-    fn response_deadline(&self, one: &Observation) -> Instant {
-        let mut deadline = one.sent + RESPONSE_TIMEOUT;
-        for outage in self.outages(one) {
-            if outage.start < deadline && one.sent < outage.end {
-                // TCP doubles its timeout, so its next retransmission may take as long as the whole outage.
-                deadline = deadline.max(outage.end + (outage.end - outage.start.min(one.sent)) + RESPONSE_TIMEOUT);
+    /// Finds a backend that has answered a new request after another backend had begun to serve.
+    fn split_brain(&self) -> Option<String> {
+        // From the first response of each backend to the last request that it has answered.
+        let mut terms: BTreeMap<&str, Range<Instant>> = BTreeMap::new();
+        for one in self.observations.iter().filter(|one| one.pattern <= Pattern::Dns) {
+            let Ok(backend) = &one.result else { continue };
+            let term = terms.entry(backend).or_insert(one.ended()..one.sent);
+            *term = term.start.min(one.ended())..term.end.max(one.sent);
+        }
+        for (first, first_term) in &terms {
+            for (second, second_term) in terms.range(..*first) {
+                if first_term.start < second_term.end && second_term.start < first_term.end {
+                    return Some(format!("{second} and {first} were active at the same time"));
+                }
             }
         }
-        deadline
+        None
+    }
+
+    fn last_loss(&self) -> String {
+        let since_event = |one: &Observation| {
+            let sent = self.at(one.sent);
+            Some(sent - self.history.events.iter().rfind(|event| event.time.start <= sent)?.time.start)
+        };
+        match self.losses().filter_map(since_event).max() {
+            Some(time) => format!("last lost request after {:.1} s", time.as_secs_f64()),
+            None => "no lost request".to_owned(),
+        }
     }
 
     fn describe(&self, rule: &str, failed: Vec<&Observation>) -> Vec<String> {
         let mut by_pattern: BTreeMap<Pattern, Vec<&Observation>> = BTreeMap::new();
         failed.into_iter().for_each(|one| by_pattern.entry(one.pattern).or_default().push(one));
-        let at = |time: Instant| time.saturating_duration_since(self.began).as_secs_f64();
-        let times: Vec<String> = self.disturbances.iter().map(|time| format!("{:.1}", at(time.start))).collect();
+        let events = self.history.events.iter().map(|event| format!("{:?} {:.1?}", event.kind, event.time.start));
+        let events = events.collect::<Vec<_>>().join(", ");
         let line = |(pattern, failed): (Pattern, Vec<&Observation>)| {
             let first = failed[0];
             let last = failed[failed.len() - 1];
-            let backend = first.flow.as_ref().map(|(backend, _)| format!(" on {backend}")).unwrap_or_default();
-            let what = first.result.clone().map_or_else(|error| error, |other| format!("answered by {other}"));
+            let backend = first.flow.as_ref().map(|flow| format!(" on {}", flow.backend)).unwrap_or_default();
+            let result = first.result.as_ref().map_or_else(ToString::to_string, |other| format!("answered by {other}"));
             format!(
-                "{pattern:?}: {} {rule}, sent at {:.1} to {:.1} s (faults and healing at {} s); first: {}{backend}, after \
-                 {:.1?}: {what}",
+                "{pattern:?}: {} {rule}, sent at {:.1?} to {:.1?} ({events}); first: {}{backend}, after {:.1?}: {result}",
                 failed.len(),
-                at(first.sent),
-                at(last.sent),
-                times.join(", "),
+                self.at(first.sent),
+                self.at(last.sent),
                 first.target,
                 first.took,
             )
@@ -217,109 +200,97 @@ impl Episode {
 
 #[cfg(test)]
 mod tests {
+    use promises::Event;
+
     use super::*;
+    use crate::chaos::Layout;
+    use crate::chaos::faults::Faults;
+    use crate::chaos::site::Shape;
+    use crate::traffic::Flow;
 
-    impl Episode {
-        /// Returns an episode of three nodes.
-        pub(in crate::chaos) fn example(
-            faults: Vec<Fault>,
-            time: Range<Instant>,
-            observations: Vec<Observation>,
-        ) -> Self {
-            Self {
-                shape: Shape::nth(Layout::Tier, 2),
-                faults,
-                holders: Holders::new(),
-                began: time.start,
-                disturbances: vec![time.start..time.start, time.end..time.end],
-                recovery: Duration::ZERO,
-                observations,
-                connect_error: None,
-                statuses: Vec::new(),
-            }
-        }
+    /// A request. All times are in seconds.
+    #[derive(Debug)]
+    struct Request {
+        pattern: Pattern,
+        sent: f64,
+        took: f64,
+        /// The backend of its flow, and since when.
+        flow: Option<(&'static str, f64)>,
+        response: Option<&'static str>,
     }
 
-    impl Observation {
-        /// Returns a new request that has failed at once.
-        pub(in crate::chaos) fn lost(pattern: Pattern, sent: Instant) -> Self {
-            let target = ([192, 0, 2, 1], 80).into();
-            Self { pattern, target, sent, took: Duration::ZERO, flow: None, result: Err(String::new()) }
-        }
+    fn lost(pattern: Pattern, sent: f64) -> Request {
+        Request { pattern, sent, took: 0.0, flow: None, response: None }
     }
 
-    #[test]
-    fn node_without_an_agent_must_serve_its_own_vips_after_its_last_peer() {
+    fn on(backend: &'static str, opened: f64, pattern: Pattern, sent: f64) -> Request {
+        Request { flow: Some((backend, opened)), ..lost(pattern, sent) }
+    }
+
+    /// Evaluates requests in a site of three nodes, whose faults begin after 10 s.
+    fn evaluate(layout: Layout, faults: &str, requests: &[Request]) -> Verdict {
+        let all = Faults::parse(faults).unwrap();
+        let faults = Faults { shape: Shape::nth(layout, 2), all, drops_forwarded: false, is_strict: false };
+        let mut history = faults.history();
+        history.events.extend(faults.all.iter().map(|fault| Event {
+            outage: faults.outage(fault),
+            ..Event::new(Duration::from_secs(10), fault.kind.event(), faults.touched_nodes(fault))
+        }));
         let began = Instant::now();
-        let at = |second| began + Duration::from_secs(second);
-        let vip = [192, 0, 2, 1].into();
-        for (holder, sent, is_failure) in [("n1", 2, false), ("n1", 3, true), ("n2", 3, false), ("n2", 23, true)] {
-            let lost = Observation::lost(Pattern::Web, at(sent));
-            let faults = vec![Fault::new(Kind::KillAgent, "n1"), Fault::new(Kind::Kill, "n2")];
-            let episode = Episode {
-                shape: Shape::nth(Layout::Tier, 0),
-                holders: Holders::from([(vip, holder.to_owned())]),
-                ..Episode::example(faults, began..at(20), vec![lost])
-            };
-            assert_eq!(!episode.failures(&mut Tally::default()).is_empty(), is_failure, "{holder} {sent}");
-        }
+        let at = |seconds| began + Duration::from_secs_f64(seconds);
+        let observe = |request: &Request| Observation {
+            pattern: request.pattern,
+            target: ([192, 0, 2, 1], 80).into(),
+            sent: at(request.sent),
+            took: Duration::from_secs_f64(request.took),
+            flow: request.flow.map(|(on, since)| Flow { backend: on.into(), opened: at(since), snat_address: None }),
+            result: request.response.map(str::to_owned).ok_or(Failure::Error(String::new())),
+        };
+        let observations = requests.iter().map(observe).collect();
+        let mut verdict = Verdict::default();
+        Episode { exemptions: &faults, began, promise: history.promise(), history, observations }
+            .evaluate(&mut verdict);
+        verdict
     }
 
-    /// b1 dies after 10 s, and is back after 20 s.
     #[test]
     fn only_promised_requests_and_flows_count() {
-        let start = Instant::now();
-        let at = |second| start + Duration::from_secs(second);
-        // Pattern, time of the request, backend and start of its flow, response, and whether that is a failure.
-        for (pattern, sent, flow, response, is_failure) in [
-            (Pattern::Web, 11, None, None, false),
-            (Pattern::Web, 13, None, None, true),
-            (Pattern::Dns, 23, None, None, true),
-            (Pattern::Sip, 11, Some(("b1", 1)), Some("b2"), false),
-            (Pattern::Sip, 11, Some(("b2", 1)), Some("b3"), true),
-            (Pattern::Sip, 13, Some(("b1", 1)), None, true),
-            (Pattern::Busy, 11, Some(("b1", 1)), None, false),
-            (Pattern::Busy, 11, Some(("b2", 1)), None, true),
-            (Pattern::Idle, 25, Some(("b2", 1)), None, true),
-            (Pattern::Idle, 25, Some(("b2", 15)), None, true),
-            (Pattern::Idle, 25, Some(("b2", 11)), None, false),
-            (Pattern::Idle, 25, Some(("b2", 1)), Some("b2"), false),
+        use Pattern::{Busy, Dns, Idle, Sip, Web};
+        let answered = |backend, took, request| Request { response: Some(backend), took, ..request };
+        for (faults, request, is_failure) in [
+            ("kill n1", lost(Web, 9.9), true),
+            ("kill n1", lost(Web, 11.0), false),
+            ("kill n1", lost(Web, 11.1), true),
+            ("drain n1", lost(Web, 10.1), true),
+            ("drain n2 + kill n1", lost(Web, 11.1), true),
+            ("closed-port b1", lost(Web, 10.5), false),
+            ("closed-port b1", lost(Dns, 10.5), true),
+            ("kill-agent n2 + kill n1", lost(Dns, 24.9), false),
+            ("kill-agent n2 + kill n1", lost(Dns, 25.1), true),
+            ("kill-agent n2 + kill n1", on("b1", 1.0, Idle, 12.0), true),
+            ("kill n1 + kill n2 + drain n3", lost(Dns, 40.0), false),
+            ("dead-backend b1", answered("b2", 0.0, on("b1", 1.0, Sip, 11.0)), false),
+            ("dead-backend b1", answered("b3", 0.0, on("b2", 1.0, Sip, 11.0)), true),
+            ("dead-backend b1", on("b1", 1.0, Sip, 13.0), true),
+            ("dead-backend b1", on("b1", 1.0, Busy, 11.0), false),
+            ("dead-backend b1", on("b2", 1.0, Busy, 11.0), true),
+            ("dead-backend b1", on("b2", 11.0, Idle, 25.0), false),
+            ("dead-backend b1", on("b2", 15.0, Idle, 25.0), true),
+            ("kill n1", answered("b1", 2.0, on("b1", 1.0, Busy, 10.0)), false),
+            ("kill n1", answered("b1", 20.0, on("b1", 1.0, Busy, 10.0)), true),
+            ("drain n1", answered("b1", 2.0, on("b1", 1.0, Busy, 10.0)), true),
         ] {
-            let observation = Observation {
-                flow: flow.map(|(backend, opened)| (backend.to_owned(), at(opened))),
-                result: response.map(str::to_owned).ok_or_else(String::new),
-                ..Observation::lost(pattern, at(sent))
-            };
-            let episode =
-                Episode::example(vec![Fault::new(Kind::DeadBackend, "b1")], at(10)..at(20), vec![observation.clone()]);
-            assert_eq!(!episode.failures(&mut Tally::default()).is_empty(), is_failure, "{observation:?}");
+            let failures = evaluate(Layout::Tier, faults, std::slice::from_ref(&request)).failures;
+            assert_eq!(!failures.is_empty(), is_failure, "{faults}: {request:?}: {failures:?}");
         }
     }
 
     #[test]
-    fn each_fault_has_its_own_outage() {
-        let began = Instant::now();
-        let healed = began + Duration::from_secs(20);
-        // The fault, the request that is sent with it, the time until its result, and whether that is a failure.
-        for (kind, pattern, took_s, response, is_failure) in [
-            (Kind::Kill, Pattern::Web, 1, None, false),
-            (Kind::Drain, Pattern::Web, 1, None, true),
-            (Kind::Kill, Pattern::Busy, 2, Some("b1"), false),
-            (Kind::Kill, Pattern::Busy, 20, Some("b1"), true),
-            (Kind::Drain, Pattern::Busy, 2, Some("b1"), true),
-        ] {
-            let observation = Observation {
-                took: Duration::from_secs(took_s),
-                flow: response.map(|backend: &str| (backend.to_owned(), began)),
-                result: response.map(str::to_owned).ok_or_else(String::new),
-                ..Observation::lost(pattern, began)
-            };
-            let episode = Episode::example(vec![Fault::new(kind, "n1")], began..healed, vec![observation]);
-            assert_eq!(
-                !episode.failures(&mut Tally::default()).is_empty(),
-                is_failure,
-                "{kind:?} {pattern:?} {took_s}"
-            );
+    fn replaced_database_must_not_serve_even_during_the_outage() {
+        for (backends, is_astray) in [(["b1", "b2", "b2"], false), (["b1", "b2", "b1"], true)] {
+            let request = |(backend, sent)| Request { response: Some(backend), ..lost(Pattern::Web, sent) };
+            let requests: Vec<Request> = backends.into_iter().zip([10.1, 10.2, 10.3]).map(request).collect();
+            assert_eq!(!evaluate(Layout::Database, "dead-backend b1", &requests).astray.is_empty(), is_astray);
         }
     }
 }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use redirector_base::net::socket::enable;
 use socket2::{Domain, Socket, Type};
 
+use super::Failure;
 use super::http::{Head, digest};
 use crate::testbed::client_addresses;
 
@@ -46,8 +47,10 @@ pub fn fetch(server: SocketAddr, path: &str, source: Option<IpAddr>, timeout: Du
 /// GETs a path that fills a whole packet in both directions, and returns the backend's name. It works through NAT.
 pub fn fetch_large(server: SocketAddr, source: Option<IpAddr>, timeout: Duration) -> Result<String> {
     let stream = connect(server, source, timeout)?;
-    request(&stream, server, &"/".repeat(1_500), "Connection: close")?;
+    let path = format!("/{:/<1500}", stream.local_addr()?.to_string());
+    request(&stream, server, &path, "Connection: close")?;
     let (_, body) = receive(&stream)?;
+    ensure!(field(&body, "path")? == path, Failure::Astray);
     Ok(field(&body, "backend")?.to_owned())
 }
 

@@ -59,11 +59,29 @@ impl Load {
     /// As [`Load::run`], but ends early if `stop` is set, and calls `on_response` with the number and response of each
     /// request.
     pub fn run_until(&self, stop: &AtomicBool, on_response: impl Fn(u64, &Response) + Sync) -> LoadReport {
+        let started = Instant::now();
+        let outcome = Mutex::new((LoadReport::default(), Vec::new()));
+        self.pace(stop, |number, lateness| {
+            let result = self.send(number);
+            if let Ok(response) = &result {
+                on_response(number, response);
+            }
+            let (report, times) = &mut *outcome.lock();
+            report.count(result, started.elapsed(), lateness, times);
+        });
+        let (mut report, times) = outcome.into_inner();
+        let times_us = Percentiles::of(times.into_iter().map(|time| time as f64));
+        report.p99_us = times_us.p99 as u64;
+        report.max_us = times_us.max as u64;
+        report
+    }
+
+    /// Calls `send` at the planned time of each request, with its number and its lateness.
+    pub(super) fn pace(&self, stop: &AtomicBool, send: impl Fn(u64, Duration) + Sync) {
         let rate = f64::from(self.per_second.max(1));
         let total = if self.targets.is_empty() { 0 } else { (rate * self.duration.as_secs_f64()) as u64 };
         let next = AtomicU64::new(0);
         let started = Instant::now();
-        let outcome = Mutex::new((LoadReport::default(), Vec::new()));
         thread::scope(|scope| {
             for _ in 0..self.threads {
                 scope.spawn(|| {
@@ -74,23 +92,11 @@ impl Load {
                         }
                         let due = started + Duration::from_secs_f64(number as f64 / rate);
                         thread::sleep(due.saturating_duration_since(Instant::now()));
-                        let late = due.elapsed();
-                        let result = self.send(number);
-                        if let Ok(response) = &result {
-                            on_response(number, response);
-                        }
-                        let mut outcome = outcome.lock();
-                        let (report, times) = &mut *outcome;
-                        report.count(result, started.elapsed(), late, times);
+                        send(number, due.elapsed());
                     }
                 });
             }
         });
-        let (mut report, times) = outcome.into_inner();
-        let times_us = Percentiles::of(times.into_iter().map(|time| time as f64));
-        report.p99_us = times_us.p99 as u64;
-        report.max_us = times_us.max as u64;
-        report
     }
 
     fn send(&self, number: u64) -> anyhow::Result<Response> {

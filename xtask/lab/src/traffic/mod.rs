@@ -4,14 +4,16 @@
 //! name and the request, so that clients can verify them.
 
 mod client;
+mod flow_client;
 mod flow_stats;
 mod http;
 mod kept;
 mod load;
 mod long;
+mod observation;
 mod postgres;
 mod realtime;
-pub(crate) mod recorded;
+mod recorded;
 mod server;
 mod stream;
 mod udp;
@@ -25,8 +27,9 @@ pub use flow_stats::FlowReport;
 pub use kept::KeptConnection;
 pub use load::{Load, LoadReport};
 pub use long::{LongConnections, LongReport};
+pub use observation::{CONNECTION_TIMEOUT, Failure, Flow, Observation, Pattern, RESPONSE_TIMEOUT};
 pub use postgres::PostgresSession;
-pub use recorded::{CONNECTION_TIMEOUT, Observation, Pattern, RESPONSE_TIMEOUT};
+pub use recorded::Clients;
 pub use server::Server;
 pub use stream::{Stream, StreamReport, Streaming};
 pub use udp::ask;

@@ -1,162 +1,136 @@
 //! Clients that record each request, so that it can be evaluated against the times of faults.
 
-use std::net::{SocketAddr, UdpSocket};
-use std::sync::mpsc::Sender;
-use std::thread;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
+use std::{mem, thread};
 
-use anyhow::{Context as _, Result};
-use parking_lot::RwLock;
+use anyhow::Result;
+use parking_lot::Mutex;
 
-use super::{KeptConnection, ask, fetch};
-use crate::testbed::client_addresses;
+use super::flow_client::{FlowClient, Ticket};
+use super::observation::{CONNECT_TIMEOUT, Failure, Observation, Pattern, RESPONSE_TIMEOUT};
+use super::{ECHO_PORT, Load, ask, fetch_large};
+use crate::testbed::{Host, Lab, Role, client_addresses};
 
-/// Time limit for a response. It is too short for a repeated SYN.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
-/// An open connection without a response for this time is broken. TCP repeats ever more rarely during a fault.
-pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(40);
-/// Time between two requests of a client.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Length of the path in a web request. The request then fills a whole packet.
-const PATH_BYTES: usize = 1_500;
-
-/// Kinds of traffic. The names say which protocol's pattern of flows each has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Pattern {
-    /// A new TCP connection for each request.
-    Web,
-    /// The same through NAT, where the backend does not see the VIP.
-    NatWeb,
-    /// A new UDP port for each query.
-    Dns,
-    /// A UDP flow that never ends.
-    Sip,
-    /// A TCP connection that sends all the time.
-    Busy,
-    /// A TCP connection that sends only when it is woken.
-    Idle,
-}
-
-#[derive(Clone, Debug)]
-pub struct Observation {
-    pub pattern: Pattern,
-    pub target: SocketAddr,
-    pub sent: Instant,
-    pub took: Duration,
-    /// The backend of its flow so far, and since when. `None` for the first request of a flow.
-    pub flow: Option<(String, Instant)>,
-    /// The backend that responded, or the error.
-    pub result: Result<String, String>,
-}
-
-/// A client that repeats its request.
-pub(crate) struct Client {
-    pattern: Pattern,
-    target: SocketAddr,
-    number: usize,
-    flow: Option<(String, Instant)>,
-    call: Option<UdpSocket>,
-    connection: Option<KeptConnection>,
-}
-
-impl Client {
-    /// `number` selects the client's address.
-    pub(crate) fn new(pattern: Pattern, target: SocketAddr, number: usize) -> Self {
-        Self { pattern, target, number, flow: None, call: None, connection: None }
-    }
-
-    /// Sends requests until the receiver of the observations is dropped.
-    pub(crate) fn run(mut self, observations: &Sender<Observation>, waiting: &RwLock<()>) {
-        loop {
-            // Only connections can wait beyond the end of a fault. Other clients never pause.
-            let guard = (self.pattern == Pattern::Busy).then(|| waiting.read());
-            let sent = Instant::now();
-            let flow = self.flow.clone();
-            let result = self.request().map_err(|error| format!("{error:#}"));
-            match (self.pattern, &result) {
-                (Pattern::Busy, Err(_)) => self.flow = None,
-                (Pattern::Busy | Pattern::Sip, Ok(backend)) if flow.as_ref().is_none_or(|(own, _)| own != backend) => {
-                    self.flow = Some((backend.clone(), sent));
-                }
-                _ => {}
-            }
-            let Self { pattern, target, .. } = self;
-            if observations.send(Observation { pattern, target, sent, took: sent.elapsed(), flow, result }).is_err() {
-                return;
-            }
-            drop(guard);
-            thread::sleep(PAUSE);
-        }
-    }
-
-    /// Sends a request. Returns the backend that responds.
-    fn request(&mut self) -> Result<String> {
-        let source = client_addresses(self.target.ip())[self.number];
-        match self.pattern {
-            // `fetch` would insist that the backend has seen the VIP.
-            Pattern::NatWeb => {
-                let mut connection = KeptConnection::open(&[self.target], self.number, RESPONSE_TIMEOUT)?;
-                connection.send().and_then(|()| connection.receive(RESPONSE_TIMEOUT))?;
-                Ok(connection.backend)
-            }
-            Pattern::Web => Ok(fetch(self.target, &"/".repeat(PATH_BYTES), Some(source), RESPONSE_TIMEOUT)?.backend),
-            Pattern::Dns => ask(self.target, Some(source), b"query", RESPONSE_TIMEOUT),
-            Pattern::Sip => {
-                let call = match &self.call {
-                    Some(call) => call,
-                    None => self.call.insert(UdpSocket::bind((source, 0))?),
-                };
-                call.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-                call.send_to(b"call", self.target)?;
-                let mut reply = [0; 64];
-                let length = call.recv(&mut reply).context("no reply")?;
-                Ok(str::from_utf8(&reply[..length])?.strip_suffix(" call").context("a wrong reply")?.to_owned())
-            }
-            Pattern::Busy | Pattern::Idle => {
-                let mut connection = match self.connection.take() {
-                    Some(connection) => connection,
-                    None => KeptConnection::open(&[self.target], self.number, RESPONSE_TIMEOUT)?,
-                };
-                connection.send()?;
-                connection.receive(CONNECTION_TIMEOUT)?;
-                Ok(self.connection.insert(connection).backend.clone())
-            }
-        }
-    }
-}
-
-/// A connection that has had one response, and sends only when it is woken.
+/// Clients on the client's host of a lab. They end when this is dropped.
 #[derive(Debug)]
-pub(crate) struct IdleClient {
-    connection: KeptConnection,
-    opened: Instant,
-    reply_timeout: Duration,
-    is_awake: bool,
+pub struct Clients {
+    host: Host,
+    sources: Vec<IpAddr>,
+    recorder: Sender<Observation>,
+    observations: Receiver<Observation>,
+    /// Wakes each client that keeps its flow.
+    wakers: Vec<(Pattern, Sender<Ticket>)>,
+    lateness_max: Arc<Mutex<Duration>>,
 }
 
-impl IdleClient {
-    pub(crate) fn new(mut connection: KeptConnection, reply_timeout: Duration) -> Result<Self> {
-        connection.send()?;
-        connection.receive(reply_timeout)?;
-        Ok(Self { connection, opened: Instant::now(), reply_timeout, is_awake: false })
+impl Clients {
+    /// Returns no clients yet. They will use all addresses of the client's host.
+    pub fn new(lab: &Lab) -> Self {
+        Self::with_sources(lab, Role::Client.addresses().into_iter().flat_map(client_addresses).collect())
     }
 
-    /// Sends a request, unless one is pending. An error shows when the response is read.
-    pub(crate) fn wake(&mut self) {
-        if !self.is_awake {
-            let _ = self.connection.send();
-            self.is_awake = true;
+    /// Without `sources`, the kernel selects one address for all clients.
+    pub(crate) fn with_sources(lab: &Lab, sources: Vec<IpAddr>) -> Self {
+        let (recorder, observations) = mpsc::channel();
+        Self { host: lab.client(), sources, recorder, observations, wakers: Vec::new(), lateness_max: Arc::default() }
+    }
+
+    /// Starts requests at a fixed rate, each on a new flow. The echo port gets datagrams, and any other port HTTP.
+    pub fn start_requests(&self, targets: &[SocketAddr], per_second: u32) -> Result<()> {
+        // No request keeps its thread for a second, so only a stall of the machine makes one late.
+        let threads = per_second as usize * 3 / 2;
+        let load = Load { threads, ..Load::new(targets.to_vec(), per_second, Duration::MAX) };
+        let sources = self.sources.clone();
+        let recorder = self.recorder.clone();
+        let lateness_max = self.lateness_max.clone();
+        let run = move || {
+            let stop = AtomicBool::new(false);
+            load.pace(&stop, |number, lateness| {
+                if stop.load(Ordering::Relaxed) {
+                    return;
+                }
+                let mut most = lateness_max.lock();
+                *most = lateness.max(*most);
+                drop(most);
+
+                let (source, target) = nth_flow(&sources, &load.targets, number as usize);
+                if recorder.send(send_request(source, target)).is_err() {
+                    stop.store(true, Ordering::Relaxed);
+                }
+            });
+        };
+        self.host.run(|| drop(thread::spawn(run)))
+    }
+
+    /// Starts further clients that keep their flows. Returns when each has had its first response, or has failed.
+    pub fn start_flows(&mut self, pattern: Pattern, targets: &[SocketAddr], count: usize) -> Result<()> {
+        let (ticket, returned) = mpsc::channel();
+        self.host.run(|| {
+            for number in 0..count {
+                let (source, target) = nth_flow(&self.sources, targets, number);
+                let client = FlowClient::new(pattern, source, target, self.recorder.clone());
+                let (waker, wakeups) = mpsc::channel();
+                let _ = waker.send(ticket.clone());
+                self.wakers.push((pattern, waker));
+                thread::spawn(move || client.run(&wakeups));
+            }
+        })?;
+        drop(ticket);
+        let _ = returned.recv_timeout(CONNECT_TIMEOUT);
+        Ok(())
+    }
+
+    /// Sends a request on one in `step` idle connections.
+    pub(crate) fn wake_idle(&self, step: usize) {
+        let (ticket, _) = mpsc::channel();
+        for (_, waker) in self.wakers.iter().filter(|(pattern, _)| *pattern == Pattern::Idle).step_by(step) {
+            // A broken connection has ended its client.
+            let _ = waker.send(ticket.clone());
         }
     }
 
-    /// Waits for the response. The time limit counts from `sent`.
-    pub(crate) fn observe(&mut self, sent: Instant) -> Observation {
-        self.is_awake = false;
-        let flow = Some((self.connection.backend.clone(), self.opened));
-        let result = match self.connection.receive(self.reply_timeout.saturating_sub(sent.elapsed())) {
-            Ok(()) => Ok(self.connection.backend.clone()),
-            Err(error) => Err(format!("{error:#}")),
-        };
-        Observation { pattern: Pattern::Idle, target: self.connection.target, sent, took: sent.elapsed(), flow, result }
+    /// Sends a request on each flow, and waits for all. Returns the final results that have not been taken yet.
+    pub fn collect(&mut self) -> Vec<Observation> {
+        let (ticket, returned) = mpsc::channel();
+        self.wakers.retain(|(_, waker)| waker.send(ticket.clone()).is_ok());
+        drop(ticket);
+        let _ = returned.recv();
+        self.take().filter(|one| one.result != Err(Failure::Pending)).collect()
     }
+
+    /// Returns the observations that have not been taken yet.
+    pub(crate) fn take(&self) -> impl Iterator<Item = Observation> {
+        self.observations.try_iter()
+    }
+
+    /// Returns by how much the timer of the requests was late at most, since the last call.
+    pub(crate) fn take_lateness(&self) -> Duration {
+        mem::take(&mut self.lateness_max.lock())
+    }
+}
+
+/// Returns the source and the target of the flow with this number, so that every pair occurs.
+fn nth_flow(sources: &[IpAddr], targets: &[SocketAddr], number: usize) -> (Option<IpAddr>, SocketAddr) {
+    let target = targets[number % targets.len()];
+    let of_family: Vec<&IpAddr> = sources.iter().filter(|source| source.is_ipv4() == target.is_ipv4()).collect();
+    let index = (number / targets.len()).checked_rem(of_family.len());
+    (index.map(|index| *of_family[index]), target)
+}
+
+fn send_request(source: Option<IpAddr>, target: SocketAddr) -> Observation {
+    let sent = Instant::now();
+    let (pattern, result) = if target.port() == ECHO_PORT {
+        (Pattern::Dns, ask(target, source, b"query", RESPONSE_TIMEOUT).map_err(Failure::of))
+    } else {
+        // The request counts as lost in time, while its thread goes on to retransmit the SYN as real clients do.
+        let (sender, response) = mpsc::channel();
+        thread::spawn(move || sender.send(fetch_large(target, source, CONNECT_TIMEOUT).map_err(Failure::of)));
+        let late = |_| Err(Failure::Error("no response".to_owned()));
+        (Pattern::Web, response.recv_timeout(RESPONSE_TIMEOUT).unwrap_or_else(late))
+    };
+    Observation { pattern, target, sent, took: sent.elapsed(), flow: None, result }
 }

@@ -82,6 +82,14 @@ impl Case {
         Ok(())
     }
 
+    /// Returns the nodes that are not good during the case.
+    pub(super) fn nodes(&self) -> Vec<u8> {
+        match (self.host, self.other_end) {
+            (Role::Node(node), _) | (Role::Fabric, Some(Role::Node(node))) => vec![node],
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns whether `status` may blame the host with this name.
     pub(super) fn involves(&self, host: &str) -> bool {
         self.other_end.into_iter().chain([self.host]).any(|role| name(role) == host)

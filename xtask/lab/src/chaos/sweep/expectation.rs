@@ -1,12 +1,18 @@
 //! What the guides promise for a case. It follows from the kind of piece and the role of its host alone.
 
 use std::fmt;
+use std::time::Duration;
 
-use promises::Exemption;
+use promises::{Exemption, Outage};
 
 use super::case::{Case, Piece};
 use crate::chaos::Layout;
+use crate::chaos::episode::{Episode, Exemptions};
 use crate::testbed::Role;
+use crate::traffic::{Flow, Observation};
+
+/// A server is out if it has answered no new request in this time.
+const SERVER_WINDOW: Duration = Duration::from_millis(1_800);
 
 /// In all cases, `status` must not blame a healthy host. If it has problems, one must name the faulty host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +25,11 @@ pub(super) enum Expectation {
     Report(Exemption),
     /// "What nodes cannot see" in `failures.md` lists it.
     Unobservable(Exemption),
+}
+
+pub(super) struct Rules<'a> {
+    pub(super) case: &'a Case,
+    pub(super) expectation: Expectation,
 }
 
 impl Expectation {
@@ -42,9 +53,36 @@ impl Expectation {
             (Role::Fabric, Piece::Neighbour(_) | Piece::Sysctl) => {
                 Self::Unobservable(Exemption::ROUTER_SENDS_NO_CLIENT)
             }
-            (Role::Fabric, _) => Self::Report(Exemption::ROUTER_FAILED),
+            (Role::Fabric, _) => Self::Report(Exemption::NO_GOOD_NODE),
             _ => Self::Recovery,
         }
+    }
+}
+
+impl Exemptions for Rules<'_> {
+    fn outages(&self, episode: &Episode, _: &Observation) -> Vec<Outage> {
+        match self.expectation {
+            Expectation::NoEffect | Expectation::Recovery => Vec::new(),
+            Expectation::Report(exemption) | Expectation::Unobservable(exemption) => {
+                vec![episode.until_repair(exemption)]
+            }
+        }
+    }
+
+    /// A connection may break if the fault involves its server, and new requests miss that too, or it cannot send to the
+    /// address by which it knows the connection. No node can change that address.
+    fn flow(&self, episode: &Episode, one: &Observation, flow: &Flow) -> Option<Exemption> {
+        if self.expectation == Expectation::NoEffect || !self.case.involves(&flow.backend) {
+            return None;
+        }
+        let end = episode.repair().map_or(episode.began.elapsed(), |repair| repair.time.start);
+        let window = end.saturating_sub(SERVER_WINDOW)..end;
+        let is_in_use = episode.observations.iter().any(|other| {
+            let is_answered_by_it = other.target == one.target && other.result.as_ref() == Ok(&flow.backend);
+            is_answered_by_it && !other.pattern.is_connection() && window.contains(&episode.at(other.sent))
+        });
+        let cannot_reply = flow.snat_address.is_some() && flow.snat_address == self.case.lost_address;
+        (!is_in_use || cannot_reply).then_some(Exemption::BACKEND_FAILED)
     }
 }
 

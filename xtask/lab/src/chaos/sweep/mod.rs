@@ -1,56 +1,57 @@
-//! `cargo xtask sweep`: breaks each piece of a site's network in turn, and evaluates what clients and `status` see.
+//! `cargo xtask sweep`: breaks each piece of a site's network in turn, as an episode of chaos.
 //!
 //! ```text
-//! each host ─► its real state ─► cases ─► break one ─► verdict ─► repair ─► clients are served, and all is well
+//! each host ─► its real state ─► cases ─► break one ─► `status` ─► repair ─► verdict
 //! ```
 //!
-//! There is no list of faults: a new address, route or listening port of a site gives new cases.
+//! There is no list of faults: a new address, route or listening port of a site gives new cases. Each case begins when
+//! the site is whole, and counts as a fault that comes alone. A quiet time before it would double the length of a sweep.
 
 mod case;
-mod clients;
-mod connections;
 mod expectation;
 mod generate;
 mod kubernetes;
-mod verdict;
+mod status;
 
 use std::fmt::Display;
+use std::net::{IpAddr, SocketAddr};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use promises::{Exemption, Tally, outage};
-use xtask::step;
+use promises::{AGE_FOR_ONE_FAULT, EventKind, History, Packets, outage};
 
-use self::case::{Case, Piece};
-use self::clients::Clients;
-use self::connections::Connections;
-use self::expectation::Expectation;
-use self::verdict::{Sample, Service};
+use self::case::Case;
+use self::expectation::{Expectation, Rules};
+use super::episode::{Episode, LASTING, REPORT_TIME};
 use super::layout::Layout;
+use super::results::{Origin, Results};
 use super::site::Site;
+use super::verdict::Verdict;
 use crate::testbed::Lab;
-use crate::traffic::{HTTP_PORT, KeptConnection};
+use crate::traffic::{Clients, ECHO_PORT, HTTP_PORT, Pattern};
 
-/// Time within which clients must count as served again, and `status` must be right.
-const RECOVERY_TIME: Duration = outage::PARTIAL_FAILURE.saturating_add(clients::WINDOW);
+/// Least time for which a fault lasts. Nodes may take this long to react, and a VIP must not move while a case is judged.
+const FAULT_TIME: Duration = outage::PARTIAL_FAILURE;
 /// A site that is not whole this long after a repair is replaced. Flap damping would delay each further case more.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(8);
-const POLL: Duration = Duration::from_millis(300);
+const REQUESTS_PER_SECOND: u32 = 66;
+/// Enough for most pairs of an owner and a backend.
+const CONNECTIONS_PER_VIP: usize = 12;
 
 /// Which cases to run.
-#[derive(Debug, Default, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub struct Args {
     /// The kinds of sites; by default all
     #[arg(long, value_delimiter = ',')]
     #[arg(value_parser = Layout::names_and(kubernetes::SITE, "The Helm chart on real kubelets"))]
-    pub site: Vec<String>,
+    site: Vec<String>,
     /// Run only the cases whose name contains one of these texts
-    pub filter: Vec<String>,
+    filter: Vec<String>,
     /// Print the cases, and run none
     #[arg(long)]
-    pub list: bool,
+    list: bool,
 }
 
 impl Args {
@@ -60,83 +61,83 @@ impl Args {
 }
 
 /// Runs the cases, and prints the result of each.
-pub fn command(args: &Args) -> Result<()> {
-    let mut results = Results::default();
+pub(crate) fn command(args: &Args) -> Result<()> {
+    let mut sweep = Sweep { args, names: Vec::new(), results: Results::default() };
     for &layout in Layout::value_variants().iter().filter(|layout| args.has_site(&layout.to_string())) {
-        sweep_site(layout, args, &mut results)?;
+        sweep_site(layout, &mut sweep)?;
     }
     if args.has_site(kubernetes::SITE) {
-        kubernetes::sweep(args, &mut results)?;
+        kubernetes::sweep_site(&mut sweep)?;
     }
-    if !args.list {
-        println!("{}", results.tally);
-    }
-    println!("{} cases, {} failed", results.names.len(), results.failed.len());
     for text in &args.filter {
-        ensure!(results.names.iter().any(|name| name.contains(text)), "no case matches `{text}`: --list shows all");
+        ensure!(sweep.names.iter().any(|name| name.contains(text)), "no case matches `{text}`: --list shows all");
     }
-    ensure!(results.failed.is_empty(), "replay the failed cases with: {}", results.failed.join("; "));
-    Ok(())
+    if args.list {
+        println!("{} cases", sweep.names.len());
+        return Ok(());
+    }
+    sweep.results.conclude()
 }
 
-#[derive(Default)]
-struct Results {
+struct Sweep<'a> {
+    args: &'a Args,
     /// The names of all selected cases.
     names: Vec<String>,
-    /// The command that replays each failed one.
-    failed: Vec<String>,
-    tally: Tally,
+    results: Results,
 }
 
-impl Results {
+impl Sweep<'_> {
     /// Counts a case if the filter selects it, and returns whether to run it.
-    fn select(&mut self, args: &Args, name: String, expectation: impl Display) -> bool {
-        if !args.filter.is_empty() && !args.filter.iter().any(|text| name.contains(text)) {
+    fn select(&mut self, name: String, expectation: impl Display) -> bool {
+        let Args { filter, list, .. } = self.args;
+        if !filter.is_empty() && !filter.iter().any(|text| name.contains(text)) {
             return false;
         }
-        if args.list {
+        if *list {
             println!("{name}: {expectation}");
         }
         self.names.push(name);
-        !args.list
+        !list
     }
 
-    /// Prints the outcome of a case, and saves the logs of a failed one.
-    fn record(
-        &mut self,
-        lab: &Lab,
-        site: impl Display,
-        case: impl Display,
-        outcome: Result<impl Display>,
-    ) -> Result<()> {
-        match outcome {
-            Ok(sample) => println!("ok      {site} {case}: {sample}"),
-            Err(error) => {
-                let logs = step::target().join(format!("sweep/{site}-{}", self.names.len()));
-                lab.save_logs(&logs)?;
-                println!("FAILED  {site} {case}: {error:#}\n        logs: {}", logs.display());
-                self.failed.push(format!("cargo xtask sweep --site {site} '{case}'"));
-            }
-        }
-        Ok(())
+    fn record(&mut self, lab: &Lab, site: impl Display, case: impl Display, outcome: Result<Verdict>) -> Result<()> {
+        let origin = Origin { lab, logs: format!("sweep/{site}"), replay: format!("sweep --site {site} '{case}'") };
+        self.results.record(&origin, format!("{site} {case}"), outcome)
     }
 }
 
-fn sweep_site(layout: Layout, args: &Args, results: &mut Results) -> Result<()> {
+fn sweep_site(layout: Layout, sweep: &mut Sweep) -> Result<()> {
     let mut running = RunningSite::start(layout)?;
+    let mut is_fresh = true;
     for case in generate::cases(&running.site)? {
         let expectation = Expectation::of(&case, layout);
-        if !results.select(args, format!("{layout} {case}"), expectation) {
+        if !sweep.select(format!("{layout} {case}"), expectation) {
             continue;
         }
-        if !holds_within(HOLD_DOWN_MAX, || running.is_whole()) {
+        if !is_fresh && running.replace_clients(HOLD_DOWN_MAX).is_err() {
             drop(running);
             running = RunningSite::start(layout)?;
         }
-        let outcome = running.run(&case, expectation, &mut results.tally);
-        results.record(&running.site.lab, layout, &case, outcome)?;
+        is_fresh = false;
+        let outcome = running.run(&case, expectation);
+        sweep.record(&running.site.lab, layout, &case, outcome)?;
     }
     Ok(())
+}
+
+/// Starts new requests. `targets` returns the addresses that serve a port.
+fn start_clients(lab: &Lab, sources: Vec<IpAddr>, targets: impl Fn(u16) -> Vec<SocketAddr>) -> Result<Clients> {
+    let clients = Clients::with_sources(lab, sources);
+    clients.start_requests(&[HTTP_PORT, HTTP_PORT, ECHO_PORT].map(targets).concat(), REQUESTS_PER_SECOND)?;
+    Ok(clients)
+}
+
+/// Watches the clients for a while, and returns the server of each request. Fails if a request does.
+fn sample_servers(clients: &Clients, time: Duration) -> Result<Vec<String>> {
+    thread::sleep(time);
+    // Take all first, so that the next sample begins here.
+    let requests: Vec<_> = clients.take().collect();
+    requests.into_iter().map(|one| one.result.with_context(|| format!("the clients of {} fail", one.target))).collect()
 }
 
 struct RunningSite {
@@ -147,97 +148,75 @@ struct RunningSite {
 impl RunningSite {
     fn start(layout: Layout) -> Result<Self> {
         let site = Site::behind_router(layout)?;
-        let clients = Clients::start(&site.lab, Vec::new(), |port| site.config.targets(port))?;
-        ensure!(holds_within(RECOVERY_TIME, || clients.are_served()), "the site {layout} fails without any fault");
-        Ok(Self { clients, site })
+        let mut running = Self { clients: Clients::new(&site.lab), site };
+        running
+            .replace_clients(2 * FAULT_TIME)
+            .with_context(|| format!("the site {layout} fails without any fault"))?;
+        Ok(running)
     }
 
-    fn is_whole(&self) -> bool {
-        self.clients.are_served()
-            && self.is_first_server_used()
-            && self.site.status("n2").is_ok_and(|status| status.problems.is_empty())
-    }
-
-    /// Returns whether the server whose pieces are broken gets requests. After a failover, a database does not.
-    fn is_first_server_used(&self) -> bool {
-        let servers = self.clients.servers();
-        if self.site.shape.layout == Layout::Floating {
-            // A VIP that is still moving back would break the connections of the next case.
-            return servers.iter().all(|(server, _)| server == "n1");
-        }
-        servers.iter().any(|(server, _)| server == "b1" || server == "n1")
-    }
-
-    /// Runs a case, and returns what clients and `status` have seen.
-    fn run(&self, case: &Case, expectation: Expectation, tally: &mut Tally) -> Result<String> {
-        let lab = &self.site.lab;
-        let targets = self.site.config.targets(HTTP_PORT);
-        let mut connections = Connections::open(lab, &targets).context("cannot connect before the fault")?;
-        let takeovers = self.count_takeovers()?;
-        let began = Instant::now();
-        case.inject(lab).context("cannot inject it")?;
-        // In an outage until the repair, TCP would back off for longer than the whole case takes.
-        if matches!(expectation, Expectation::NoEffect | Expectation::Recovery) {
-            connections.wake_half();
-        }
-
-        let service = self.clients.watch(began);
-        let takeovers = self.count_takeovers()? - takeovers;
-        let (sample, verdict) = loop {
-            let is_last = began.elapsed() >= RECOVERY_TIME || expectation == Expectation::NoEffect;
-            let sample = Sample { service, statuses: self.site.statuses(), takeovers };
-            let verdict = sample.evaluate(case, expectation);
-            if verdict.is_ok() || is_last {
-                break (sample, verdict.map(|exemptions| tally.add(&exemptions)));
+    /// Ends the connections of the last case, some of which may hang. Waits until the site is whole.
+    fn replace_clients(&mut self, time_limit: Duration) -> Result<()> {
+        self.clients = start_clients(&self.site.lab, Vec::new(), |port| self.site.config.targets(port))?;
+        let started = Instant::now();
+        loop {
+            match self.ensure_whole() {
+                Err(_) if started.elapsed() < time_limit => {}
+                result => return result,
             }
-            thread::sleep(2 * POLL);
-        };
-        let confirmation = case.confirm(lab, tally);
-
-        // Open connections must work as soon as new ones do.
-        let exemption = self.connection_exemption(case);
-        let summary = format!("{sample}{}", self.clients.describe_failures(began));
-        let survival = if service == Service::Fails {
-            self.repair(case).and_then(|()| connections.check(exemption, tally))
-        } else {
-            connections.check(exemption, tally).and(self.repair(case))
-        };
-        confirmation.and(verdict).and(survival).with_context(|| summary.clone())?;
-        Ok(summary)
-    }
-
-    /// Returns the rule for connections that may break: the fault involves their server, and new requests miss it too, or
-    /// it cannot send to the address by which it knows the connection. No node can change that address.
-    fn connection_exemption(&self, case: &Case) -> impl Fn(&KeptConnection) -> Option<Exemption> {
-        let servers = self.clients.servers();
-        move |KeptConnection { backend, target, seen_source, .. }| {
-            let is_faulty = case.piece != Piece::Extra && case.involves(backend);
-            let is_out = !servers.contains(&(backend.clone(), *target));
-            let cannot_reply = seen_source.is_some_and(|source| case.lost_address == Some(source.ip()));
-            (is_faulty && (is_out || cannot_reply)).then_some(Exemption::BACKEND_FAILED)
         }
     }
 
-    fn repair(&self, case: &Case) -> Result<()> {
-        case.repair(&self.site.lab).context("cannot repair it")?;
-        let has_recovered = holds_within(RECOVERY_TIME, || self.clients.are_served());
-        ensure!(has_recovered, "clients still fail {:?} after the repair", outage::PARTIAL_FAILURE);
+    fn ensure_whole(&self) -> Result<()> {
+        let servers = sample_servers(&self.clients, REPORT_TIME * 3 / 2)?;
+        let is_first_server_used = match self.site.shape.layout {
+            // A VIP that is still moving back would break the connections of the next case.
+            Layout::Floating => servers.iter().all(|server| server == "n1"),
+            _ => servers.iter().any(|server| server == "b1" || server == "n1"),
+        };
+        // After a failover, a database does not use it.
+        ensure!(is_first_server_used, "the server whose pieces are broken gets no requests");
+        let problems = self.site.status("n2")?.problems;
+        ensure!(problems.is_empty(), "`status` names problems: {problems:?}");
         Ok(())
     }
 
-    fn count_takeovers(&self) -> Result<usize> {
-        let logs = self.site.lab.processes()?.into_iter().map(|process| process.output());
-        Ok(logs.map(|log| log.matches("VIP acquired").chain(log.matches("source address acquired")).count()).sum())
+    fn run(&mut self, case: &Case, expectation: Expectation) -> Result<Verdict> {
+        let Self { site, clients } = self;
+        let web = site.config.targets(HTTP_PORT);
+        clients.start_flows(Pattern::Idle, &web, CONNECTIONS_PER_VIP * web.len())?;
+        let takeovers = count_takeovers(&site.lab)?;
+        let rules = Rules { case, expectation };
+        let history = History { voters: site.shape.voters(), ..History::new(site.shape.nodes, Packets::Real) };
+        let mut episode = Episode::begin(history, &rules, clients, 2 * AGE_FOR_ONE_FAULT);
+
+        let inject = || case.inject(&site.lab).context("cannot inject it");
+        match expectation {
+            Expectation::NoEffect => episode.record(EventKind::Change, Vec::new(), Duration::ZERO, inject)?,
+            _ => episode.record(EventKind::Fault, case.nodes(), outage::PARTIAL_FAILURE, inject)?,
+        }
+        // In an outage until the repair, TCP would back off for longer than the whole case takes.
+        if matches!(expectation, Expectation::NoEffect | Expectation::Recovery) {
+            clients.wake_idle(2);
+        }
+        episode.watch(clients, FAULT_TIME - REPORT_TIME, LASTING);
+        clients.wake_idle(1);
+        episode.watch(clients, REPORT_TIME, LASTING);
+
+        let mut verdict = status::wait_until_right(site, clients, &mut episode, &rules);
+        if expectation == Expectation::NoEffect && count_takeovers(&site.lab)? > takeovers {
+            verdict.failures.push("a harmless change moves a VIP".to_owned());
+        }
+        let confirmation = case.confirm(&site.lab, &mut verdict.tally);
+        let repair = || case.repair(&site.lab).context("cannot repair it");
+        episode.record(EventKind::Repair, case.nodes(), outage::PARTIAL_FAILURE, repair)?;
+        confirmation?;
+        episode.watch(clients, REPORT_TIME, REPORT_TIME);
+        Ok(episode.finish(clients, verdict))
     }
 }
 
-fn holds_within(time: Duration, condition: impl Fn() -> bool) -> bool {
-    let started = Instant::now();
-    while !condition() {
-        if started.elapsed() > time {
-            return false;
-        }
-        thread::sleep(POLL);
-    }
-    true
+fn count_takeovers(lab: &Lab) -> Result<usize> {
+    let logs = lab.processes()?.into_iter().map(|process| process.output());
+    Ok(logs.map(|log| log.matches("VIP acquired").chain(log.matches("source address acquired")).count()).sum())
 }

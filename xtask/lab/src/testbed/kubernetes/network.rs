@@ -7,7 +7,6 @@ use serde_json::json;
 
 use super::Kubernetes;
 use crate::testbed::Role;
-use crate::traffic::KeptConnection;
 
 /// The device that connects the pods of a worker.
 pub(crate) const POD_BRIDGE: &str = "cni0";
@@ -60,11 +59,11 @@ impl Kubernetes {
     }
 }
 
-/// Returns the worker that has given a connection its own address in the VXLAN network, as it does with policy `Cluster`.
-pub fn translating_worker(connection: &KeptConnection) -> Option<String> {
-    match connection.seen_source.filter(|seen| *seen != connection.source)?.ip() {
-        IpAddr::V4(address) => Some(format!("n{}", address.octets()[2])),
-        IpAddr::V6(address) => Some(format!("n{:x}", address.segments()[1])),
+/// Returns the worker that has this address in the VXLAN network. With policy `Cluster`, it gives that to connections.
+pub fn translating_worker(snat_address: IpAddr) -> String {
+    match snat_address {
+        IpAddr::V4(address) => format!("n{}", address.octets()[2]),
+        IpAddr::V6(address) => format!("n{:x}", address.segments()[1]),
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::fault::Fault;
 use crate::testbed::kubernetes::{Kubernetes, Pod, translating_worker};
-use crate::traffic::{ECHO_PORT, HTTP_PORT, KeptConnection};
+use crate::traffic::{ECHO_PORT, Flow, HTTP_PORT};
 
 /// The kind of a Service. All have both IP versions.
 #[derive(Clone, Copy, PartialEq)]
@@ -65,21 +65,21 @@ impl Application {
         if self.pod_on(&fault.worker).is_none() || fault.spares_pods() {
             None
         } else if self.pods.len() == 1 {
-            Some(Exemption::NO_BACKEND)
+            Some(Exemption::NO_GOOD_NODE)
         } else {
             (self.kind == Kind::Cluster && fault.stops_packets()).then_some(Exemption::KUBE_PROXY_PICKS_POD)
         }
     }
 
-    /// Returns why a fault may break an open connection, if that belongs to this Service.
-    pub(super) fn connection_exemption(&self, connection: &KeptConnection, fault: &Fault) -> Option<Exemption> {
-        if !self.vips.contains(&connection.target.ip()) || !fault.stops_packets() {
+    /// Returns why a fault may break an open connection to this Service.
+    pub(super) fn connection_exemption(&self, flow: &Flow, fault: &Fault) -> Option<Exemption> {
+        if !fault.stops_packets() {
             return None;
         }
-        if connection.backend == self.pod_on(&fault.worker)?.name {
+        if flow.backend == self.pod_on(&fault.worker)?.name {
             return Some(Exemption::BACKEND_FAILED);
         }
-        let crosses_worker = self.kind == Kind::Cluster && translating_worker(connection)? == fault.worker;
+        let crosses_worker = self.kind == Kind::Cluster && translating_worker(flow.snat_address?) == fault.worker;
         crosses_worker.then_some(Exemption::KUBE_PROXY_PICKS_POD)
     }
 

@@ -14,6 +14,7 @@ use crate::testbed::{Lab, Role};
 const HEALTH_PORTS: &str = "{ 10256, 30000-32767 }";
 
 pub(super) struct Fault {
+    pub(super) number: u8,
     pub(super) worker: String,
     kind: Kind,
 }
@@ -33,7 +34,8 @@ enum Kind {
 
 impl Fault {
     /// Returns all faults of a worker.
-    pub(super) fn all(lab: &Lab, host: Role) -> Result<Vec<Self>> {
+    pub(super) fn all(lab: &Lab, number: u8) -> Result<Vec<Self>> {
+        let host = Role::Node(number);
         let mut kinds: Vec<Kind> = worker_cases(lab, host)?.into_iter().map(Kind::Network).collect();
         kinds.extend([
             firewall(host, "drops its health ports", &format!("tcp dport {HEALTH_PORTS} counter drop")),
@@ -47,7 +49,7 @@ impl Fault {
             Kind::Freezes("containerd"),
             Kind::PowerCut,
         ]);
-        Ok(kinds.into_iter().map(|kind| Self { worker: name(host), kind }).collect())
+        Ok(kinds.into_iter().map(|kind| Self { number, worker: name(host), kind }).collect())
     }
 
     /// Returns whether the worker may be unable to pass the packets of open connections.

@@ -4,27 +4,27 @@
 mod application;
 mod fault;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::thread;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use promises::{Exemption, Tally};
+use promises::{AGE_FOR_ONE_FAULT, EventKind, Exemption, History, Outage, Packets, RECOVERY_TIME, outage};
 
 use self::application::{Application, Kind};
 use self::fault::Fault;
-use super::clients::{Clients, FAULT_TIME};
-use super::connections::Connections;
-use super::verdict::Service;
-use super::{Args, Results};
+use super::{CONNECTIONS_PER_VIP, FAULT_TIME, Sweep, sample_servers, start_clients};
+use crate::chaos::episode::{Episode, Exemptions, LASTING, REPORT_TIME};
+use crate::chaos::verdict::Verdict;
 use crate::testbed::kubernetes::Kubernetes;
 use crate::testbed::{Lab, Role, Topology, retry};
-use crate::traffic::{HTTP_PORT, KeptConnection};
+use crate::traffic::{Clients, Flow, HTTP_PORT, Observation, Pattern};
 
 pub(super) const SITE: &str = "kubernetes";
 
 /// The workers that break: one with an agent, and a spare.
-const VICTIMS: [Role; 2] = [Role::Node(1), Role::Node(4)];
+const VICTIMS: [u8; 2] = [1, 4];
 
 const APPLICATIONS: [(&str, Kind, &[&str]); 6] = [
     ("local", Kind::Local, &["n1", "n2", "n4"]),
@@ -35,26 +35,28 @@ const APPLICATIONS: [(&str, Kind, &[&str]); 6] = [
     ("on-n4", Kind::Cluster, &["n4"]),
 ];
 
-/// Time within which service must have returned and lasted, or an Event must exist.
-const VERDICT_TIME: Duration = Duration::from_secs(35);
-/// Each look at the Events starts `kubectl`.
+const WORKERS: u8 = 4;
+
+/// Time within which service must have returned, or an Event must exist.
+const DETECTION_TIME: Duration = Duration::from_secs(30);
+/// Each look at the Events starts `kubectl`. In this time, every pod also gets a request.
 const POLL: Duration = Duration::from_secs(2);
 
-pub(super) fn sweep(args: &Args, results: &mut Results) -> Result<()> {
+pub(super) fn sweep_site(sweep: &mut Sweep) -> Result<()> {
     let mut running = RunningSite::start()?;
     let faults = VICTIMS.iter().map(|victim| Fault::all(&running.site.lab, *victim)).collect::<Result<Vec<_>>>()?;
     for fault in faults.into_iter().flatten() {
-        if !results.select(args, format!("{SITE} {fault}"), "clients must recover, or an Event must say why none can") {
+        if !sweep.select(format!("{SITE} {fault}"), "clients must recover, or an Event must say why none can") {
             continue;
         }
-        if let Err(error) = retry(|| running.ensure_whole()) {
+        if let Err(error) = running.replace_clients() {
             println!("replacing the site: {error:#}");
             drop(running);
             running = RunningSite::start()?;
         }
-        let outcome = running.run(&fault, &mut results.tally);
+        let outcome = running.run(&fault);
         running.site.collect_logs()?;
-        results.record(&running.site.lab, SITE, &fault, outcome)?;
+        sweep.record(&running.site.lab, SITE, &fault, outcome)?;
     }
     Ok(())
 }
@@ -77,13 +79,14 @@ fn add_client_addresses(lab: &Lab) -> Result<Vec<IpAddr>> {
 
 struct RunningSite {
     clients: Clients,
+    sources: Vec<IpAddr>,
     applications: Vec<Application>,
     site: Kubernetes,
 }
 
 impl RunningSite {
     fn start() -> Result<Self> {
-        let site = Kubernetes::up(Topology { nodes: 4, ..Topology::for_test("sweep") })?;
+        let site = Kubernetes::up(Topology { nodes: WORKERS, ..Topology::for_test("sweep") })?;
         site.lab.move_client_behind_router()?;
         site.boot(&["n1", "n2", "n3", "n4"])?;
         site.helm("install", &["--set=agents=3"])?;
@@ -92,83 +95,91 @@ impl RunningSite {
             APPLICATIONS.iter().map(|(name, kind, workers)| Application::deploy(&site, name, *kind, workers));
         let applications = applications.collect::<Result<Vec<_>>>()?;
 
-        let clients = Clients::start(&site.lab, add_client_addresses(&site.lab)?, |port| targets(&applications, port))?;
-        let running = Self { clients, applications, site };
-        retry(|| running.ensure_whole()).context("the site fails without any fault")?;
+        let sources = add_client_addresses(&site.lab)?;
+        let mut running = Self { clients: Clients::new(&site.lab), sources, applications, site };
+        running.replace_clients().context("the site fails without any fault")?;
         Ok(running)
     }
 
-    fn ensure_served(&self) -> Result<()> {
-        ensure!(self.clients.are_served(), "clients fail");
+    /// Ends the connections of the last case, some of which may hang. Waits until the site is whole.
+    fn replace_clients(&mut self) -> Result<()> {
+        self.clients = start_clients(&self.site.lab, self.sources.clone(), |port| targets(&self.applications, port))?;
+        retry(|| {
+            let servers = sample_servers(&self.clients, POLL)?;
+            for pod in self.applications.iter().flat_map(|application| &application.pods) {
+                ensure!(servers.contains(&pod.name), "{} gets no requests", pod.name);
+            }
+            self.site.redirector("n2", "status").map(drop)
+        })
+    }
+
+    fn run(&mut self, fault: &Fault) -> Result<Verdict> {
+        let Self { site, clients, applications, .. } = self;
+        let web = targets(applications, HTTP_PORT);
+        clients.start_flows(Pattern::Idle, &web, CONNECTIONS_PER_VIP * web.len())?;
+        // The Event of an earlier case must not excuse this one.
+        site.kubectl("delete --raw /api/v1/namespaces/default/events")?;
+        let rules = Rules { applications, fault };
+        let mut episode = Episode::begin(History::new(WORKERS, Packets::Real), &rules, clients, 2 * AGE_FOR_ONE_FAULT);
+        let inject = || fault.inject(site).context("cannot inject it");
+        episode.record(EventKind::Fault, vec![fault.number], outage::PARTIAL_FAILURE, inject)?;
+
+        let injected = Instant::now();
+        episode.watch(clients, FAULT_TIME, LASTING);
+        let mut explanation = rules.ensure_explained(site, &episode);
+        while explanation.is_err() && injected.elapsed() < DETECTION_TIME + LASTING {
+            episode.watch(clients, POLL, LASTING);
+            explanation = rules.ensure_explained(site, &episode);
+        }
+        clients.wake_idle(1);
+        episode.watch(clients, REPORT_TIME, LASTING);
+
+        let mut verdict = Verdict::default();
+        verdict.failures.extend(explanation.err().map(|error| format!("{error:#}")));
+        let confirmation = fault.confirm(&site.lab, &mut verdict.tally);
+        let repair = || fault.repair(site).context("cannot repair it");
+        episode.record(EventKind::Repair, vec![fault.number], RECOVERY_TIME, repair)?;
+        confirmation?;
+        episode.watch(clients, REPORT_TIME, POLL);
+        Ok(episode.finish(clients, verdict))
+    }
+}
+
+struct Rules<'a> {
+    applications: &'a [Application],
+    fault: &'a Fault,
+}
+
+impl Rules<'_> {
+    fn application(&self, one: &Observation) -> &Application {
+        let has_target = |application: &&Application| application.vips.contains(&one.target.ip());
+        self.applications.iter().find(has_target).expect("clients send only to the applications")
+    }
+
+    /// Checks that an Event says why, for each Service whose clients still fail.
+    fn ensure_explained(&self, site: &Kubernetes, episode: &Episode) -> Result<()> {
+        let recent = episode.losses().filter(|one| one.ended().elapsed() < LASTING);
+        let failing: BTreeSet<&str> = recent.map(|one| self.application(one).name).collect();
+        for name in failing {
+            let filter = format!("type=Warning,involvedObject.kind=Service,involvedObject.name={name}");
+            let events = site.kubectl(&format!("get events --field-selector={filter} -o jsonpath={{..message}}"))?;
+            let says_why = events.contains(&self.fault.worker) || events.contains("no ready endpoint");
+            ensure!(says_why, "the clients of {name} fail, and no Event says why: [{events}]");
+        }
         Ok(())
     }
+}
 
-    fn ensure_whole(&self) -> Result<()> {
-        self.ensure_served()?;
-        let servers = self.clients.servers();
-        for pod in self.applications.iter().flat_map(|application| &application.pods) {
-            ensure!(servers.iter().any(|(server, _)| *server == pod.name), "{} gets no requests", pod.name);
+impl Exemptions for Rules<'_> {
+    fn outages(&self, episode: &Episode, one: &Observation) -> Vec<Outage> {
+        if let Some(exemption) = self.application(one).exemption(self.fault) {
+            return vec![episode.until_repair(exemption)];
         }
-        self.site.redirector("n2", "status").map(drop)
+        let Range { start, end } = episode.history.events[0].time;
+        vec![Outage { time: start..end + DETECTION_TIME, exemption: Exemption::WORKER_AVOIDED_LATE }]
     }
 
-    /// Returns what the clients of each Service have met.
-    fn run(&self, fault: &Fault, tally: &mut Tally) -> Result<String> {
-        let lab = &self.site.lab;
-        let connections = Connections::open(lab, &targets(&self.applications, HTTP_PORT));
-        let connections = connections.context("cannot connect before the fault")?;
-        // The Event of an earlier case must not excuse this one.
-        self.site.kubectl("delete --raw /api/v1/namespaces/default/events")?;
-        let began = Instant::now();
-        fault.inject(&self.site).context("cannot inject it")?;
-
-        let verdict = self.wait_for_verdict(fault, began, tally);
-        let confirmation = fault.confirm(lab, tally);
-        let survival = connections.check(|connection| self.connection_exemption(connection, fault), tally);
-        fault.repair(&self.site).context("cannot repair it")?;
-        let recovery = retry(|| self.ensure_served()).context("after the repair");
-
-        let summary = verdict?;
-        confirmation.and(survival).and(recovery).with_context(|| summary.clone())?;
-        Ok(summary)
-    }
-
-    fn connection_exemption(&self, connection: &KeptConnection, fault: &Fault) -> Option<Exemption> {
-        self.applications.iter().find_map(|application| application.connection_exemption(connection, fault))
-    }
-
-    fn wait_for_verdict(&self, fault: &Fault, began: Instant, tally: &mut Tally) -> Result<String> {
-        let deadline = Instant::now() + VERDICT_TIME;
-        thread::sleep(FAULT_TIME);
-        loop {
-            thread::sleep(POLL);
-            let mut exemptions = Tally::default();
-            let verdicts = self.applications.iter().map(|one| self.evaluate(one, fault, began, &mut exemptions));
-            let verdicts: Result<Vec<String>> = verdicts.collect();
-            if verdicts.is_ok() || Instant::now() >= deadline {
-                tally.add(&exemptions);
-                return Ok(verdicts?.join("; "));
-            }
-        }
-    }
-
-    /// Returns the state of one Service, or as an error how it violates the verdict.
-    fn evaluate(&self, application: &Application, fault: &Fault, began: Instant, tally: &mut Tally) -> Result<String> {
-        let name = application.name;
-        let service = self.clients.service_at(&application.vips, began);
-        match service {
-            Service::Uninterrupted => {}
-            Service::BackAfter(_) => tally.excuse(Exemption::FAILOVER),
-            Service::Fails => {
-                let exemption = application.exemption(fault);
-                tally.excuse(exemption.with_context(|| format!("the clients of {name} do not recover"))?);
-                let filter = format!("type=Warning,involvedObject.kind=Service,involvedObject.name={name}");
-                let events =
-                    self.site.kubectl(&format!("get events --field-selector={filter} -o jsonpath={{..message}}"))?;
-                let says_why = events.contains(&fault.worker) || events.contains("no ready endpoint");
-                ensure!(says_why, "the clients of {name} fail, and no Event says why: [{events}]");
-            }
-        }
-        Ok(format!("{name}: {service}"))
+    fn flow(&self, _: &Episode, one: &Observation, flow: &Flow) -> Option<Exemption> {
+        self.application(one).connection_exemption(flow, self.fault)
     }
 }
