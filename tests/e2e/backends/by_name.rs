@@ -73,6 +73,7 @@ fn backends_follow_dns_and_outlive_its_failure() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("byname") };
     let config = Config { pool: Vec::new(), more: POOLS.to_owned(), ..Config::standard(&topology).with_echo() };
     let cluster = &Cluster::without_agents(&topology, config)?;
+    cluster.lab.start_decaps()?;
     let resolv_conf = format!("nameserver {}\noptions timeout:1 attempts:1\n", Role::Client.v4());
     cluster.lab.write_etc_file("resolv.conf", &resolv_conf)?;
     serve_zone(cluster, &records(&[1]))?;

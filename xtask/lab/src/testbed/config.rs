@@ -237,6 +237,11 @@ impl Config {
         self
     }
 
+    /// Returns whether the backends need decapsulators, for tunnels or for path heartbeats. Pools in `more` do not count.
+    pub fn needs_decapsulators(&self) -> bool {
+        self.path_heartbeat_key || self.pool.iter().any(|pool| ["ipip", "gue"].contains(&pool.mode.as_str()))
+    }
+
     /// Returns the configuration of the backends' decapsulators: permitted tunnel sources, and VIPs.
     pub(super) fn backend_file(&self, topology: &Topology) -> String {
         let addresses = |role: Role| {
