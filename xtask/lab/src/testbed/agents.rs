@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
 use xtask::step;
 
 use super::config::{CLUSTER, PKI, WITNESS};
-use super::{Between, Config, Json, Lab, Process, Role, Vip};
+use super::{Between, Config, Lab, Process, Role, Vip};
 
 /// Time limit for a program to become ready. The kernel verifies the BPF programs of all hosts at once, which takes
 /// half a minute on an emulated CPU. A program that ends is noticed at once.
@@ -19,7 +20,9 @@ const READY: Duration = Duration::from_secs(300);
 const VOTERS_MAX: usize = 7;
 /// Time limit until every node has its Raft role and serves its share of the slots.
 const CONSENSUS_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(20);
+/// Shortest pause between two polls, and the longest that a long wait alone leads to.
+const POLL_MIN: Duration = Duration::from_millis(20);
+const POLL_MAX: Duration = Duration::from_millis(250);
 /// File with the path of the library in the agents' `LD_PRELOAD`.
 const PRELOAD: &str = "preload";
 /// Directory with files that the agents see in `/etc`.
@@ -177,7 +180,7 @@ impl Lab {
     /// Returns the name of the Raft leader.
     pub fn leader(&self) -> Result<String> {
         for node in self.nodes() {
-            let leads = |one: &&Json| one["is_leader"] == true;
+            let leads = |one: &&Value| one["is_leader"] == true;
             if let Some(name) = self.node_list(&node)?.iter().find(leads).and_then(|one| one["name"].as_str()) {
                 return Ok(name.to_owned());
             }
@@ -191,16 +194,16 @@ impl Lab {
         let file = self.config_file(node).display().to_string();
         wait_for(agent, all, CONSENSUS_TIMEOUT, || {
             let nodes = self.node_list(node)?;
-            let is_witness = |one: &&Json| one["cluster_state"]["state"] == "witness";
-            let is_up = |one: &Json| one["cluster_state"]["state"] == "up" || is_witness(&one);
+            let is_witness = |one: &&Value| one["cluster_state"]["state"] == "witness";
+            let is_up = |one: &Value| one["cluster_state"]["state"] == "up" || is_witness(&one);
             let voters = nodes.iter().filter(|one| one["cluster_state"]["raft_role"] == "voter").count();
             // A node that has just lost its maps is still up in the committed state.
             let serves = !nodes.iter().any(|one| one["self"] == true && one["state"] == "syncing");
             let is_settled = serves && nodes.iter().all(is_up) && voters == nodes.len().min(VOTERS_MAX);
-            let owners = || nodes.iter().filter(|one| !is_witness(one));
-            let shares = || owners().filter_map(|one| one["primary_slots"].as_u64());
-            let least = shares().min().unwrap_or(0);
-            let most = shares().max().unwrap_or(0);
+            let share = |one: &Value| one["primary_slots"].as_u64().with_context(|| format!("no slots in {one}"));
+            let shares: Vec<u64> = nodes.iter().filter(|one| !is_witness(one)).map(share).collect::<Result<_>>()?;
+            let least = shares.iter().min().unwrap_or(&0);
+            let most = shares.iter().max().unwrap_or(&0);
             if nodes.len() < 2 || !is_settled || most - least > nodes.len() as u64 {
                 return Ok(Some(format!("not all nodes vote and serve their share: {nodes:?}")));
             }
@@ -214,7 +217,7 @@ impl Lab {
     }
 
     /// Returns `get nodes` of a node as JSON objects. Empty if the node does not reply.
-    fn node_list(&self, node: &str) -> Result<Vec<Json>> {
+    fn node_list(&self, node: &str) -> Result<Vec<Value>> {
         let output = self.redirector(node, &["get", "nodes", "-o", "json"])?.output()?;
         if !output.status.success() {
             return Ok(Vec::new());
@@ -314,7 +317,7 @@ pub(super) fn wait_for(
     timeout: Duration,
     mut missing: impl FnMut() -> Result<Option<String>>,
 ) -> Result<()> {
-    let deadline = Instant::now() + timeout;
+    let started = Instant::now();
     loop {
         let cpu_before = cpu_time_of_commands()?;
         let missing = missing();
@@ -328,14 +331,15 @@ pub(super) fn wait_for(
         let missing = missing?.unwrap_or_default();
         // On a slow machine, polling without this pause takes most of the CPU from the process. The time for which a
         // command has only waited does not count: that would leave a ready cluster idle for seconds.
-        let pause = POLL.max(3 * (cpu_time_of_commands()? - cpu_before));
+        let pause = 3 * (cpu_time_of_commands()? - cpu_before);
+        let backoff = (started.elapsed() / 5).clamp(POLL_MIN, POLL_MAX);
         ensure!(
-            Instant::now() < deadline,
+            started.elapsed() < timeout,
             "{} is not ready after {timeout:?}: {missing}\nits last lines:\n{}",
             process.label,
             process.log_tail()
         );
-        thread::sleep(pause);
+        thread::sleep(pause.max(backoff));
     }
 }
 
@@ -346,15 +350,18 @@ fn cpu_time_of_commands() -> Result<Duration> {
     Ok(Duration::from_millis(ticks * 1000 / procfs::ticks_per_second()))
 }
 
-/// The program under test, if this process has built it.
+/// The program under test, if this process has built it or got it as an option.
 pub(crate) static BUILT_BINARY: OnceLock<PathBuf> = OnceLock::new();
 
 /// Returns the path of the program under test.
 pub fn binary() -> Result<PathBuf> {
+    if let Some(path) = BUILT_BINARY.get() {
+        return Ok(path.clone());
+    }
     if let Some(path) = env::var_os("REDIRECTOR_BIN") {
         return Ok(path.into());
     }
-    let path = BUILT_BINARY.get().cloned().unwrap_or_else(|| step::target().join("debug/redirector"));
+    let path = step::target().join("debug/redirector");
     ensure!(
         path.exists(),
         "{} does not exist: build it with `cargo build --package redirector`, or set REDIRECTOR_BIN",
