@@ -44,8 +44,8 @@ struct Options {
     /// Only this number of flows
     #[arg(long)]
     flows: Option<u64>,
-    /// Number of rounds
-    #[arg(long, default_value = "11")]
+    /// Number of rounds. `nic` needs fewer, since each of its rounds is a median of many polls
+    #[arg(long, default_value = "11", default_value_if("name", "nic", "7"))]
     rounds: NonZeroUsize,
 }
 
