@@ -36,6 +36,8 @@ pub struct History {
     pub voters: Option<u8>,
     /// Whether the times are exact.
     pub packets: Packets,
+    /// [`QUIET_TIME`], unless the test demands more than the promise.
+    pub quiet_time: Duration,
     /// In the order of their starts.
     pub events: Vec<Event>,
 }
@@ -119,7 +121,7 @@ impl Event {
 impl History {
     /// Returns the history of a redundant cluster whose service needs no quorum.
     pub fn new(nodes: u8, packets: Packets) -> Self {
-        Self { nodes, voters: None, packets, events: Vec::new() }
+        Self { nodes, voters: None, packets, quiet_time: QUIET_TIME, events: Vec::new() }
     }
 
     /// Computes what is promised.
@@ -133,7 +135,7 @@ impl History {
 
         for (index, event) in self.events.iter().enumerate() {
             let Range { start, end } = event.time;
-            let is_alone = disturbed_at.is_none_or(|at| start >= at + QUIET_TIME);
+            let is_alone = disturbed_at.is_none_or(|at| start >= at + self.quiet_time);
             if is_alone {
                 first_fault = None;
             }

@@ -316,29 +316,30 @@ impl World {
             let long = (due as u64 - 1) * watch.interval + watch.reply_timeout_ns;
             sent.len() >= due && age(0) + MS >= long && age(due - 1) + MS >= watch.reply_timeout_ns
         });
-        let exemption = self.exemption_of_early_suspicion(host, peer, due as u64 * watch.interval);
+        let has_other_reason = self.may_suspect_early(host, peer, due as u64 * watch.interval);
         let id = host.id;
         let waits = self.checks.has_waiting_response(id, peer, self.now);
         self.checks.mix(u64::from(id.0) << 8 | u64::from(peer.0));
         self.summary.suspicions += 1;
+        if has_other_reason {
+            return;
+        }
         if !is_timed_out {
-            self.checks
-                .fail_unless(exemption, format_args!("n{id} suspects n{peer} without enough unanswered heartbeats"));
+            self.checks.fail(format_args!("n{id} suspects n{peer} without enough unanswered heartbeats"));
         } else if waits {
-            self.checks
-                .fail_unless(exemption, format_args!("n{id} suspects n{peer}, although a response waits for delivery"));
+            self.checks.fail(format_args!("n{id} suspects n{peer}, although a response waits for delivery"));
         }
     }
 
-    /// Returns the fault that lets a host suspect a peer without a timeout of its own. The network must have delivered
+    /// Returns whether a fault lets a host suspect a peer without a timeout of its own. The network must have delivered
     /// the signs of that fault too. `timeout` is the detection time, in ns.
-    fn exemption_of_early_suspicion(&self, host: &Host, peer: NodeId, timeout: u64) -> Option<Exemption> {
+    fn may_suspect_early(&self, host: &Host, peer: NodeId, timeout: u64) -> bool {
         let is_overdue = |at: u64| host.time(self.now).saturating_sub(at) + MS > timeout;
         let received = |sender: NodeId| self.checks.received.get(&(host.id, sender));
 
         let has_rebooted = self.now - self.host(peer).booted_at < SYNC_TIMEOUT;
         if has_rebooted && received(peer).is_some_and(|latest| !is_overdue(latest.incarnation_since)) {
-            return Some(Exemption::NODE_BOOTS);
+            return true;
         }
 
         let is_agent_away = self.now - host.agent_running_since < SECOND
@@ -347,7 +348,7 @@ impl World {
         let mut from_others = self.nodes().filter(|other| *other != peer).filter_map(received);
         let is_reported_dead =
             from_others.any(|latest| !is_overdue(latest.at + 2 * MS) && latest.heartbeat.view()[0] >> peer.0 & 1 == 0);
-        (is_agent_away && is_silent && is_reported_dead).then_some(Exemption::AGENT_AWAY)
+        is_agent_away && is_silent && is_reported_dead
     }
 
     /// Checks that a peer has all flows that it needs when a node marks it alive.
@@ -357,7 +358,8 @@ impl World {
         self.checks.mix(u64::from(host.id.0) << 16 | u64::from(peer.0));
         // A node that does not serve yet marks peers alive one by one. It gets no packets of clients.
         let Some(missing) = self.missing(host, other).filter(|_| host.is_serving) else { return };
-        let exemption = (self.now - host.agent_running_since < MAX_COPY_DELAY).then_some(Exemption::AGENT_AWAY);
+        let exemption =
+            (self.now - host.agent_running_since < MAX_COPY_DELAY).then_some(Exemption::NO_COPIES_WITHOUT_AGENT);
         let id = host.id;
         self.checks.fail_unless(exemption, format_args!("n{id} marks n{peer} alive, which lacks the flow {missing}"));
     }

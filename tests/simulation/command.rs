@@ -32,7 +32,7 @@ struct Args {
     /// Give all nodes a known bug, to see which seeds find it.
     #[arg(long, default_value = "none", conflicts_with = "standby")]
     bug: InjectedBug,
-    /// Fail if the seeds miss a state, a problem or a packet reason that no other test covers.
+    /// Fail if the seeds miss a state, a problem or a packet reason that they must reach.
     #[arg(long, conflicts_with = "standby")]
     require_coverage: bool,
     /// Run no seeds. Show what clients would suffer without each threat to redundancy.
@@ -104,7 +104,7 @@ fn main() -> ExitCode {
 
     let gaps = if args.require_coverage { reached.gaps() } else { Vec::new() };
     for gap in &gaps {
-        println!("no seed reaches {gap}: draw its cause, or name its test in tests/simulation/coverage/elsewhere.rs");
+        println!("no seed reaches {gap}: see tests/simulation/coverage/required.rs");
     }
     if failed == 0 && gaps.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -28,6 +28,7 @@ mod segment;
 pub mod sites;
 pub mod standby;
 mod status;
+mod timeline;
 mod witness;
 mod world;
 
@@ -63,6 +64,8 @@ pub struct Summary {
     pub changes: u64,
     /// Digest of all events. Equal runs have equal digests.
     pub digest: u64,
+    /// Its log.
+    pub events: Vec<String>,
     /// What the run has checked, and what it has excused.
     pub tally: Tally,
     /// The states and packet reasons that it has reached.

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use fixtures::random::Random;
-use promises::{Exemption, outage};
 use redirector_node::addresses::holder::{AddressInput, Claim};
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
+use super::SECOND;
 use super::foreign_host::ForeignHost;
 use super::host::Host;
+use super::timeline::time;
 use super::world::World;
-use super::{SECOND, nanos};
 
-/// After a boot, a node may wait this long for the flows of its peers, in ns.
+/// A new cluster serves its VIPs after this time, in ns.
 const BOOT_TIME: u64 = 8 * SECOND;
 
 #[derive(Default)]
@@ -31,8 +31,6 @@ pub(crate) struct Segment {
     announcers: BTreeMap<IpAddr, NodeId>,
     /// How often clients were sent to another node for the VIP of the services.
     pub vip_moves: u64,
-    /// When no node could serve for the last time.
-    no_node_at: u64,
     /// Whether the VIPs have ever been served.
     was_served: bool,
 }
@@ -133,37 +131,27 @@ impl World {
         self.holders_of(vip).into_iter().any(works) && self.segment.announcer(vip).is_some_and(works)
     }
 
-    /// Checks that a VIP which can be served is served: a node answers ARP, and clients send to a live node.
-    pub(super) fn check_vip_is_served(&mut self) {
+    /// Returns whether a node answers ARP for each VIP, and clients send to a live node.
+    pub(super) fn are_vips_served(&self) -> bool {
         let serves = self.hosts.iter().any(|host| host.forwards() && host.is_serving);
-        let mut addresses = self.segment.announcers.keys().copied().chain([self.vip]);
-        if serves && addresses.all(|vip| self.is_served(vip)) {
+        serves && self.segment.announcers.keys().copied().chain([self.vip]).all(|vip| self.is_served(vip))
+    }
+
+    /// Checks that the VIPs are served whenever requests must succeed.
+    pub(super) fn check_vip_is_served(&mut self) {
+        if self.are_vips_served() {
             self.segment.was_served = true;
             return;
         }
-
-        let able = || self.hosts.iter().filter(|host| host.is_agent_running() && self.is_on_segment(host, self.vip));
-        let is_booting = |host: &Host| {
-            let has_rebooted = host.booted_at > 0;
-            self.now - host.booted_at < BOOT_TIME && (has_rebooted || !self.segment.was_served)
-        };
-        // Agents that return must still notice the fault.
-        let mut takeover = outage::NODE_FAILURE;
-        if self.segment.dead_nic.is_some() {
-            takeover += outage::SILENT_HOLDER;
+        if !self.segment.was_served && self.now < BOOT_TIME {
+            return;
         }
-        let exemption = if able().all(is_booting) {
-            let exemption = if able().count() == 0 { Exemption::NO_NODE } else { Exemption::NODE_BOOTS };
-            self.segment.no_node_at = self.now;
-            exemption
-        } else if self.now < self.outage_until.max(self.segment.no_node_at + nanos(takeover)) {
-            Exemption::FAILOVER
-        } else {
-            let announcers = &self.segment.announcers;
-            let status = self.cluster_status();
-            return self.checks.fail(format_args!("a VIP is not served: clients send to {announcers:?}\n{status}"));
-        };
-        self.checks.tally.excuse(exemption);
+        if let Some(exemption) = self.timeline.promise().request_exemption(time(self.now)) {
+            return self.checks.tally.excuse(exemption);
+        }
+        let announcers = &self.segment.announcers;
+        let status = self.cluster_status();
+        self.checks.fail(format_args!("a VIP is not served: clients send to {announcers:?}\n{status}"));
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use fixtures::random::Random;
+use promises::EventKind;
 use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::{CommitResult, ProposeError};
 use redirector_cluster::raft::node::ProposalError;
@@ -23,8 +23,9 @@ use super::injected_bugs::InjectedBug;
 use super::network::{Content, Network};
 use super::segment::Segment;
 use super::status::StatusChecks;
+use super::timeline::Timeline;
 use super::witness::{WITNESS, Witness};
-use super::{Failure, HOSTS, MS, SECOND, Summary, VIP, nanos};
+use super::{Failure, HOSTS, MS, SECOND, Summary, VIP};
 
 /// A proposed change of the configuration.
 pub(super) struct Change {
@@ -58,8 +59,7 @@ pub(crate) struct World {
     proposed: u64,
     /// Time of the last event that nodes have to detect.
     pub(super) last_disturbance: u64,
-    /// Until then, the faults of nodes so far may cost packets.
-    pub(super) outage_until: u64,
+    pub(super) timeline: Timeline,
     /// Number of active faults, if they may overlap.
     pub(super) faults: usize,
     /// The tickles that are on their way, as the addresses of client and service.
@@ -71,7 +71,7 @@ pub(crate) struct World {
 
 impl World {
     /// Creates a world of hosts that have never run.
-    pub(crate) fn new(hosts: Vec<Host>, bug: InjectedBug, random: Random) -> Self {
+    pub(crate) fn new(hosts: Vec<Host>, timeline: Timeline, bug: InjectedBug, random: Random) -> Self {
         if bug == InjectedBug::ForgetfulDisk {
             hosts.iter().for_each(|host| host.disk.acknowledge_early());
         }
@@ -92,7 +92,7 @@ impl World {
             opened: 0,
             proposed: 0,
             last_disturbance: 0,
-            outage_until: 0,
+            timeline,
             faults: 0,
             tickles: Vec::new(),
             traced: std::env::var("SIM_FLOW").ok().and_then(|client| client.parse().ok()),
@@ -104,6 +104,7 @@ impl World {
         Summary {
             virtual_seconds: self.now / SECOND,
             digest: self.checks.digest,
+            events: self.checks.events,
             tally: self.checks.tally,
             ..self.summary
         }
@@ -119,11 +120,6 @@ impl World {
 
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         NodeId::up_to(self.hosts.len() as u8)
-    }
-
-    /// Lets a fault cost packets for this long. The times of two faults add up.
-    pub(super) fn allow_outage(&mut self, outage: Duration) {
-        self.outage_until = self.outage_until.max(self.now) + nanos(outage);
     }
 
     /// Logs an event for failure reports.
@@ -169,6 +165,7 @@ impl World {
         if let Some(witness) = &mut self.witness {
             witness.start(&mut self.random);
         }
+        self.record(EventKind::Repair, (1..=HOSTS).chain([WITNESS.0]));
         self.faults = 0;
         self.last_disturbance = self.now;
         self.log("all faults end");
@@ -185,6 +182,7 @@ impl World {
             self.checks.forget(id);
         }
         host.start(self.lives, self.bug, self.now, &mut self.random);
+        self.record(EventKind::Repair, [id.0]);
         self.last_disturbance = self.now;
         self.log(format_args!("n{id} starts"));
     }
@@ -241,6 +239,7 @@ impl World {
         }
         if self.now.is_multiple_of(100 * MS) {
             self.hosts.iter().for_each(|host| self.summary.coverage.observe(host, self.now));
+            self.record_redundancy();
         }
         self.check_invariants();
         self.status_checks.run_time += MS;

@@ -1,6 +1,6 @@
 //! Counts the states, problems and packet reasons that seeds reach. A rule that the simulation no longer runs shows as a gap here.
 
-mod elsewhere;
+mod required;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,10 +18,9 @@ use redirector_policy::state::MemberState;
 use redirector_status::problem::ProblemKind;
 use redirector_types::time::Time;
 
-pub use self::elsewhere::COVERED_ELSEWHERE;
 use crate::host::Host;
 
-/// A set of values of which seeds shall reach each.
+/// A set of values that seeds can reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Dimension {
     ShedLevel,
@@ -80,14 +79,12 @@ impl Coverage {
         }
     }
 
-    /// Returns the values that no run has reached, and that no list excuses.
+    /// Returns the required values that no run has reached.
     pub fn gaps(&self) -> Vec<String> {
         let mut gaps = Vec::new();
         for &dimension in Dimension::value_variants() {
             for (number, name) in dimension.values() {
-                let is_listed =
-                    COVERED_ELSEWHERE.iter().any(|(of, names, _)| *of == dimension && names.contains(&&*name));
-                if !is_listed && !self.0.contains_key(&(dimension, number)) {
+                if dimension.requires(number) && !self.0.contains_key(&(dimension, number)) {
                     gaps.push(format!("{dimension:?} {name}"));
                 }
             }

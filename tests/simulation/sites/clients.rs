@@ -89,12 +89,14 @@ pub struct Connection {
     pub(super) pool: usize,
     pub(super) habit: Habit,
     pub(super) opened_at: u64,
+    /// The node that has opened it, if that had no agent.
+    pub(super) opener_without_agent: Option<NodeId>,
     /// Whether it may have counted as older than its pool's last change, and so have got its entry's previous backend.
     pub(super) may_count_as_old: bool,
     /// When a packet has assured its flow. Only then does it get replicas, and is safe from eviction.
     pub(super) assured_at: Option<u64>,
     pub(super) sent_at: u64,
-    /// Since when it must keep its server. `None`: it has not worked in a redundant cluster yet.
+    /// Since when it must keep its server. `None`: the promise does not cover it.
     pub(super) guaranteed_since: Option<u64>,
     /// Whether it has never had an exemption.
     pub(super) is_checked: bool,
@@ -143,8 +145,8 @@ impl Site {
     }
 
     fn keep_open(&mut self, mut connection: Connection) {
-        if connection.guaranteed_since.is_none() {
-            self.world.checks.exempt(&mut connection.is_checked, Exemption::NOT_REDUNDANT);
+        if let Err(exemption) = self.begin_guarantee() {
+            self.world.checks.exempt(&mut connection.is_checked, exemption);
         }
         match self.exemption_from_start(&connection) {
             Some(exemption) => self.world.checks.exempt(&mut connection.is_checked, exemption),
@@ -172,10 +174,11 @@ impl Site {
             pool,
             habit,
             opened_at: now,
+            opener_without_agent: Some(self.last_node()).filter(|node| !self.world.host(*node).is_agent_running()),
             may_count_as_old: self.do_unknown_flows_count_as_old(flow.service),
             assured_at: (!self.is_udp(flow)).then_some(now),
             sent_at: now,
-            guaranteed_since: self.begin_guarantee(),
+            guaranteed_since: self.begin_guarantee().ok(),
             is_checked: true,
         };
         // One datagram is enough to ask for a stream.
@@ -268,7 +271,7 @@ impl Site {
         let assures =
             now > connection.opened_at + if is_reply { SECOND } else { 0 } && !self.may_restart_unnoticed(flow);
         let assured_at = connection.assured_at.or(assures.then_some(now));
-        let guaranteed_since = connection.guaranteed_since.or(self.begin_guarantee());
+        let guaranteed_since = connection.guaranteed_since.or(self.begin_guarantee().ok());
         match outcome {
             Outcome::Reached(_) if reconnects => {
                 *self.sockets.reconnects.entry(flow).or_default() += 1;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use fixtures::random::Random;
-use promises::{Exemption, outage};
+use promises::{EventKind, Exemption, outage};
 use redirector_config::Scheduler;
 use redirector_types::node::NodeId;
 
 use super::{Habit, Health, Kind, Layout, SETTLING_TIME, STEP, ServerId, Site, cluster, endpoints};
 use crate::injected_bugs::InjectedBug;
-use crate::{Failure, Summary, catch_panic};
+use crate::{Failure, Summary, catch_panic, nanos};
 
 const EPISODES: u8 = 7;
 
@@ -96,7 +96,7 @@ fn run_episodes(mut layout: Layout, seed: u64) -> Result<Summary, Failure> {
     }
     site.use_all_connections();
     site.run_for(1)?;
-    Ok(site.world.finish())
+    Ok(site.finish())
 }
 
 fn possible_episodes(layout: &Layout) -> Vec<Episode> {
@@ -249,8 +249,8 @@ impl Site {
         let server = random.pick(&self.layout.pools[self.layout.services[0].pool].servers);
         self.cut_path(node, server);
         self.settle()?;
-        // Until the failure is committed, the peers may reroute the server's packets to this node.
-        self.world.allow_outage(outage::BACKEND_FAILURE + PROBE_TIME);
+        let committed_at = self.world.now + nanos(outage::BACKEND_FAILURE + PROBE_TIME);
+        self.world.timeline.tolerate(None, Exemption::REROUTED_TO_LOST_PATH, committed_at);
         self.fail_server(server)?;
         self.run_for(3)?;
         self.recover_servers()?;
@@ -288,7 +288,7 @@ impl Site {
             let has_other = active.iter().any(|other| *other != server && self.servers.health(*other).passes(service));
             // Without another backend, new clients must wait.
             if active.contains(&server) && (!has_other || self.layout.kind == Kind::Database) {
-                self.allow_service_outage(service, Duration::from_nanos(SETTLING_TIME));
+                self.record_for(service, EventKind::Change, Duration::from_nanos(SETTLING_TIME));
             }
         }
         self.settle()?;
@@ -327,15 +327,18 @@ impl Site {
                 self.connect(service, 10, Habit::Busy);
             }
         }
-        // These are two faults, so only the connections from before them are guaranteed.
+        // New connections could break when the agents return.
         let has_arrivals = std::mem::take(&mut self.has_arrivals);
-        self.exempt(Exemption::SEVERAL_FAULTS, |_, one| one.habit == Habit::ReusesPort);
+        self.exempt(Exemption::OLD_TABLES_WITHOUT_AGENTS, |_, one| one.habit == Habit::ReusesPort);
         self.run_for(2)?;
 
         self.kill_agent(node);
         self.kill_agent(node % self.layout.nodes + 1);
         self.begin_change(|layout| layout.pools[0].servers.push(server))?;
         self.run_for(25)?;
+        for service in 0..self.layout.services.len() {
+            self.connect(service, 5, Habit::Short);
+        }
         self.repair_nodes()?;
         self.has_arrivals = has_arrivals;
         Ok(())

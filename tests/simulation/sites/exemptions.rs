@@ -1,13 +1,13 @@
 //! Which connections may break. That follows from the faults, and from what clients and backends have sent and received.
 
-use promises::Exemption;
+use promises::{AGE_FOR_ONE_FAULT, Exemption};
 use redirector_config::Scheduler;
 use redirector_ebpf::reason::Reason;
 use redirector_types::node::NodeId;
 
 use super::{Connection, Flow, Habit, Kind, Outcome, SETTLING_TIME, Segment, Site};
-use crate::SECOND;
 use crate::checks::MAX_COPY_DELAY;
+use crate::{SECOND, nanos};
 
 /// The default idle timeout of a UDP flow is longer than this.
 const UDP_IDLE_MAX: u64 = 20 * SECOND;
@@ -40,13 +40,18 @@ impl Site {
     /// Exempts the connections that may have no replica beyond a node that dies now.
     pub(super) fn exempt_unreplicated(&mut self, node: u8) {
         let may_be_there = |site: &Self, one: &Connection| site.binding_node(one.flow).is_none_or(|own| own == node);
-        self.exempt(Exemption::SINGLE_DATAGRAM, |site, one| may_be_there(site, one) && one.assured_at.is_none());
-        self.exempt(Exemption::NO_REPLICA_YET, |site, one| {
-            may_be_there(site, one) && one.assured_at == Some(site.world.now)
-        });
-        self.exempt(Exemption::AGENT_AWAY, |site, one| {
+        self.exempt_young(may_be_there);
+        self.exempt(Exemption::NO_COPIES_WITHOUT_AGENT, |site, one| {
             site.binding_node(one.flow) == Some(node) && site.has_missed_agent(one, node)
         });
+    }
+
+    /// Exempts the connections that a fault hits before they can have a replica. All others must survive, even several faults.
+    pub(super) fn exempt_young(&mut self, is_hit: impl Fn(&Self, &Connection) -> bool) {
+        let now = self.world.now;
+        let is_young = |since: u64| now - since < nanos(AGE_FOR_ONE_FAULT);
+        self.exempt(Exemption::YOUNG_CONNECTION, |site, one| is_hit(site, one) && is_young(one.opened_at));
+        self.exempt(Exemption::SINGLE_DATAGRAM, |site, one| is_hit(site, one) && one.assured_at.is_none_or(is_young));
     }
 
     /// Returns whether the agent of a node has died before it could replicate a flow.
@@ -61,9 +66,9 @@ impl Site {
         let service = connection.flow.service;
         let is_steady = self.time_since_own_trouble(service) >= SETTLING_TIME
             && self.servers.health(connection.server).passes(service);
-        if self.has_replies() && is_one_way && self.world.now < self.world.outage_until {
+        if self.has_replies() && is_one_way && self.loss_exemption().is_some() {
             // Until they detect the cut, peers forward new flows to a node that cannot replicate their source ports.
-            Some(Exemption::CUT_OFF)
+            Some(Exemption::FAILOVER)
         } else if self.is_udp(connection.flow) {
             (!is_steady).then_some(Exemption::UDP_FOLLOWS_POOL)
         } else if self.layout.kind == Kind::Database {
@@ -114,7 +119,7 @@ impl Site {
         let may_have_previous_owner =
             self.layout.nodes > 1 && connection.opened_at < slots_moved_at + PREVIOUS_OWNER_TIME;
         if self.agents_died_at.keys().any(|node| may_have_chosen(*node) && self.has_missed_agent(connection, *node)) {
-            Some(Exemption::AGENT_AWAY)
+            Some(Exemption::NO_COPIES_WITHOUT_AGENT)
         } else if connection.assured_at.is_some() {
             None
         } else if connection.opened_at < slots_moved_at {

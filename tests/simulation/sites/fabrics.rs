@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use super::{Flow, Habit, Health, Outcome, Segment, ServerId, Site};
+use super::{Flow, Habit, Health, Outcome, SETTLING_TIME, Segment, ServerId, Site};
 use crate::{Failure, SECOND};
 
 /// The subnets of the fabrics, best first.
@@ -61,8 +61,8 @@ impl Site {
         for &fabric in &FABRICS[..FABRICS.len() - 1] {
             self.note_node_trouble(format_args!("fabric {fabric} fails"));
             self.fabrics.dead.insert(fabric);
-            self.world.allow_outage(PATH_FAILURE);
-            self.run_for(3)?;
+            self.world.record_fault(PATH_FAILURE, []);
+            self.advance(SETTLING_TIME)?;
         }
         self.fail_probe_behind_dead_fabrics()?;
         self.note_node_trouble("all fabrics are repaired");

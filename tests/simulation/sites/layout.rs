@@ -12,6 +12,7 @@ use super::cluster;
 use super::fabrics::{self, FABRICS};
 use crate::MS;
 use crate::injected_bugs::InjectedBug;
+use crate::timeline::Timeline;
 use crate::witness::WITNESS;
 
 /// A host with servers. It is the backend `bN` in each pool that has it.
@@ -239,6 +240,12 @@ impl Layout {
     /// Returns whether a quorum is left if one node fails.
     pub(super) fn has_spare_vote(&self) -> bool {
         self.nodes > 2 || self.has_witness
+    }
+
+    /// Returns its timeline before any fault.
+    pub(super) fn timeline(&self) -> Timeline {
+        let voters = self.nodes + u8::from(self.has_witness);
+        Timeline::new(self.nodes, (self.kind == Kind::Database).then_some(voters))
     }
 
     /// Returns whether server N runs on node N.

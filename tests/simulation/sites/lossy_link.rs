@@ -3,7 +3,7 @@
 //! Heartbeats, ARP, pings, checks and the agents' connections lose frames at random. The packets of clients pass while the
 //! site settles, as if they were retransmitted. After that, each one that uses the link counts as lost.
 
-use promises::{Exemption, outage};
+use promises::{EventKind, Exemption, outage};
 use redirector_types::node::NodeId;
 
 use super::{Habit, Kind, Site};
@@ -20,7 +20,7 @@ impl Site {
         self.note_node_trouble(format_args!("{loss:?}"));
         self.world.network.link_loss = Some(loss);
         self.let_udp_flows_move();
-        self.world.allow_outage(outage::LOSSY_LINK);
+        self.world.record_fault(outage::LOSSY_LINK, [loss.node.0]);
         self.advance(nanos(outage::LOSSY_LINK))?;
 
         let vip_moves = self.world.segment.vip_moves;
@@ -40,7 +40,8 @@ impl Site {
     /// Ends the loss, and waits until the node has its traffic back. No packet may be lost by that.
     pub fn repair_link(&mut self) -> Result<(), Failure> {
         self.world.log("the link is repaired");
-        self.world.network.link_loss = None;
+        let repaired = self.world.network.link_loss.take().map(|loss| loss.node.0);
+        self.world.record(EventKind::Repair, repaired);
         for _ in 0..RETURN_SECONDS_MAX {
             self.let_udp_flows_move();
             self.slots_disturbed_at = self.world.now;

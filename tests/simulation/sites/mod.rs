@@ -29,6 +29,7 @@ mod unconfirmed;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 pub use clients::{Connection, Flow, Habit, Outcome, Segment};
 pub use cluster::Fault;
@@ -37,7 +38,7 @@ pub use episodes::run;
 use fabrics::Fabrics;
 use fixtures::random::Random;
 pub use layout::{Kind, Layout, Pool, ServerId};
-use promises::{Exemption, outage};
+use promises::{EventKind, Exemption, RECOVERY_TIME, outage};
 use redirector_config::Protocol;
 use redirector_ebpf::reason::Reason;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
@@ -55,7 +56,7 @@ use crate::host::Host;
 use crate::network::Network;
 use crate::witness::{WITNESS, Witness};
 use crate::world::World;
-use crate::{Failure, MS, SECOND};
+use crate::{Failure, MS, SECOND, Summary, nanos};
 
 /// Interval of clients and invariants.
 const STEP: u64 = 100 * MS;
@@ -98,8 +99,6 @@ pub struct Site {
     pub has_arrivals: bool,
     /// Whether `status` is checked in each second. Scripted tests have faults that the checks do not know, such as attacks.
     checks_problems: bool,
-    /// Until when new requests to each service may fail after a fault of its own, by its index.
-    outages_until: BTreeMap<usize, u64>,
     /// When each server last recovered, or came to a service that had no healthy one.
     returned_at: BTreeMap<ServerId, u64>,
     /// When a fault, a repair or the operator last gave the cluster a reason to move slots.
@@ -118,7 +117,7 @@ impl Site {
         let drift = layout.timing.drift_ppm_max;
         let hosts = NodeId::up_to(layout.nodes).map(|id| Host::new(id, layout.text(id), drift, &mut random)).collect();
         let mut site = Self {
-            world: World::new(hosts, layout.bug, random),
+            world: World::new(hosts, layout.timeline(), layout.bug, random),
             layout,
             servers: Servers::default(),
             fabrics: Fabrics::default(),
@@ -136,7 +135,6 @@ impl Site {
             replugged: None,
             has_arrivals: false,
             checks_problems: false,
-            outages_until: BTreeMap::new(),
             returned_at: BTreeMap::new(),
             slots_disturbed_at: 0,
             flow_deadlines: BTreeMap::new(),
@@ -156,6 +154,11 @@ impl Site {
 
     pub fn run_for(&mut self, seconds: u64) -> Result<(), Failure> {
         self.advance(seconds * SECOND)
+    }
+
+    /// Ends the run.
+    pub fn finish(self) -> Summary {
+        self.world.finish()
     }
 
     /// Runs for the interval of clients, 100 ms.
@@ -233,11 +236,11 @@ impl Site {
                     .extend(self.healthy_servers(&self.layout, index).iter().map(|server| (*server, self.world.now)));
             }
             if self.layout.kind == Kind::Database && !had_served.iter().all(|server| active.contains(server)) {
-                self.allow_service_outage(index, outage::SWITCHOVER);
+                self.record_for(index, EventKind::Fault, outage::SWITCHOVER);
             }
             // The checks of a service's port begin when the service gets the pool.
             if old.pool != pool && active.iter().any(|server| self.servers.health(*server) == Health::Closed(index)) {
-                self.allow_service_outage(index, outage::CLOSED_PORT);
+                self.record_for(index, EventKind::Fault, outage::CLOSED_PORT);
             }
             if old.pool == pool && active.starts_with(&was_active) && self.servers.faulty().is_empty() {
                 // A further backend moves no flow, not even a stateless UDP flow.
@@ -281,8 +284,12 @@ impl Site {
         if before != Health::Up {
             self.returned_at.insert(server, self.world.now);
         }
-        if self.layout.kind == Kind::Floating && health != Health::Dead {
-            self.world.allow_outage(outage::SWITCHOVER);
+        match health {
+            _ if self.layout.kind != Kind::Floating => {}
+            Health::Up => self.world.record_move(EventKind::Repair, outage::SWITCHOVER),
+            // It has died with its node.
+            Health::Dead => {}
+            _ => self.world.record_fault(outage::SWITCHOVER, []),
         }
         if before == Health::Refusing {
             self.expect_late_udp_checks(server);
@@ -295,7 +302,9 @@ impl Site {
                 self.note_trouble(service);
             }
             if uses_server && !health.passes(service) {
-                self.allow_service_outage(service, self.server_outage(health));
+                self.record_server_fault(service, health);
+            } else if uses_server && !before.passes(service) {
+                self.record_for(service, EventKind::Repair, Duration::ZERO);
             }
         }
         let keeps_flows = if self.layout.kind == Kind::Database { Health::passes } else { Health::serves };
@@ -410,7 +419,7 @@ impl Site {
     }
 
     fn advance_until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), Failure> {
-        for _ in 0..60 * SECOND / STEP {
+        for _ in 0..nanos(RECOVERY_TIME) / STEP {
             if holds(self) {
                 return Ok(());
             }

@@ -1,6 +1,8 @@
 //! What happens to the nodes of a site: faults, drains, replacements and repairs.
 
-use promises::{Exemption, outage};
+use std::time::Duration;
+
+use promises::{EventKind, outage};
 use redirector_policy::state::Command;
 use redirector_types::node::NodeId;
 
@@ -18,7 +20,7 @@ impl Site {
         let now = self.world.now;
         self.world.host_mut(NodeId(node)).power_off(now);
         self.exempt_unreplicated(node);
-        self.allow_node_outage(node);
+        self.record_node_failure(node);
         if self.layout.has_servers_on_nodes() {
             self.set_health(node, Health::Dead);
         }
@@ -49,6 +51,7 @@ impl Site {
     pub fn begin_drain(&mut self, node: u8) {
         self.world.log(format_args!("n{node} drains"));
         self.slots_disturbed_at = self.world.now;
+        self.world.record(EventKind::Drain, [node]);
         self.world.propose_command(&Command::Drain(NodeId(node)));
     }
 
@@ -56,6 +59,7 @@ impl Site {
     pub fn undrain_node(&mut self, node: u8) -> Result<(), Failure> {
         self.world.log(format_args!("n{node} is undrained"));
         self.slots_disturbed_at = self.world.now;
+        self.world.record(EventKind::Undrain, [node]);
         self.world.propose_command(&Command::Undrain(NodeId(node)));
         self.settle()
     }
@@ -64,6 +68,8 @@ impl Site {
     pub fn kill_agent(&mut self, node: u8) {
         self.note_node_trouble(format_args!("the agent of n{node} dies"));
         self.world.host_mut(NodeId(node)).kill_agent();
+        // A single node must serve without its agent too, although it is not good then.
+        self.world.record_fault(Duration::ZERO, (self.layout.nodes > 1).then_some(node));
         self.agents_died_at.insert(node, self.world.now);
     }
 
@@ -72,17 +78,16 @@ impl Site {
         self.note_node_trouble(format_args!("n{node} is isolated"));
         if self.layout.kind != Kind::Database {
             // Without a replica, a flow's source port and its backend are known on one side only.
-            self.exempt(Exemption::SINGLE_DATAGRAM, |_, one| one.assured_at.is_none());
-            self.exempt(Exemption::NO_REPLICA_YET, |site, one| one.assured_at == Some(site.world.now));
+            self.exempt_young(|_, _| true);
         }
-        self.allow_node_outage(node);
+        self.record_node_failure(node);
         self.world.cut(|from, to| from.0 == node || to.0 == node);
     }
 
     /// Drops all frames between two nodes. Both still reach the others.
     pub fn cut_link(&mut self, one: u8, other: u8) {
         self.note_node_trouble(format_args!("n{one} and n{other} lose each other"));
-        self.allow_node_outage(one);
+        self.record_node_failure(one);
         self.world.cut(|from, to| [(one, other), (other, one)].contains(&(from.0, to.0)));
     }
 
@@ -122,7 +127,7 @@ impl Site {
     pub fn cut_path(&mut self, node: u8, server: ServerId) {
         self.note_node_trouble(format_args!("n{node} loses its path to b{server}"));
         self.world.host_mut(NodeId(node)).lost_server = Some(server);
-        self.world.allow_outage(outage::PATH_FAILURE);
+        self.world.record_fault(outage::PATH_FAILURE, [node]);
     }
 
     /// Drains the last node, removes it from the cluster, and switches it off. No packet may be lost by that.
@@ -148,6 +153,7 @@ impl Site {
         self.world.hosts.push(host);
         self.commit_layout()?;
         self.world.start(usize::from(node) - 1);
+        self.world.record(EventKind::Undrain, [node.0]);
         self.advance_until("the node has joined", |site| site.world.reports_recovery())?;
         self.settle()
     }
@@ -193,7 +199,7 @@ impl Site {
         self.note_node_trouble("all nodes are repaired");
         if self.layout.kind == Kind::Floating && !self.world.network.cuts.is_empty() {
             // Both sides have held the VIP, so it moves for the clients of one.
-            self.world.allow_outage(outage::SWITCHOVER);
+            self.world.record_move(EventKind::Repair, outage::SWITCHOVER);
         }
         if self.world.hosts.iter().any(|host| self.world.network.cuts_off(host.id)) {
             self.isolation_ended_at = Some(self.world.now);

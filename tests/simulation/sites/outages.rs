@@ -1,11 +1,13 @@
-//! For how long each fault may cost requests, and what else excuses a failed request.
+//! Which row of the table each fault has, and what else excuses a failed request.
 
 use std::time::Duration;
 
-use promises::{Exemption, outage};
+use promises::{Event, EventKind, Exemption, outage};
+use redirector_config::Protocol;
 use redirector_types::node::NodeId;
 
 use super::{Flow, Habit, Health, Kind, Layout, SETTLING_TIME, STEP, ServerId, Site};
+use crate::timeline::time;
 use crate::{MS, nanos};
 
 /// This many clients arrive when an outage must be over. The usual arrivals would seldom notice a late end.
@@ -14,71 +16,75 @@ const CLIENTS_AT_DEADLINE: usize = 16;
 /// The interval of the sites' probes.
 const PROBE_INTERVAL: u64 = 500 * MS;
 
+/// A node without an agent learns of a dead backend from its peers within this time.
+const HEADLESS_DELAY: Duration = Duration::from_millis(200);
+
 impl Site {
-    /// Allows the outage of a node that has died, or has lost its link or its peers.
-    pub(super) fn allow_node_outage(&mut self, node: u8) {
-        let outage = if self.layout.kind == Kind::Floating {
-            outage::SWITCHOVER
-        } else if self.running_hosts().all(|host| host.id.0 == node) {
-            outage::LAST_PEER_WITHOUT_AGENT
-        } else {
-            outage::NODE_FAILURE
-        };
-        self.world.allow_outage(outage);
-        for until in self.outages_until.values_mut().filter(|until| **until > self.world.now) {
-            *until += nanos(outage);
-        }
+    /// Records that a node has died, or has lost its link or its peers.
+    pub(super) fn record_node_failure(&mut self, node: u8) {
+        let outage = if self.layout.kind == Kind::Floating { outage::SWITCHOVER } else { outage::NODE_FAILURE };
+        self.world.record_fault(outage, [node]);
     }
 
-    /// Returns what a fault of a server may cost its services.
-    pub(super) fn server_outage(&self, health: Health) -> Duration {
+    /// Records an event that concerns only one service, with its time in the table.
+    pub(super) fn record_for(&mut self, service: usize, kind: EventKind, outage: Duration) {
+        let event = Event { outage, ..Event::new(time(self.world.now), kind, []) };
+        self.world.timeline.record_for(service, event);
+    }
+
+    /// Records that a server of a service has failed.
+    pub(super) fn record_server_fault(&mut self, service: usize, health: Health) {
         let is_database = self.layout.kind == Kind::Database;
-        match health {
-            // These are two faults: a switch needs the report of the node with the lossy link too.
-            _ if is_database && self.world.network.link_loss.is_some() => outage::SWITCHOVER + outage::LOSSY_LINK,
+        let outage = match health {
             _ if is_database => outage::SWITCHOVER,
             Health::Up | Health::Busy | Health::FailsProbe | Health::Filtered => Duration::ZERO,
             Health::Closed(_) | Health::Refusing => outage::CLOSED_PORT,
-            Health::Dead if self.agents_died_at.is_empty() => outage::BACKEND_FAILURE,
-            Health::Dead => outage::BACKEND_FAILURE_WITHOUT_AGENT,
-        }
-    }
+            Health::Dead => outage::BACKEND_FAILURE,
+        };
+        // A host's death is one fault, and that of its node is recorded already.
+        let has_died_with_node = health == Health::Dead && self.layout.has_servers_on_nodes();
+        self.record_for(service, if has_died_with_node { EventKind::Change } else { EventKind::Fault }, outage);
 
-    /// Lets new requests to one service fail for this long. The times of two faults add up.
-    pub(super) fn allow_service_outage(&mut self, service: usize, outage: Duration) {
-        self.outages_until.insert(service, self.outage_until(service).max(self.world.now) + nanos(outage));
-    }
-
-    fn outage_until(&self, service: usize) -> u64 {
-        self.outages_until.get(&service).copied().unwrap_or(0).max(self.world.outage_until)
+        let (exemption, delay) = if is_database && self.world.network.link_loss.is_some() {
+            (Exemption::SWITCH_AWAITS_LOSSY_NODE, outage::LOSSY_LINK)
+        } else if health == Health::Dead && !self.agents_died_at.is_empty() {
+            (Exemption::NO_CHECKS_WITHOUT_AGENT, HEADLESS_DELAY)
+        } else if has_died_with_node && self.layout.services[service].protocol == Protocol::Udp {
+            (Exemption::DEAD_PREVIOUS_BACKEND, outage::NODE_FAILURE)
+        } else {
+            return;
+        };
+        self.world.timeline.tolerate(Some(service), exemption, self.world.now + nanos(outage + delay));
     }
 
     /// Sends requests to the services whose outage has ended in this step.
     pub(super) fn check_ended_outages(&mut self) {
-        let has_ended =
-            |service: &usize| self.world.now.checked_sub(self.outage_until(*service)).is_some_and(|ago| ago < STEP);
-        let services: Vec<usize> = (0..self.layout.services.len()).filter(has_ended).collect();
+        let services: Vec<usize> =
+            (0..self.layout.services.len()).filter(|service| self.has_outage_ended_within(*service, STEP)).collect();
         for &service in services.iter().cycle().take(CLIENTS_AT_DEADLINE) {
             self.connect(service, 1, Habit::Short);
         }
     }
 
+    fn has_outage_ended_within(&self, service: usize, time: u64) -> bool {
+        self.world.timeline.times_since_outages(Some(service), self.world.now).any(|ago| ago < time)
+    }
+
     /// Returns why a new request may fail now.
     pub(super) fn request_exemption(&self, flow: Flow) -> Option<Exemption> {
-        let now = self.world.now;
         let healthy = self.healthy_servers(&self.layout, flow.service);
         if healthy.is_empty() {
-            Some(Exemption::NO_BACKEND)
-        } else if now < self.outage_until(flow.service) {
-            Some(Exemption::FAILOVER)
+            Some(Exemption::NO_GOOD_NODE)
+        } else if self.layout.kind == Kind::Cluster {
+            self.loss_exemption_of_route()
+        } else if let Some(exemption) = self.world.timeline.exemption(Some(flow.service), self.world.now) {
+            Some(exemption)
         } else if self.are_only_returning_servers_left(flow, &healthy) {
             Some(Exemption::BACKEND_RETURNS)
         } else if self.awaits_probe(flow.service) {
             Some(Exemption::PATIENT_PROBE)
-        } else if self.has_reverted_to_failed_servers(flow) {
-            Some(Exemption::CUT_OFF)
         } else {
-            self.loss_exemption()
+            self.has_reverted_to_failed_servers(flow).then_some(Exemption::CUT_OFF)
         }
     }
 
@@ -87,14 +93,14 @@ impl Site {
         if self.layout.kind == Kind::Cluster {
             return self.loss_exemption_of_route();
         }
-        (self.world.now < self.world.outage_until).then_some(Exemption::FAILOVER)
+        self.world.timeline.exemption(None, self.world.now)
     }
 
     /// Returns whether the last probe of a dead primary may still run.
     fn awaits_probe(&self, service: usize) -> bool {
         let has_dead_server = self.servers.faulty().iter().any(|server| self.servers.health(*server) == Health::Dead);
         let is_patient = self.layout.kind == Kind::Database && self.layout.has_probes && has_dead_server;
-        is_patient && self.world.now < self.outage_until(service) + PROBE_INTERVAL
+        is_patient && self.has_outage_ended_within(service, PROBE_INTERVAL)
     }
 
     /// Returns whether the client's node reaches some of the `healthy` servers, and all of those have only just returned.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use promises::outage;
+use promises::{EventKind, outage};
 use redirector_config::Protocol;
 use redirector_ebpf::reason::Reason;
 use redirector_node::shedding::thresholds::Metric;
@@ -90,7 +90,7 @@ impl Site {
     pub(super) fn stall_disk(&mut self, node: NodeId) -> Result<(), Failure> {
         if self.layout.kind == Kind::Floating {
             // Its holder releases a floating VIP before the next node takes it, so every move has a gap.
-            self.world.allow_outage(STALL_DETECTION_TIME + outage::SWITCHOVER);
+            self.world.record_move(EventKind::Change, STALL_DETECTION_TIME + outage::SWITCHOVER);
         }
         self.run_with_bad_metrics(node, &[Metric::FSYNC], HANDOVER_SECONDS)?;
         if self.world.holders().contains(&node) || self.relative_slot_share(node) > 0.0 {

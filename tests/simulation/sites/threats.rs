@@ -6,14 +6,18 @@
 
 use std::time::Duration;
 
+use promises::EventKind;
 use redirector_config::Protocol;
 use redirector_status::redundancy::Threat;
 use redirector_types::node::NodeId;
 
-use super::{Fault, Flow, Health, Kind, Layout, Outcome, SETTLING_TIME, STEP, Segment, Site};
+use super::{Fault, Flow, Health, Kind, Layout, Outcome, STEP, Segment, Site};
 use crate::{Failure, SECOND};
 
 const CLIENTS: usize = 30;
+
+/// Each failover in these cases takes less time.
+const FAILOVER_TIME: u64 = 7 * SECOND;
 
 /// A site with one weakness.
 pub struct Case {
@@ -73,9 +77,10 @@ impl Site {
     /// Lets the failover pass, and returns what is still wrong then.
     fn harm_to(&mut self, clients: &[Flow]) -> Option<String> {
         // A VIP that only moves late is no lasting harm.
-        self.world.allow_outage(Duration::from_nanos(SETTLING_TIME));
-        if let Err(failure) = self.advance_cluster(self.world.outage_until + SECOND - self.world.now) {
-            return failure.what.starts_with("a VIP is not served").then(|| "a VIP is not served".to_owned());
+        self.world.record_move(EventKind::Change, Duration::from_nanos(FAILOVER_TIME));
+        self.advance_cluster(FAILOVER_TIME - STEP).ok()?;
+        if !self.world.are_vips_served() {
+            return Some("a VIP is not served".to_owned());
         }
         let outcomes = clients.iter().map(|flow| self.exchange(*flow, Segment::Ack));
         let failed = outcomes.filter(|outcome| !matches!(outcome, Outcome::Reached(_))).count();

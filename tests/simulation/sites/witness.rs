@@ -1,5 +1,7 @@
 //! Faults of two nodes with a witness, and what the guide promises for each.
 
+use std::time::Duration;
+
 use promises::Exemption;
 use redirector_policy::state::ServingState;
 use redirector_types::node::NodeId;
@@ -16,11 +18,13 @@ impl Site {
     pub fn kill_witness(&mut self) {
         self.world.log("the witness dies");
         self.world.witness.as_mut().expect("the site has a witness").power_off();
+        self.world.record_fault(Duration::ZERO, [WITNESS.0]);
     }
 
     /// Separates the witness from both nodes. No packet may be lost by that.
     pub fn isolate_witness(&mut self) {
         self.world.cut(|from, to| from == WITNESS || to == WITNESS);
+        self.world.record_fault(Duration::ZERO, [WITNESS.0]);
     }
 
     /// Separates the two nodes, which both still reach the witness. Checks that exactly one is marked down.

@@ -1,5 +1,6 @@
 //! Random faults of hosts and of the network.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use promises::outage;
@@ -52,31 +53,10 @@ pub enum Fault {
     CutFromBackends,
 }
 
-impl Fault {
-    /// Returns for how long it may cost packets.
-    fn outage(self) -> Duration {
-        match self {
-            Self::KillAgent | Self::KillAllAgents | Self::PauseAgent | Self::RestartAgent | Self::FillDisk => {
-                Duration::ZERO
-            }
-            Self::DeadNic => outage::SILENT_HOLDER,
-            Self::CutFromBackends => outage::BACKENDS_UNREACHABLE,
-            Self::KillLeaderAndHolder | Self::KillAllButOne => 2 * outage::NODE_FAILURE,
-            _ => outage::NODE_FAILURE,
-        }
-    }
-}
-
 impl Site {
     /// Starts a fault at a node. A fault of several nodes draws the others.
     pub fn inject(&mut self, fault: Fault, node: u8) {
-        self.end_guarantees(fault);
         self.note_node_trouble(format_args!("{fault:?} (n{node})"));
-        self.world.allow_outage(fault.outage());
-        if self.world.segment.dead_nic.is_some() {
-            // These are two faults: the VIP may return to the silent node, and must leave it again.
-            self.world.allow_outage(outage::SILENT_HOLDER);
-        }
         self.world.faults += 1;
         self.world.inject(fault, usize::from(node) - 1, self.layout.timing);
     }
@@ -84,69 +64,107 @@ impl Site {
 
 impl World {
     fn inject(&mut self, fault: Fault, at: usize, timing: Timing) {
+        let node = self.hosts[at].id;
         match fault {
-            Fault::Kill => self.hosts[at].power_off(self.now),
+            Fault::Kill => self.kill(node),
             Fault::KillLeaderAndHolder => {
-                let holder = self
-                    .hosts
-                    .iter()
-                    .position(|host| host.plane.as_ref().is_some_and(|plane| !plane.tables.memory.held.is_empty()));
-                let leads = |host: &Host| host.agent.as_ref().is_some_and(|agent| agent.status().role == Role::Leader);
-                let leader = self.hosts.iter().position(leads);
-                for at in [holder, leader].into_iter().flatten() {
-                    self.hosts[at].power_off(self.now);
-                }
+                let holds =
+                    |host: &&Host| host.plane.as_ref().is_some_and(|plane| !plane.tables.memory.held.is_empty());
+                let leads = |host: &&Host| host.agent.as_ref().is_some_and(|agent| agent.status().role == Role::Leader);
+                let victims = [self.hosts.iter().find(holds), self.hosts.iter().find(leads)];
+                let victims: BTreeSet<NodeId> = victims.into_iter().flatten().map(|host| host.id).collect();
+                victims.into_iter().for_each(|node| self.kill(node));
             }
             Fault::KillHolderAndNextAgent => {
                 let plan = self.hosts[at].seen.vips.values().next().cloned().unwrap_or_default();
                 if let [holder, next, ..] = plan[..] {
-                    self.hosts[usize::from(next) - 1].kill_agent();
-                    self.hosts[usize::from(holder) - 1].power_off(self.now);
+                    self.kill_agent(next);
+                    self.kill(holder);
                 }
             }
-            Fault::DeadNic => self.segment.dead_nic = self.segment.dead_nic.or(self.holders().first().copied()),
-            Fault::CutFromBackends => self.hosts[at].is_cut_from_backends = true,
-            Fault::KillAgent => self.hosts[at].kill_agent(),
-            Fault::KillAllAgents => self.hosts.iter_mut().for_each(Host::kill_agent),
-            Fault::Pause => self.hosts[at].paused = self.hosts[at].plane.is_some(),
-            Fault::PauseAgent => self.hosts[at].agent_paused = self.hosts[at].agent.is_some(),
+            Fault::DeadNic => {
+                self.segment.dead_nic = self.segment.dead_nic.or(self.holders().first().copied());
+                self.begin_fault(outage::SILENT_HOLDER, self.segment.dead_nic);
+            }
+            Fault::CutFromBackends => {
+                self.hosts[at].is_cut_from_backends = true;
+                self.begin_fault(outage::BACKENDS_UNREACHABLE, [node]);
+            }
+            Fault::KillAgent => self.kill_agent(node),
+            Fault::KillAllAgents => self.nodes().for_each(|node| self.kill_agent(node)),
+            Fault::Pause => {
+                self.hosts[at].paused = self.hosts[at].plane.is_some();
+                self.begin_fault(outage::NODE_FAILURE, [node]);
+            }
+            Fault::PauseAgent => {
+                self.hosts[at].agent_paused = self.hosts[at].agent.is_some();
+                self.begin_fault(Duration::ZERO, [node]);
+            }
             Fault::RestartAgent => {
-                self.hosts[at].kill_agent();
+                self.kill_agent(node);
                 self.start(at);
             }
             Fault::LoseDisk => {
-                self.hosts[at].power_off(self.now);
+                self.kill(node);
                 self.hosts[at].disk.lose();
             }
             Fault::TearDisk => {
-                self.hosts[at].power_off(self.now);
+                self.kill(node);
                 self.hosts[at].disk.damage_record(&mut self.random);
             }
-            Fault::FillDisk => self.hosts[at].disk.set_full(true),
+            Fault::FillDisk => {
+                self.hosts[at].disk.set_full(true);
+                self.begin_fault(Duration::ZERO, [node]);
+            }
             Fault::Partition => {
-                let part: Vec<bool> = (0..HOSTS).map(|_| self.script.once_in(2)).collect();
-                self.cut(|one, other| part[usize::from(one) - 1] != part[usize::from(other) - 1]);
+                let part = self.draw_part(2);
+                self.cut(|one, other| part.contains(&one) != part.contains(&other));
+                self.begin_partition(&part);
             }
             Fault::OneWay => {
-                let part: Vec<bool> = (0..HOSTS).map(|_| self.script.once_in(3)).collect();
-                self.cut(|one, other| part[usize::from(one) - 1] && !part[usize::from(other) - 1]);
+                let part = self.draw_part(3);
+                self.cut(|one, other| part.contains(&one) && !part.contains(&other));
+                self.begin_partition(&part);
             }
             Fault::NonTransitive => {
-                let other = (at + 1 + self.script.below(4)) as u8 % HOSTS + 1;
-                let one = NodeId(at as u8 + 1);
-                let other = NodeId(other);
-                self.cut(|from, to| (from, to) == (one, other) || (from, to) == (other, one));
+                let other = NodeId((at + 1 + self.script.below(4)) as u8 % HOSTS + 1);
+                self.cut(|from, to| (from, to) == (node, other) || (from, to) == (other, node));
+                self.begin_fault(outage::NODE_FAILURE, [node]);
             }
             Fault::Storm => {
                 self.network.loss = 1 + self.script.below(20);
                 self.network.duplication = self.script.below(20);
                 self.network.jitter = self.script.number() % (timing.timeout / 4);
+                // It spares the packets of clients, so all nodes stay good.
+                self.begin_fault(outage::NODE_FAILURE, []);
             }
-            Fault::KillAllButOne => {
-                for other in (0..self.hosts.len()).filter(|&other| other != at) {
-                    self.hosts[other].power_off(self.now);
-                }
-            }
+            Fault::KillAllButOne => self.nodes().filter(|other| *other != node).for_each(|other| self.kill(other)),
         }
+    }
+
+    fn kill(&mut self, node: NodeId) {
+        let now = self.now;
+        self.host_mut(node).power_off(now);
+        self.begin_fault(outage::NODE_FAILURE, [node]);
+    }
+
+    fn kill_agent(&mut self, node: NodeId) {
+        self.host_mut(node).kill_agent();
+        self.begin_fault(Duration::ZERO, [node]);
+    }
+
+    /// Draws each node with a chance of one in `odds`.
+    fn draw_part(&mut self, odds: usize) -> BTreeSet<NodeId> {
+        NodeId::up_to(HOSTS).filter(|_| self.script.once_in(odds)).collect()
+    }
+
+    /// A partition touches its smaller side.
+    fn begin_partition(&mut self, part: &BTreeSet<NodeId>) {
+        let is_smaller = 2 * part.len() < HOSTS.into();
+        self.begin_fault(outage::NODE_FAILURE, self.nodes().filter(|node| part.contains(node) == is_smaller));
+    }
+
+    fn begin_fault(&mut self, outage: Duration, nodes: impl IntoIterator<Item = NodeId>) {
+        self.record_fault(outage, nodes.into_iter().map(|node| node.0));
     }
 }

@@ -8,14 +8,15 @@ use clap::ValueEnum as _;
 pub use faults::Fault;
 use fixtures::random::Random;
 pub(super) use guarantees::Guarantees;
+use promises::{OUTAGE_OF_SEVERAL, RECOVERY_TIME};
 use redirector_config::Protocol;
 use redirector_types::node::NodeId;
 
 use super::layout::Timing;
 use super::responders::CHECK_STEP;
-use super::{Habit, Kind, Layout, STEP, Site};
+use super::{Habit, Kind, Layout, Site};
 use crate::world::World;
-use crate::{Failure, HOSTS, MS, SECOND, Summary};
+use crate::{Failure, HOSTS, MS, SECOND, Summary, nanos};
 
 const EPISODES: usize = 3;
 
@@ -68,7 +69,9 @@ pub(super) fn run(layout: Layout, seed: u64) -> Result<Summary, Failure> {
     if cluster.site.world.script.once_in(4) {
         cluster.run_split_brain()?;
     }
-    Ok(cluster.site.world.finish())
+    cluster.run_lasting_faults()?;
+    cluster.recover()?;
+    Ok(cluster.site.finish())
 }
 
 impl Cluster {
@@ -86,8 +89,16 @@ impl Cluster {
                 self.site.start_node(node);
             }
         }
-        self.site.review_guarantees();
         self.advance_between(100 * MS, 1_600 * MS)
+    }
+
+    /// Runs two faults until clients must be served again, and for some more seconds.
+    fn run_lasting_faults(&mut self) -> Result<(), Failure> {
+        self.advance(2 * SECOND)?;
+        self.inject_any_fault();
+        self.advance_between(20 * MS, 4 * SECOND)?;
+        self.inject_any_fault();
+        self.advance(nanos(OUTAGE_OF_SEVERAL) + 2 * SECOND)
     }
 
     fn inject_any_fault(&mut self) {
@@ -102,7 +113,6 @@ impl Cluster {
             world.hosts.iter().all(|host| host.has_booted(world.now))
         })?;
         self.site.world.heal();
-        self.site.review_guarantees();
 
         let changes = self.site.world.summary.changes;
         self.change_at = Some(self.site.world.now);
@@ -110,8 +120,13 @@ impl Cluster {
             world.is_stable() && world.summary.changes > changes
         })?;
         self.change_at = None;
-        self.advance_until("all nodes say that the cluster has recovered", 60, World::reports_recovery)?;
-        self.site.resume_guarantees();
+        self.advance_until(
+            "all nodes say that the cluster has recovered",
+            RECOVERY_TIME.as_secs(),
+            World::reports_recovery,
+        )?;
+        // The next fault counts as one that comes alone.
+        self.site.world.timeline = self.site.layout.timeline();
         self.change_at = Some(self.site.world.now + self.site.world.random.number() % CHANGE_INTERVAL);
         Ok(())
     }
@@ -135,12 +150,10 @@ impl Cluster {
     /// Lets time pass. The steps are shorter than on other sites, since a failover may take only 30 ms here.
     fn advance(&mut self, time: u64) -> Result<(), Failure> {
         for _ in 0..time / CHECK_STEP {
+            self.site.review_guarantees();
             self.site.note_open_clients();
             self.site.advance_cluster(CHECK_STEP)?;
             let now = self.site.world.now;
-            if self.site.world.faults > 0 && now.is_multiple_of(STEP) {
-                self.site.review_guarantees();
-            }
             if self.change_at.is_some_and(|at| at <= now) {
                 let random = &mut self.site.world.random;
                 self.change_at = Some(now + CHANGE_INTERVAL / 2 + random.number() % CHANGE_INTERVAL);

@@ -1,13 +1,13 @@
 //! Split brain: both sides of a partition choose backends for the same flows. After healing, one choice must win on all
 //! nodes. If only the minority used the flow, its choice wins. If both sides used it, the majority's choice wins.
 
-use promises::outage;
+use promises::{RECOVERY_TIME, outage};
 use redirector_policy::state::ServingState;
 use redirector_types::node::NodeId;
 
 use super::{Cluster, STATEFUL};
 use crate::sites::{Flow, Outcome, Segment};
-use crate::{Failure, HOSTS, MS, SECOND};
+use crate::{Failure, HOSTS, MS, SECOND, nanos};
 
 /// Number of flows to open on both sides.
 const FLOWS: usize = 32;
@@ -44,7 +44,7 @@ impl Cluster {
         self.site.world.heal();
         while !self.site.world.reports_recovery() {
             self.use_contested(&flows, USE_INTERVAL)?;
-            if self.site.world.now - self.site.world.last_disturbance > 60 * SECOND {
+            if self.site.world.now - self.site.world.last_disturbance > nanos(RECOVERY_TIME) {
                 return Err(self.site.world.cluster_failure("no recovery within a minute after the partition"));
             }
         }
@@ -57,8 +57,7 @@ impl Cluster {
         self.change_at = None;
         self.site.connections.clear();
         self.site.note_node_trouble("split brain");
-        self.site.review_guarantees();
-        self.site.world.allow_outage(outage::NODE_FAILURE);
+        self.site.world.record_fault(outage::NODE_FAILURE, minority.map(|node| node.0));
         self.site.world.cut(|one, other| minority.contains(&one) != minority.contains(&other));
         self.advance_until("the majority commits that the minority is down", 30, |world| {
             minority.iter().all(|id| world.host(majority).seen.members[id].serving_state == ServingState::Down)

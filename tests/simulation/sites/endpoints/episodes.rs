@@ -1,7 +1,7 @@
 //! Draws a site from a seed, its faults, and a flood during or after one of them.
 
 use fixtures::random::Random;
-use promises::Exemption;
+use promises::{EventKind, Exemption, RECOVERY_TIME};
 use redirector_config::Protocol;
 use redirector_policy::state::Command;
 use redirector_types::node::NodeId;
@@ -11,7 +11,7 @@ use super::{Endpoints, FLOODED_TCP, FLOODED_UDP};
 use crate::host::Host;
 use crate::injected_bugs::InjectedBug;
 use crate::sites::{Health, Kind, LEAP_MAX, Layout, SETTLING_TIME, STEP, ServerId, Site};
-use crate::{Failure, SECOND, Summary};
+use crate::{Failure, SECOND, Summary, nanos};
 
 const EPISODES: usize = 3;
 
@@ -61,7 +61,7 @@ pub(crate) fn run(seed: u64, bug: InjectedBug) -> Result<Summary, Failure> {
         endpoints.run_episode(episode, node, (number == flooded_episode).then_some(flood))?;
     }
     endpoints.check_connections_work()?;
-    Ok(endpoints.site.world.finish())
+    Ok(endpoints.site.finish())
 }
 
 /// Runs a flood of all source ports from one network, on two nodes. An outage of the backend comes first, so that it keeps
@@ -207,7 +207,6 @@ impl Endpoints {
                 self.advance(3 * SECOND)
             }
             Episode::AllNodesReboot => {
-                self.end_promises(Exemption::SEVERAL_FAULTS, |_| true);
                 self.site.world.nodes().for_each(|node| self.site.kill_node(node.0));
                 self.advance(2 * SECOND)
             }
@@ -228,8 +227,7 @@ impl Endpoints {
                 self.pass_time(&[0, 40, 200, 8000])
             }
             Episode::NodeRebootsIntoPartition => {
-                // The node may serve without any flows, and then resets the connections that reach it.
-                self.end_promises(Exemption::SEVERAL_FAULTS, |_| true);
+                self.end_promises(Exemption::BOOTS_INTO_PARTITION, |_| true);
                 self.site.kill_node(node.0);
                 self.isolate(node);
                 self.advance(2 * SECOND)?;
@@ -238,6 +236,7 @@ impl Endpoints {
             }
             Episode::NodeDrains => {
                 self.site.note_node_trouble(format_args!("n{node} drains"));
+                self.site.world.record(EventKind::Drain, [node.0]);
                 self.site.world.propose_command(&Command::Drain(node));
                 self.advance(SETTLING_TIME)?;
                 self.pass_time(&[0, 70])
@@ -256,6 +255,7 @@ impl Endpoints {
             Episode::BackendIsRemoved(server) => self.change(|layout| layout.pools[0].servers.push(server)),
             Episode::BackendDrains(_) => self.change(|layout| layout.pools[0].draining.clear()),
             Episode::NodeDrains => {
+                self.site.world.record(EventKind::Undrain, [node.0]);
                 self.site.world.propose_command(&Command::Undrain(node));
                 self.repair_nodes()
             }
@@ -306,7 +306,7 @@ impl Endpoints {
     }
 
     fn advance_until(&mut self, what: &str, holds: impl Fn(&Site) -> bool) -> Result<(), Failure> {
-        for _ in 0..60 * SECOND / STEP {
+        for _ in 0..nanos(RECOVERY_TIME) / STEP {
             self.step()?;
             if holds(&self.site) {
                 return Ok(());

@@ -100,6 +100,9 @@ impl Endpoints {
     }
 
     fn step(&mut self) -> Result<(), Failure> {
+        if !self.site.world.timeline.has_good_node(self.site.world.now) {
+            self.end_promises(Exemption::NO_GOOD_NODE, |_| true);
+        }
         let promised = self.clients.values().filter(|client| client.promise != Promise::None);
         self.site.world.checks.open_clients = promised.map(|client| client.address().into()).collect();
         let lasting = self.clients.values().filter(|client| client.promise == Promise::Lasting);
@@ -164,8 +167,6 @@ impl Endpoints {
             Some(Exemption::CROWDED_TABLE)
         } else if !self.site.world.network.cuts.is_empty() {
             Some(Exemption::CUT_OFF)
-        } else if !self.site.world.hosts.iter().any(|host| host.has_served) {
-            Some(Exemption::NO_NODE)
         } else {
             self.site.request_exemption(Flow { client: client.address().into(), service: client.service })
         };
