@@ -195,7 +195,7 @@ impl Exemptions for Faults {
     }
 
     fn flow(&self, episode: &Episode, one: &Observation, Flow { backend, opened, .. }: &Flow) -> Option<Exemption> {
-        let is_new = *opened >= episode.began;
+        let is_new = episode.history.events.first().is_some_and(|first| episode.at(*opened) >= first.time.start);
         match one.pattern {
             _ if self.affects(backend, self.deaths()) => Some(Exemption::BACKEND_FAILED),
             _ if self.affects(backend, self.switchovers()) => Some(Exemption::SERVER_REPLACED),
