@@ -2,7 +2,7 @@
 
 mod files;
 mod from_nothing;
-mod long;
+mod lagging;
 mod rejection;
 mod reload;
 mod safety;

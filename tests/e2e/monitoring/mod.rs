@@ -2,8 +2,8 @@
 
 mod browser;
 mod console;
+mod groups;
 mod listener;
-mod long;
 mod prometheus;
 
 use std::io::Write as _;

@@ -4,6 +4,7 @@ mod closed;
 mod convert;
 mod database;
 mod floating;
+mod floating_subnet;
 mod getting_started;
 mod local_clients;
 mod long;

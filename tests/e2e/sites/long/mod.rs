@@ -2,5 +2,4 @@
 
 mod containers;
 mod floating_interface;
-mod floating_subnet;
 mod keepalived;

@@ -1,3 +1,0 @@
-//! Changes that some nodes cannot apply.
-
-mod lagging;

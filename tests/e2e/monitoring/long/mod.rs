@@ -1,3 +1,0 @@
-//! Further subjects of the metrics and the console.
-
-mod groups;
