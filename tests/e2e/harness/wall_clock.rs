@@ -3,7 +3,9 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Result, ensure};
 
@@ -58,7 +60,14 @@ pub(crate) struct WallClock(File);
 
 impl WallClock {
     pub(crate) fn of(cluster: &Cluster) -> Result<Self> {
-        let path = |name: &str| cluster.lab.directory().join(name);
+        let (clock, library) = Self::build(cluster.lab.directory())?;
+        cluster.lab.preload(&library)?;
+        Ok(clock)
+    }
+
+    /// Returns a clock, and the library that its programs need in `LD_PRELOAD`.
+    pub(crate) fn build(directory: &Path) -> Result<(Self, PathBuf)> {
+        let path = |name: &str| directory.join(name);
         let source = path("clock.c");
         let library = path("clock.so");
         let offset = path("clock.offset");
@@ -70,8 +79,13 @@ impl WallClock {
         let built = Command::new("cc").args(["-shared", "-fPIC", &define, "-o"]).arg(&library).arg(&source).output();
         let built = built.context("cannot run `cc`")?;
         ensure!(built.status.success(), "{}", output_text(&built));
-        cluster.lab.preload(&library)?;
-        Ok(Self(file))
+        Ok((Self(file), library))
+    }
+
+    /// Sets it to a time in seconds since 1970, from which it runs on.
+    pub(crate) fn set(&self, time: i64) -> Result<()> {
+        let offset = time - UNIX_EPOCH.elapsed()?.as_secs() as i64;
+        Ok(self.0.write_all_at(&offset.to_ne_bytes(), 0)?)
     }
 
     pub(crate) fn jump(&self, years: i64) -> Result<()> {

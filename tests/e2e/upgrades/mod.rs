@@ -2,7 +2,9 @@
 //! the old one with another BPF object, or a script that fails after its check.
 
 mod long;
+mod protocol;
 mod site;
+mod stored;
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Config, Topology};
@@ -34,6 +36,7 @@ fn single_node_returns_to_its_old_binary_and_keeps_its_connections() -> Result<(
     let site = Site::up(&topology, all_service_kinds(&topology, &["ipip"]))?;
 
     let clients = start_clients(&site.cluster)?;
+    site.ensure_caught(&protocol::binary_of_next(&site)?, &[], "cannot work together")?;
     site.ensure_caught(&site.script("crashes", &site.old, CRASH)?, &[], "has crashed")?;
     let status = output_text(&site.cluster.run("n1", &["status"])?);
     ensure!(status.contains("upgrade-stopped: n1") && status.contains("0 of 1 done; stopped"), "{status}");

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use lab::testbed::{Config, Lab, Process, Topology, binary};
-use lab::traffic::HTTP_PORT;
+use lab::traffic::{HTTP_PORT, Pattern};
 use lab::workload::Workload;
 use redirector::api::Client;
 use redirector_object::OBJECT;
@@ -17,7 +17,7 @@ use redirector_status::upgrade::{MemberStep, UpgradeStatus};
 use xtask::step;
 
 use crate::harness::traffic::ensure_unbroken;
-use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, output_text, wait_at_most, wait_until};
+use crate::harness::{Cluster, output_text, wait_at_most, wait_until};
 
 /// What the scripts of [`Site::script`] do instead of running an agent.
 pub(super) const CRASH: &str = "ulimit -c 0; kill -SEGV $$";
@@ -76,7 +76,12 @@ impl Site {
 
     /// Returns a program that is `good` for all commands, and so passes its check. Only its agent does `fault`.
     pub(super) fn script(&self, name: &str, good: &Path, fault: &str) -> Result<PathBuf> {
-        let text = format!("#!/bin/sh\nif [ \"$1\" = run ]; then {fault}; fi\nexec '{}' \"$@\"\n", good.display());
+        self.wrapper(name, good, &format!("if [ \"$1\" = run ]; then {fault}; fi"))
+    }
+
+    /// Returns a program that runs a line of the shell, and then `good`.
+    pub(super) fn wrapper(&self, name: &str, good: &Path, line: &str) -> Result<PathBuf> {
+        let text = format!("#!/bin/sh\n{line}\nexec '{}' \"$@\"\n", good.display());
         let script = self.cluster.lab.write_file(&format!("redirector-{name}"), &text)?;
         fs::set_permissions(&script, Permissions::from_mode(0o755))?;
         Ok(script)
@@ -173,7 +178,7 @@ fn ensure_program(process: &Process, program: &Path) -> Result<()> {
 /// Starts busy and idle connections to all services, and a stream of datagrams.
 pub(super) fn start_clients(cluster: &Cluster) -> Result<Workload> {
     let mut clients = cluster.start_workload()?;
-    clients.open_idle(&cluster.config.targets(HTTP_PORT), IDLE_CONNECTIONS, REPLY_TIMEOUT, WAIT_TIMEOUT / 2)?;
+    clients.idle.start_flows(Pattern::Idle, &cluster.config.targets(HTTP_PORT), IDLE_CONNECTIONS)?;
     ensure_idle_on_all_backends(&mut clients)?;
     wait_until("the connections are busy", || Ok(clients.is_warmed_up()))?;
     Ok(clients)
@@ -181,7 +186,7 @@ pub(super) fn start_clients(cluster: &Cluster) -> Result<Workload> {
 
 fn ensure_idle_on_all_backends(clients: &mut Workload) -> Result<()> {
     let mut found = BTreeSet::new();
-    for one in clients.collect() {
+    for one in clients.idle.collect() {
         found.insert(one.result.map_err(|error| anyhow!("an idle connection to {} broke: {error}", one.target))?);
     }
     ensure!(found.iter().eq(["b1", "b2", "b3"]), "the connections are on {found:?}");
