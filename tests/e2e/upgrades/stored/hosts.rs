@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::testbed::{GUIDE_HOSTS, GuideHost, Lab, Topology};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::harness::wall_clock::WallClock;
 use crate::harness::{WAIT_TIMEOUT, output_text, wait_at_most, wait_until};
@@ -20,6 +21,8 @@ const API: &str =
 pub(super) struct Hosts {
     pub(super) lab: Lab,
     clock_library: PathBuf,
+    /// The hosts have their own `/run`, which hides the directory of the lab.
+    _clock_directory: TempDir,
 }
 
 impl Hosts {
@@ -30,10 +33,11 @@ impl Hosts {
             lab.boot_guide_host(host)?;
         }
         lab.serve()?;
-        let (clock, clock_library) = WallClock::build(lab.directory())?;
+        let clock_directory = tempfile::tempdir()?;
+        let (clock, clock_library) = WallClock::build(clock_directory.path())?;
         clock.set(DAY_AFTER)?;
 
-        let hosts = Self { lab, clock_library };
+        let hosts = Self { lab, clock_library, _clock_directory: clock_directory };
         for server in ["web1", "web2"] {
             hosts.run(server, "redirector prepare-backend 192.0.2.10 192.0.2.14")?;
         }
