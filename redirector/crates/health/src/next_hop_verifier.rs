@@ -12,6 +12,11 @@
 //!
 //! A request goes to the known MAC address first, and to the whole segment only if that gets no reply. The agent never
 //! writes an entry, so lost requests do no harm. Entries that XDP does not use age and expire as usual.
+//!
+//! A next hop in use gets a request every 2 s, so a new MAC address is served within about 3 s. A node sends at most
+//! 100 unicast requests per second, and 10 broadcasts. Without an agent, the kernel may delete the entry. Source NAT
+//! then uses the MAC address in `NEXT_HOP_USE`. In mode `nat`, the kernel forwards the reply, and so resolves the next
+//! hop.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,6 +3,8 @@
 //! ```text
 //! read, compile ─► job: write to disk, load new programs, resolve new next hops ─► write the maps
 //! ```
+//!
+//! Requests and other changes of the tables wait for the job. Failover does not.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -2,6 +2,9 @@
 //!
 //! A connection without a copy may break with its node, so copies should leave at once. But a batch costs far more CPU
 //! time than a flow in it, and a short connection that ends while its events gather needs fewer copies, or none.
+//!
+//! The copy of an open flow leaves within 5 ms under light load, and otherwise within 50 ms. The end of a flow may
+//! always wait that long.
 
 use std::time::Duration;
 

@@ -1,6 +1,13 @@
 //! Decides which nodes need a copy of a flow, and which of two conflicting claims on a flow wins. Pure functions.
 //!
 //! A flow hashes to a [`Slot`], which lists up to four nodes by *rank*. The first live one is the flow's owner.
+//!
+//! Copies go to the other ranks, and to the slot's previous owner. Before `init`, they go to the first two live ranks.
+//! A node with a source address gets all flows.
+//!
+//! All other nodes get *extra replicas* of the flows of a service that has a migrating pool, a pool override or a
+//! scheduler. These may fill half of a flow table, or a quarter if they have only a handshake. If a node refuses any
+//! other flow, `status` says `not-redundant`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,8 @@
 //! Handles the lease requests of [standby groups](super), without I/O. The simulation runs the same code.
+//!
+//! An instance may reach all voters but the leader. So the other voters forward a change that has waited for 100 ms.
+//! They repeat it with a backoff, and the leader proposes one change for each revision of the record. If the leader is
+//! unreachable when a lease ends, the standby's agent starts an election at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

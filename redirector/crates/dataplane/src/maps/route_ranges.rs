@@ -1,6 +1,9 @@
 //! Publishes ranges of client addresses that share a route, so that XDP looks up one route for all their NAT replies.
 //!
 //! The ranges only save time. XDP still asks the kernel for the next hop, and without a range it asks for each client.
+//!
+//! The agent lists the 16 widest ranges that no route or rule divides, and withdraws them at any change. There are none
+//! in a subnet of the node, behind ECMP, on a host with over 4,096 routes, and while no agent runs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,6 +1,17 @@
 //! Steers [clients on this host](redirector_tables::desired::local_clients) through XDP. All functions block.
 //!
 //! The veth pair, the routes and the rules outlive the agent, as the XDP programs do.
+//!
+//! The agent repairs these changes every 2 s. `unload` undoes them, as does a restart without the setting.
+//!
+//! | change | purpose |
+//! |---|---|
+//! | the veth pair `redirector0` and `redirector1` | XDP runs on the latter, as one of the 16 interfaces |
+//! | the routing table 4200, and rules of priority 0 | lead packets for VIPs into `redirector0` |
+//! | the nftables table `inet redirector_clients` | sets the marks 0x1061 to 0x1063 |
+//! | masquerading there, if the host forwards | gives containers the node's address; needs conntrack |
+//! | `accept_local` on each interface, if the kernel accepts a VIP | requests may return by way of another node |
+//! | `src_valid_mark` there, if `rp_filter` is strict | the filter stays strict, and accepts the VIP's replies |
 
 use std::net::Ipv4Addr;
 use std::path::Path;

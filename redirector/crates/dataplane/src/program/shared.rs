@@ -1,6 +1,9 @@
 //! The tail-called XDP programs that the fast paths of all interfaces share, and which of them a configuration needs.
 //!
 //! Verifying them is most of the cost of a start, and a site with DSR needs only three of the nine.
+//!
+//! No table is written before its programs are loaded. That includes the overlay, which can outlast a service's
+//! scheduler. If the verifier rejects a program, the change fails, and traffic is not affected.
 
 use std::ops::{BitOr, BitOrAssign, Sub};
 use std::path::Path;

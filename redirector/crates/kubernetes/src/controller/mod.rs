@@ -10,6 +10,8 @@
 //!
 //! A *bundle* is the TOML with the VIPs, services and pool of one Service. A *worker* is a Node that serves as a
 //! backend. The controller stores nothing: the committed bundle of a Service is the allocation of its addresses.
+//!
+//! After another controller has written, it lists all resources again. So an old cache cannot delete a new Service.
 
 mod commit;
 mod plan;

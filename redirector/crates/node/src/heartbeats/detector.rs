@@ -13,6 +13,10 @@
 //! - The cluster has committed that it serves. This does not apply without consensus.
 //! - Its hold-down is over. It starts with a suspicion and doubles with each further one. It does not apply while this
 //!   node's own link loses frames.
+//!
+//! The full sync includes the replicas from third nodes, which may be cut off from the peer. It is repeated while the
+//! peer does not know a flow's service or backend. If flows are still missing after 10 s, the agent warns and marks the
+//! peer alive. The peer gets no new slots until they have arrived.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

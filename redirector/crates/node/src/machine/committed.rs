@@ -1,4 +1,8 @@
 //! Applies a committed state: members, configuration, checks and slots, in this order.
+//!
+//! If a part fails, it is tried again every 5 s. Until it succeeds, `apply` and `get nodes` name the node and the
+//! reason. The slots are updated even while an earlier part fails, but the leader does not count such a state as
+//! applied.
 
 use anyhow::{Context as _, Result, anyhow};
 use redirector_policy::event::Event;

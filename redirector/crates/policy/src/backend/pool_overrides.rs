@@ -13,6 +13,9 @@
 //!
 //! A node starts an override at once, and reports it. The leader then makes all nodes track the service's flows, until
 //! no node has a cause left, nor a *displaced* flow: a flow on another backend than its Maglev entry names.
+//!
+//! An unreachable backend on another node cannot wait for a commit, because the leader or the quorum may have died with
+//! that node.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,7 @@
 //! The history that each copy of a [standby group](super)'s replicated directory stores. It shows which of two copies
 //! is newer, or that they have diverged, like DRBD's generation identifiers.
+//!
+//! It also names the changes that the copy may lack, so that a standby that has them sets them aside.
 
 use serde::{Deserialize, Serialize};
 

@@ -11,6 +11,9 @@
 //!
 //! Call [`Instance::handle_response`] for each response. Then call [`Instance::update`], follow [`Instance::duty`], and
 //! send the result of [`Instance::poll`] to all voters.
+//!
+//! An instance's own agent may be cut off from the leader, and never learn of a new token. So the instance claims only
+//! while a quorum has the newest record, and withdraws a claim that no quorum has seen after a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Plans the states of nodes: down, syncing, up and drained.
+//!
+//! After a partition, the nodes of the minority stay down until all of them have sent their flows to the owners, for at
+//! most 8 s. Until then they keep their own slots, so no packet reaches an owner before its flow does.
 
 use std::cmp::Reverse;
 

@@ -6,6 +6,9 @@
 //!
 //! A switch takes two commits, so that no two nodes serve different backends at the same time. The pool of a standby
 //! group follows its [lease](crate::lease) instead.
+//!
+//! B must pass all its checks on half of the nodes. The leader also replaces an A that fails only some services, if B
+//! serves more.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -15,6 +15,9 @@
 //! | [`TO_OWN_SERVER`] | nftables; the agent's checks | requests that must not be balanced (again) | `local` |
 //! | [`FROM_CONTAINER`] | nftables | requests of containers to a VIP | 4200 |
 //! | [`TO_OWN_CLIENT`] | nftables | replies from a VIP, on a NIC | `local`; `main` for the reverse path filter |
+//!
+//! Whole VIPs are routed, not their ports. So the number of rules is fixed, and fragments and ICMP errors follow their
+//! flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

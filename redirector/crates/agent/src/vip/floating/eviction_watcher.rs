@@ -2,6 +2,8 @@
 //!
 //! XDP gives up an [evicted](redirector_ebpf::tables::held_vip) VIP by itself, but cannot change the host's addresses. The
 //! host's own programs would keep connecting to the local server, which may have failed.
+//!
+//! Under systemd, `redirector-evictions.service` takes this process's place when the agent stops.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;

@@ -1,4 +1,7 @@
 //! Scans of the flow table: the full sync of one peer, and the refresh round that keeps replicas from expiring.
+//!
+//! A replica is refreshed when it lags by a quarter of the flow's timeout, or lags and has used half of it, or lags and
+//! the flow has paused for 4 minutes. The node that has seen the packets sends it, also to the owner.
 
 use redirector_ebpf::tables::flow::WAYS;
 use redirector_tables::flows::Flow;

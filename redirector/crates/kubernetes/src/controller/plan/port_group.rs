@@ -1,4 +1,6 @@
 //! Divides the ports of a Service among pools. With a named `targetPort`, each port may have other pods.
+//!
+//! With policy `Local`, a worker needs a pod for each port. If no worker has that, each port gets its own pool.
 
 use k8s_openapi::api::core::v1::Service;
 

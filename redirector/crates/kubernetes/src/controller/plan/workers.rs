@@ -1,4 +1,12 @@
 //! Finds the *workers*, the Nodes that may be backends of Services, and chooses how the agents probe them.
+//!
+//! Each agent probes each worker every second:
+//!
+//! | for | the probe is |
+//! |---|---|
+//! | policy `Local`, in the family of the Nodes' primary addresses | HTTP at the Service's `healthCheckNodePort` |
+//! | other Services | HTTP at kube-proxy's port 10256 |
+//! | these, if most workers have that port closed, as with k3s | ARP or ND |
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

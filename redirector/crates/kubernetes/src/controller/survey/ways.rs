@@ -2,6 +2,10 @@
 //!
 //! The health ports of kube-proxy say nothing about that way. They pass without a pod network, with flushed rules, and
 //! while kube-proxy is cut off from the API server.
+//!
+//! The controller sends a SYN to up to eight TCP node ports of a Service on each of its workers, and acts after two
+//! failures. With policy `Local`, a port that has never responded counts only if another worker's does. With policy
+//! `Cluster`, kube-proxy uses every ready pod, so an unreachable pod fails its share of the clients through any worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};

@@ -12,6 +12,12 @@
 //! *Better* and *worse* nodes are before and after this one in the group's list. A node takes nothing while another one
 //! answers, unless the group has `preempt`. A holder without an agent is first
 //! [evicted](redirector_ebpf::tables::held_vip): a frame tells its XDP to stop answering.
+//!
+//! In a split brain, a holder that has just been without a quorum yields first, and otherwise the worse one. The
+//! remaining one announces again. With `preempt`, the better node starts such a conflict on purpose.
+//!
+//! Evictions are sent each second, and take effect once the holder's agent has been inactive for 5 s. Only the holder's
+//! host has the addresses, so programs on other nodes reach it as any client does.
 
 pub(super) mod groups;
 pub mod last_resort;

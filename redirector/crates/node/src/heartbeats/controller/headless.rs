@@ -1,4 +1,8 @@
 //! Decides when peers without an agent must use [headless forwarding](redirector_ebpf::pipeline::headless).
+//!
+//! While this node avoids a closed port or uses a backup, the request outlasts the peer's restart by 2 s at least, so
+//! that the new agent's own checks have found that too. Afterwards the full sync is repeated, since headless forwarding
+//! deletes the copies of flows whose clients close or reconnect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

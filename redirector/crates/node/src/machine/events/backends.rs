@@ -1,4 +1,6 @@
 //! Emits the events about backends and services, by comparing their state with the last published summary.
+//!
+//! A node that is removed, or reaches neither peers nor backends, reports that, and no failed backends.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;

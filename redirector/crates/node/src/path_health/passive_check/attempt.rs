@@ -1,4 +1,12 @@
 //! Classifies a flow that XDP has sampled for the passive check: has its client got a handshake, and a response?
+//!
+//! | a flow fails if | typical cause | modes |
+//! |---|---|---|
+//! | its client retransmits the SYN | no route to the clients, a firewall | all |
+//! | its client sends a request, and closes without a byte in response | a frozen server | all |
+//! | the server closes without a response | a proxy before a dead application | all; a RST only with `nat`, `snat` |
+//! | its client sends no data for 2 s, but its other flows get responses | a firewall, a missing greeting | all |
+//! | a request gets no response for 10 s, or a datagram none for 2 s | a frozen server | `nat`, `snat` |
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! Failures alone prove nothing. Floods, one-way protocols and impatient clients cause them on all paths alike, and an
 //! attacker can aim them at one path. But none of these stops a healthy backend from serving its other clients.
+//!
+//! So a path is ejected only if all its sampled flows have failed for a second, they came from three client addresses,
+//! and chance cannot explain how much better the other paths did. That takes five to ten failures within a minute.
 
 use std::collections::BTreeSet;
 use std::fmt;
