@@ -63,6 +63,7 @@ exemptions! {
     BOOTS_INTO_PARTITION: "known fault: a node that boots without its peers serves without flows, and resets their connections",
     SPLIT_HANDSHAKE: "known fault: a node that returns guesses the backend of a handshake that a peer has begun in its place",
     DEAD_PREVIOUS_BACKEND: "known fault: after a change, new UDP flows count as old, and go to a backend that has died with its node",
+    GROUP_MOVES_SLOWLY: "known fault: a standby group needs up to 10 s to leave a host that is cut off from one other",
     REUSED_PORT: "known fault: with source NAT, a client that reconnects at once keeps the port of a failed node",
     LEFT_AT_PREVIOUS_OWNER: "known fault: a slot's previous owner opens new UDP flows, and hands over only the assured ones",
     PAUSED_PREVIOUS_OWNER: "known fault: a slot's previous owner that has paused a pool drops the flows that only it has picked up",

@@ -26,6 +26,7 @@ mod more_seeds {
     mod schedulers;
     mod shared_resources;
     mod source_nat;
+    mod standby_flaws;
     mod verdicts;
 }
 
@@ -34,7 +35,6 @@ use std::thread;
 use clap::ValueEnum as _;
 use simulation::injected_bugs::InjectedBug;
 use simulation::sites::{Kind, run};
-use simulation::standby::{self, Flaw};
 
 /// Number of seeds to try for each bug.
 const MAX_SEEDS: u64 = 400;
@@ -52,17 +52,4 @@ fn known_bugs_are_found() {
 /// Returns whether a seed fails with a bug, and only with it.
 fn finds(seed: u64, bug: InjectedBug) -> bool {
     run(seed, Some(Kind::Cluster), bug).is_err() && run(seed, Some(Kind::Cluster), InjectedBug::None).is_ok()
-}
-
-#[test]
-fn standby_simulation_finds_broken_assumptions() {
-    for (flaw, symptom) in [
-        (Flaw::SlowClock, "two valid leases"),
-        (Flaw::ActiveGoesOnAlone, "lacks the acknowledged commit"),
-        (Flaw::PositionIsNotStored, "the acknowledged commit"),
-        (Flaw::ReleaseWithoutDemotion, "two hosts have the resource"),
-    ] {
-        let failure = (1..=MAX_SEEDS).find_map(|seed| standby::run(seed, flaw).err());
-        assert!(failure.as_ref().is_some_and(|failure| failure.what.contains(symptom)), "{flaw:?}: {failure:?}");
-    }
 }

@@ -21,11 +21,12 @@ mod replica;
 mod replication;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use faults::Repair;
 use fixtures::random::Random;
 use host::{Host, Message};
-use promises::{Exemption, Tally, outage};
+use promises::{Event, Exemption, History, Packets, Tally, outage};
 use redirector_policy::lease::{Condition, Copies, NoRecovery, Origin, Token, recoverable};
 use redirector_types::node::NodeId;
 
@@ -39,7 +40,7 @@ const FAULTS_FROM: u64 = 6 * SECOND;
 const FAULTS_UNTIL: u64 = 36 * SECOND;
 /// By this time, the group must serve again.
 const END: u64 = 90 * SECOND;
-/// How long the group may take to recover from a lasting cut.
+/// How long the group may take to recover from a lasting cut, by [`Exemption::GROUP_MOVES_SLOWLY`].
 const CUT_TIMEOUT: u64 = 10 * SECOND;
 /// A voter takes part in a failover 3 s after its agent has started, by its own clock.
 const CALM_TIME: u64 = 4 * SECOND;
@@ -166,6 +167,7 @@ impl World {
         let other = self.hosts[other].id;
         self.cuts.extend([(active, other), (other, active)]);
         self.note(format!("{active} is isolated from {other}"));
+        let promised = self.promised_end_of_outage(active);
         let deadline = self.now + CUT_TIMEOUT;
         self.await_commit(deadline)?;
         while self.has_witness() && !self.do_all_groups_get_traffic() {
@@ -174,6 +176,11 @@ impl World {
             }
             self.step()?;
         }
+        self.summary.tally.excuse(if self.now > promised {
+            Exemption::GROUP_MOVES_SLOWLY
+        } else {
+            Exemption::FAILOVER
+        });
         Ok(())
     }
 
@@ -182,7 +189,20 @@ impl World {
         self.await_ready_standby()?;
         self.kill_host(self.last_active);
         self.summary.tally.excuse(Exemption::FAILOVER);
-        self.await_commit(self.now + nanos(outage::SWITCHOVER) + self.hosts[0].lease - DEFAULT_LEASE)
+        self.await_commit(self.promised_end_of_outage(self.hosts[self.last_active].id))
+    }
+
+    /// Returns until when commits may wait, after a fault of one host that comes alone and begins now.
+    fn promised_end_of_outage(&self, faulty: NodeId) -> u64 {
+        let instances = self.hosts.iter().filter(|host| !host.is_witness()).count();
+        let switchover = Duration::from_nanos(nanos(outage::SWITCHOVER) + self.hosts[0].lease - DEFAULT_LEASE);
+        let mut history = History::new(instances as u8, Packets::Simulated);
+        history.voters = Some(self.hosts.len() as u8);
+        history.events.push(Event::fault(Duration::from_nanos(self.now), switchover, [faulty.0]));
+
+        let promise = history.promise();
+        let [outage] = promise.outages() else { panic!("one fault leaves a group a good host and its quorum") };
+        nanos(outage.time.end)
     }
 
     /// An application that has failed several times waits up to 30 s before its next start.
