@@ -169,8 +169,12 @@ fn backup_is_restored(hosts: &Hosts) -> Result<()> {
 
     // Forwarding does not depend on the outage log, so the agent starts beside one that it cannot read.
     hosts.run("lb1", &format!("echo '2 newer' > {DATA}/availability.json"))?;
-    hosts.run("lb1", &format!("redirector init --from {backup}"))?;
+    // Without systemd, `init` asks for the agent, and creates the cluster when it is run again.
+    let init = format!("redirector init --from {backup}");
+    hosts.run("lb1", &init)?;
     hosts.start("lb1", "redirector")?;
+    hosts.wait_for("lb1", "api version")?;
+    hosts.run("lb1", &init)?;
     hosts.wait_for("lb1", "redirector get backends proxy | grep 192.0.2.22")?;
     hosts.wait_for_servers("192.0.2.10", &["b1", "b2"])?;
     let services = hosts.run("lb1", "redirector get services")?;
