@@ -26,8 +26,8 @@ pub(super) const PROMISES: &[&str] = &[
 /// second build, and many seeds.
 const LONG_TESTS: &str = "test(/(^|::)long::/) | test(=known_bugs_are_found)";
 
-/// Tests of the simulation with more seeds than a first look needs.
-const MORE_SEEDS: &str = "test(/(^|::)more_seeds::/)";
+/// The slowest tests without a cluster: most scenarios of the simulation, the differential tests and the model checker.
+const SLOW_TESTS: &str = "test(/(^|::)more_seeds::/) | binary(differential) | binary(interleavings)";
 
 /// Replays of faults that are not fixed yet. They fail, so they run only by name.
 pub(super) const KNOWN_FAULTS: &str = "test(/(^|::)known_faults::/)";
@@ -38,9 +38,9 @@ const FIRST_SEED: u64 = 5;
 /// How much a run covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tier {
-    /// Formatting, all tests without a cluster, the simulation, and [`PROMISES`].
+    /// Formatting, the quick tests without a cluster, the simulation, and [`PROMISES`].
     Default,
-    /// Also clippy, the cluster tests of all features, the controller for Kubernetes, and a rebuild of the BPF objects.
+    /// Also clippy, a test of every feature, the controller for Kubernetes, and a rebuild of the BPF objects.
     Ci,
     /// Also the long tests, other kernels and NICs, and the rules for dependencies.
     Full,
@@ -50,7 +50,7 @@ impl Tier {
     /// Returns the filterset of its tests.
     pub(super) fn filter(self) -> String {
         let tests = match self {
-            Self::Default => format!("not (binary(e2e) | {LONG_TESTS} | {MORE_SEEDS}) | {}", any_of(PROMISES)),
+            Self::Default => format!("not (binary(e2e) | {LONG_TESTS} | {SLOW_TESTS}) | {}", any_of(PROMISES)),
             Self::Ci => format!("not ({LONG_TESTS})"),
             Self::Full => "all()".to_owned(),
         };
