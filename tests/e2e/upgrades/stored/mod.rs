@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use xtask::step;
 
 use crate::harness::examples::with_logs;
+use crate::harness::{WAIT_TIMEOUT, wait_at_most};
 
 const CHANGELOG: &str = include_str!("../../../../redirector/CHANGELOG.md");
 const ROUTES: &str = include_str!("../../../stored/1/routes.txt");
@@ -234,11 +235,15 @@ fn ensure_cluster_is_whole(hosts: &Hosts, stored: &Stored) -> Result<()> {
 }
 
 fn ensure_metrics_exist(hosts: &Hosts) -> Result<()> {
-    let scrape = hosts.run("lb2", "curl -fsS http://127.0.0.1:4202/metrics")?;
-    let names: Vec<&str> = scrape.lines().filter_map(|line| line.split([' ', '{']).next()).collect();
-    let missing: Vec<&str> = METRICS.lines().filter(|name| !names.contains(name)).collect();
-    ensure!(missing.is_empty(), "there are no metrics {missing:?}");
-    Ok(())
+    let mut missing: Vec<&str> = METRICS.lines().collect();
+    // Some appear only after a periodic measurement.
+    let waited = wait_at_most(4 * WAIT_TIMEOUT, "all metrics exist", || {
+        let scrape = hosts.run("lb2", "curl -fsS http://127.0.0.1:4202/metrics")?;
+        let names: Vec<&str> = scrape.lines().filter_map(|line| line.split([' ', '{']).next()).collect();
+        missing.retain(|name| !names.contains(name));
+        Ok(missing.is_empty())
+    });
+    waited.with_context(|| format!("there are no metrics {missing:?}"))
 }
 
 /// Types the steps for an upgrade to another protocol.
