@@ -78,11 +78,14 @@ fn flood(mut frames: Vec<Vec<u8>>) -> Result<u64> {
     let mut sent = 0u64;
     while started.elapsed() < DURATION {
         let due = (started.elapsed().as_secs_f64() * f64::from(FLOOD)) as u64;
-        for number in sent..due {
-            let index = number as usize % frames.len();
-            ensure!(socket.send(&mut frames[index..=index]) == 1, "a frame was not sent");
+        while sent < due {
+            let index = sent as usize % frames.len();
+            // The socket neither blocks nor queues, so a burst after a stall can fill the veth's ring.
+            if socket.send(&mut frames[index..=index]) == 0 {
+                break;
+            }
+            sent += 1;
         }
-        sent = due;
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok(sent)
