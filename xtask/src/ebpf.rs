@@ -123,6 +123,7 @@ pub const BENCH_OBJECT: &str = "redirector-bench";
 pub const RUSTFLAGS: [&str; 3] = ["--cfg=bpf_target_arch=\"x86_64\"", "-Cdebuginfo=2", "-Clink-arg=--btf"];
 
 const TRIPLE: &str = "bpfel-unknown-none";
+const PROFILE: &str = "bpf";
 
 /// Builds an object and returns its path. Uses its own target directory below `target`, which all profiles share: the
 /// cargo that runs the build script holds the lock of `target`. `command` makes the command for a program.
@@ -140,7 +141,7 @@ pub fn build(
     let path = env::join_paths(linker.parent().map(PathBuf::from).into_iter().chain(search_path()))?;
     let mut cargo = command(compiler.root.join("bin/cargo"));
     cargo
-        .args(["build", "--quiet", "--release", "-Zbuild-std=core"])
+        .args(["build", "--quiet", "--profile", PROFILE, "-Zbuild-std=core"])
         .args(["--package", PACKAGE, "--bin", object, "--target", TRIPLE, "--target-dir"])
         .arg(&target)
         .current_dir(workspace)
@@ -160,7 +161,7 @@ pub fn build(
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "building the eBPF programs with {} failed\n{stderr}", compiler.root.display());
     eprint!("{stderr}");
-    Ok(target.join(TRIPLE).join("release").join(object))
+    Ok(target.join(TRIPLE).join(PROFILE).join(object))
 }
 
 /// Returns the flags that keep this machine's paths out of an object, so that all checkouts give the same bytes.
