@@ -208,6 +208,8 @@ fn apt_install<'a>(packages: impl IntoIterator<Item = &'a str>) -> Result<()> {
     let apt = || {
         let mut apt = Command::new("apt-get");
         apt.env("DEBIAN_FRONTEND", "noninteractive").arg("-qq");
+        // On a new machine, automatic updates often hold the lock.
+        apt.args(["-o", "DPkg::Lock::Timeout=600"]);
         apt
     };
     // A new machine has no package lists, and an old one has outdated lists. One broken source among several is
