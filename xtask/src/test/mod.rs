@@ -131,7 +131,7 @@ pub(crate) fn command(args: &Args) -> Result<()> {
         report.step("build", "the product and all tests", || setup::install_during(tier.purpose(), || build(args)));
     let Some((built, objects)) = built else { return report.finish() };
 
-    let runner = Runner::new(tier, built.program(REDIRECTOR)?)?;
+    let runner = Runner::new(built.program(REDIRECTOR)?)?;
     if !args.names.is_empty() {
         report.step("test", &args.names.join(", "), || test_by_name(&args.names, &runner));
     }

@@ -12,7 +12,6 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::logs::Logs;
-use super::tier::Tier;
 use super::verdict::Verdict;
 use crate::build::Profile;
 use crate::{setup, step};
@@ -40,7 +39,6 @@ struct TestRun {
 
 /// Runs the built tests, and keeps all results.
 pub(super) struct Runner<'a> {
-    tier: Tier,
     /// The program under test.
     redirector: &'a Path,
     /// Directory of the files that describe the build. With them nextest runs no cargo, which root may not have.
@@ -51,7 +49,7 @@ pub(super) struct Runner<'a> {
 
 impl<'a> Runner<'a> {
     /// Describes the finished build to nextest.
-    pub(super) fn new(tier: Tier, redirector: &'a Path) -> Result<Self> {
+    pub(super) fn new(redirector: &'a Path) -> Result<Self> {
         let metadata = tempfile::tempdir().context("cannot make a temporary directory")?;
         let packages = metadata.path().join("cargo.json");
         fs::write(&packages, step::read(step::cargo().args(["metadata", "--format-version=1", "--no-deps"]))?)?;
@@ -59,7 +57,7 @@ impl<'a> Runner<'a> {
         let mut list = Profile::Dev.cargo(&["nextest", "list", "--workspace", "--tests"]);
         list.args(["--list-type=binaries-only", "--message-format=json"]);
         fs::write(metadata.path().join("binaries.json"), step::read(&mut list)?)?;
-        Ok(Self { tier, redirector, metadata, logs: Logs::create()?, runs: Mutex::default() })
+        Ok(Self { redirector, metadata, logs: Logs::create()?, runs: Mutex::default() })
     }
 
     /// Returns the names of the tests that match a filterset of nextest.
@@ -100,7 +98,7 @@ impl<'a> Runner<'a> {
         // The report goes to a directory of this run, so that root writes nothing to `target`.
         let store = tempfile::tempdir().context("cannot make a temporary directory")?;
         let config = store.path().join("nextest.toml");
-        fs::write(&config, self.config(store.path()))?;
+        fs::write(&config, config_for_run(store.path()))?;
 
         let mut nextest = self.command("run", filter)?;
         nextest.arg(format!("--tool-config-file=xtask:{}", config.display()));
@@ -115,22 +113,6 @@ impl<'a> Runner<'a> {
         let runs = cases.map(|case| read_test_case(case, &self.logs)).collect::<Result<Vec<_>>>()?;
         ensure!(!runs.is_empty(), "no test matches `{filter}`");
         Ok(runs)
-    }
-
-    /// Returns the settings that depend on this run and on the number of CPUs.
-    fn config(&self, store: &Path) -> String {
-        let clusters = self.tier.clusters(step::cpus());
-        let threads = 2 * clusters;
-        format!(
-            "store.dir = {store:?}
-            test-groups.'@tool:xtask:clusters'.max-threads = {clusters}
-            [profile.default]
-            junit.path = 'junit.xml'
-            test-threads = {threads}
-            [[profile.default.overrides]]
-            filter = 'binary(e2e)'
-            test-group = '@tool:xtask:clusters'"
-        )
     }
 
     fn command(&self, action: &str, filter: &str) -> Result<Command> {
@@ -162,6 +144,23 @@ impl<'a> Runner<'a> {
         let failed = runs.iter().filter(|run| run.verdict.is_failure()).count();
         println!("{passed} passed, {failed} failed, {} skipped", runs.len() - passed - failed);
     }
+}
+
+/// Returns the settings that depend on this run and on the number of CPUs.
+fn config_for_run(store: &Path) -> String {
+    // Three clusters keep two cores of 2 GHz busy, so a fourth would only starve their agents.
+    let clusters = step::cpus() * 3 / 2;
+    let threads = 2 * clusters;
+    format!(
+        "store.dir = {store:?}
+        test-groups.'@tool:xtask:clusters'.max-threads = {clusters}
+        [profile.default]
+        junit.path = 'junit.xml'
+        test-threads = {threads}
+        [[profile.default.overrides]]
+        filter = 'binary(e2e)'
+        test-group = '@tool:xtask:clusters'"
+    )
 }
 
 /// Runs nextest, and shows the end of each test and its error at once. Only the report tells a failed test from a

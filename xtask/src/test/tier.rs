@@ -79,12 +79,6 @@ impl Tier {
             Self::Full => 200,
         }
     }
-
-    /// Returns how many clusters run at once. The default tier must also pass on a busy machine.
-    /// Two clusters keep a 2 GHz core busy, so more of them would only starve their agents.
-    pub(super) fn clusters(self, cpus: usize) -> usize {
-        if self == Self::Default { cpus * 3 / 2 } else { cpus * 2 }
-    }
 }
 
 /// Returns the filterset of these tests.
