@@ -131,7 +131,8 @@ fn reload_fails_for_a_broken_file(node: &Container) -> Result<()> {
     wait_for_success(node, "journalctl | grep 'weight 3 -> 4'")?;
     node.run(&format!("sed -i 's/weight = 4/weight = 3/' {FILE}; systemctl reload {UNIT}"))?;
     node.run(&format!("sed -i 's/weight = 3/weight = 4/' {FILE}; systemctl reload {UNIT}"))?;
-    node.run("redirector get config | grep 'weight = 4'")?;
+    // A busy agent responds with an older state.
+    wait_for_success(node, "redirector get config | grep 'weight = 4'")?;
     node.run(&format!("sed -i 's/weight = 4/wieght = 4/' {FILE}"))?;
     ensure!(!node.try_run(&format!("systemctl reload {UNIT}"))?.status.success(), "a broken file was accepted");
     wait_for_success(node, "journalctl | grep wieght")?;
