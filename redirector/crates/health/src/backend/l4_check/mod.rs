@@ -33,6 +33,7 @@ mod symptoms;
 #[cfg(test)]
 mod tests;
 mod thread;
+mod vips;
 
 pub(crate) use symptoms::Symptom;
 pub(crate) use thread::L4Checker;

@@ -34,6 +34,7 @@ use super::own_host::OwnHost;
 use super::packet::{self, RESPONSE_MAX, Request, Response, Secret};
 use super::snat::SnatChecks;
 use super::symptoms::{Symptom, Symptoms};
+use super::vips::Vips;
 use crate::backend::probe::ProbeResults;
 use crate::backend::responses;
 
@@ -124,7 +125,7 @@ impl Running {
             responses: responses::sockets(secret.ports(), RESPONSE_MAX as u32).context(CANNOT_START)?.into(),
             sockets: Sockets::default(),
             own_host: OwnHost::default(),
-            vips: HashSet::new(),
+            vips: Vips::empty(),
             hosts: BTreeMap::new(),
             first_host: 0,
             dropped_at: None,
@@ -142,8 +143,7 @@ struct CheckThread {
     responses: Arc<[Socket; 2]>,
     sockets: Sockets,
     own_host: OwnHost,
-    /// The VIPs of this plan and of the previous plan, whose responses may still arrive.
-    vips: HashSet<IpAddr>,
+    vips: Vips,
     /// By the id in their packets.
     hosts: BTreeMap<u16, Host>,
     /// The host with which the next round begins.
@@ -186,8 +186,7 @@ impl CheckThread {
         let now = Time::now();
         let count = plan.len() as f64;
         let min_interval = L4CheckTiming::least_interval(plan.values().map(HostResults::len).sum());
-        let services = self.hosts.values().flat_map(|host| host.state.services());
-        self.vips = services.chain(plan.values().flat_map(HostResults::keys)).map(|service| service.vip).collect();
+        self.vips.replace(plan.values().flat_map(HostResults::keys).map(|service| service.vip).collect(), now);
 
         self.hosts.retain(|_, host| plan.contains_key(&host.checks));
         for host in self.hosts.values_mut() {
@@ -257,7 +256,7 @@ impl CheckThread {
     fn handle_response(&mut self, response: &Response, now: Time) {
         let Some(host) = self.hosts.get_mut(&response.host) else { return };
         let is_accepted = response.kind == ResponseKind::Accepted;
-        if response.vip == own_address(&host.checks) && !self.vips.contains(&response.vip) {
+        if response.vip == own_address(&host.checks) && !self.vips.contains(response.vip, now) {
             if let Some(vip) = host.unreachable_vip() {
                 self.shared.symptoms.note(&host.checks, Symptom::UnreachableAt(vip), host.symptom_end(now));
             }
@@ -274,7 +273,7 @@ impl CheckThread {
     /// Records a symptom if a UDP server replies from another address than the VIP. A reply carries no host id, so the
     /// host is found by addresses and ports.
     fn handle_udp_reply(&self, sender: SocketAddr, port: u16, secret: Secret, now: Time) {
-        if self.vips.contains(&sender.ip()) {
+        if self.vips.contains(sender.ip(), now) {
             return;
         }
         let hosts = self.hosts.iter().filter(|(id, _)| secret.port(**id) == port).map(|(_, host)| host);
@@ -305,7 +304,7 @@ impl CheckThread {
             let own: HashSet<IpAddr> = self.hosts.values().map(|host| own_address(&host.checks)).collect();
             let vips: BTreeMap<[u8; 6], IpAddr> = claims
                 .iter()
-                .filter(|claim| self.vips.contains(&claim.address) && !own.contains(&claim.address))
+                .filter(|claim| self.vips.contains(claim.address, now) && !own.contains(&claim.address))
                 .map(|claim| (claim.sender, claim.address))
                 .collect();
             for host in self.hosts.values_mut().filter(|host| host.checks.ifindex == *ifindex) {
