@@ -9,10 +9,11 @@ use redirector_policy::backend::verdict::{BackendVerdict, ServerState};
 use redirector_tables::desired::checks::Target;
 use redirector_types::net::fwmark;
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::Instant;
 
+use super::limited::LimitedStream;
 use super::via_vip::VipConnection;
 
 /// A step of a probe was not finished at the deadline.
@@ -56,15 +57,12 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// Maximum number of bytes read from a server while its connection ends.
-const MAX_UNREAD_BYTES: u64 = 64 << 10;
-
 /// Closes a connection gracefully: sends a FIN, and reads until the server closes too. If bytes were left unread, the
 /// kernel would send a RST, which servers count as an error of this host.
 pub(super) async fn close(mut stream: Box<dyn Stream>, deadline: Deadline) {
     let server_closes = async {
         stream.shutdown().await?;
-        tokio::io::copy(&mut stream.take(MAX_UNREAD_BYTES), &mut tokio::io::sink()).await
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     // The probe already has its result. If the server does not close in time, the kernel ends the connection.
     let _ = deadline.within("the end of the connection", server_closes).await;
@@ -121,11 +119,11 @@ impl<'a> Route<'a> {
 }
 
 /// Opens a TCP connection to a port at the end of the route.
-pub(super) async fn tcp(route: &Route<'_>, port: u16, deadline: Deadline) -> Result<TcpStream, CheckFailure> {
+pub(super) async fn tcp(route: &Route<'_>, port: u16, deadline: Deadline) -> Result<LimitedStream, CheckFailure> {
     let socket = route.socket(Type::STREAM, Some(Protocol::TCP))?;
     // A request that follows a TLS handshake would wait for a delayed ACK.
     socket.set_tcp_nodelay(true).map_err(CheckFailure::unhealthy)?;
-    connect(socket, route, port, deadline).await
+    connect(socket, route, port, deadline).await.map(LimitedStream::new)
 }
 
 /// Checks that a port is open without the application seeing a connection: a RST replaces the handshake's last ACK.

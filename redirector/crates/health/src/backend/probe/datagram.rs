@@ -9,6 +9,7 @@ use socket2::{Protocol, Type};
 use tokio::net::UdpSocket;
 
 use super::attempt::Attempt;
+use super::limited::MAX_DATAGRAMS;
 
 /// Maximum number of bytes read of a reply.
 const MAX_REPLY_BYTES: usize = 2048;
@@ -34,7 +35,7 @@ async fn exchange(
 
     let mut last_failure = None;
     let mut reply = [0; MAX_REPLY_BYTES];
-    loop {
+    for _ in 0..MAX_DATAGRAMS {
         let received = deadline.within("the reply", socket.recv(&mut reply)).await;
         let len = match received {
             Ok(read) => read.map_err(|error| CheckFailure::unreachable(format!("no reply from {to}"), &error))?,
@@ -45,6 +46,7 @@ async fn exchange(
             Err(why) => last_failure = Some(why),
         }
     }
+    Err(CheckFailure::unhealthy(format!("none of {MAX_DATAGRAMS} replies is the expected one")))
 }
 
 /// Sends the configured bytes and expects a reply that starts with `receive`.
@@ -155,6 +157,8 @@ fn check_sip_response(reply: &[u8], call: &str, statuses: &Statuses) -> Result<(
     }
     match status {
         100..=199 => Err(CheckFailure::unhealthy(format!("no final response after status {status}"))),
+        // The probe has no credentials, so a challenge is all that a working server such as Asterisk gives it.
+        401 | 407 => Ok(()),
         _ if statuses.contains(status) => Ok(()),
         _ => Err(CheckFailure::unhealthy(format!("status {status} is not {statuses}"))),
     }

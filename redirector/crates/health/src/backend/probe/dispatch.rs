@@ -4,15 +4,13 @@ use redirector_config::ProbeKind;
 use redirector_policy::backend::check_failure::CheckFailure;
 
 use super::attempt::{Attempt, OpenStream};
-use super::mysql::MysqlProber;
 use super::neighbour::NeighbourProber;
-use super::{command, connect, datagram, dialogue, http, icmp, ldap, postgres, redis, steps, tls};
+use super::{command, connect, datagram, dialogue, http, icmp, ldap, mysql, postgres, redis, steps, tls};
 
-/// Sends the probe and waits for the result. Only [`MysqlProber`] may exceed the deadline.
+/// Sends the probe and waits for the result. Only [`mysql`] may exceed the deadline.
 pub(super) async fn send(
     attempt: &Attempt<'_>,
     neighbours: &NeighbourProber,
-    mysql: &mut MysqlProber,
     open: &mut OpenStream,
 ) -> Result<(), CheckFailure> {
     let Attempt { target, ref route, deadline, .. } = *attempt;
@@ -25,7 +23,7 @@ pub(super) async fn send(
             http::send_probe(attempt, open.insert(tls::connect(attempt, *port).await?), &request).await
         }
         ProbeKind::Grpc { port, service, headers } => http::grpc(attempt, *port, service, headers).await,
-        ProbeKind::Mysql { port, receive, .. } => mysql.send_probe(attempt, *port, receive.as_deref(), open).await,
+        ProbeKind::Mysql { port, receive, .. } => mysql::send_probe(attempt, *port, receive.as_deref(), open).await,
         ProbeKind::Postgres { port, name, receive, .. } => {
             let stream = connect::tcp(route, *port, deadline).await?;
             dialogue::run(deadline, postgres::check(attempt, stream, name.as_deref(), receive.as_deref(), open)).await

@@ -56,12 +56,12 @@ pub(super) async fn send_probe(
         .max_buf_size(MAX_HEADER_BYTES)
         .handshake(TokioIo::new(&mut stream));
     let (mut sender, connection) = deadline.within("HTTP", handshake).await?.map_err(http_error)?;
-    let result = drive(connection, check_response(sender.send_request(request), probe, deadline)).await;
+    let result = drive(connection, check_response(attempt, sender.send_request(request), probe)).await;
     if stream.is_http2() {
         let request = hyper::Request::get(absolute_uri(attempt, probe.port, probe.path));
         let request = finish_request(attempt, request, probe.headers, Vec::new())?;
         let (mut sender, connection) = connect_http2(attempt, probe.port).await?;
-        return drive(connection, check_response(sender.send_request(request), probe, deadline)).await;
+        return drive(connection, check_response(attempt, sender.send_request(request), probe)).await;
     }
     match stream.foreign_protocol() {
         Some(reply) if result.is_err() => {
@@ -77,8 +77,11 @@ async fn connect_http2(
     port: u16,
 ) -> Result<(http2::SendRequest<Full<Bytes>>, impl Future<Output = hyper::Result<()>> + use<>), CheckFailure> {
     let stream = TokioIo::new(tls::connect(attempt, port).await?);
-    let handshake =
-        http2::Builder::new(TokioExecutor::new()).max_header_list_size(MAX_HEADER_BYTES as u32).handshake(stream);
+    // With the default window, a large body that nobody needs would use up the limit of the connection.
+    let handshake = http2::Builder::new(TokioExecutor::new())
+        .initial_stream_window_size(MAX_BODY_BYTES as u32)
+        .max_header_list_size(MAX_HEADER_BYTES as u32)
+        .handshake(stream);
     attempt.deadline.within("HTTP/2", handshake).await?.map_err(http_error)
 }
 
@@ -117,13 +120,15 @@ fn configured_headers(attempt: &Attempt<'_>, own: &[(String, String)]) -> hyper:
 }
 
 async fn check_response(
+    attempt: &Attempt<'_>,
     response: impl Future<Output = hyper::Result<Response<Incoming>>>,
     probe: &Request<'_>,
-    deadline: Deadline,
 ) -> Result<(), CheckFailure> {
+    let deadline = attempt.deadline;
     let response = deadline.within("the response status", response).await?.map_err(http_error)?;
     let status = response.status().as_u16();
     if !probe.status.contains(status) {
+        record_if_unauthorized(attempt, response.status());
         let reason = format!("status {status} is not {}", probe.status);
         return Err(match response.status() {
             StatusCode::TOO_MANY_REQUESTS => CheckFailure::busy(reason),
@@ -133,6 +138,13 @@ async fn check_response(
     match probe.body {
         Some(wanted) => check_body(response, wanted.as_bytes(), deadline).await,
         None => Ok(()),
+    }
+}
+
+/// Status 403 is no denial, since servers also return it during maintenance or a deployment.
+fn record_if_unauthorized(attempt: &Attempt<'_>, status: StatusCode) {
+    if status == StatusCode::UNAUTHORIZED {
+        attempt.record_denial();
     }
 }
 
@@ -174,9 +186,10 @@ pub(super) async fn grpc(
         let response =
             deadline.within("the response headers", sender.send_request(request)).await?.map_err(http_error)?;
         if response.status().as_u16() != 200 {
+            record_if_unauthorized(attempt, response.status());
             return Err(CheckFailure::unhealthy(format!("status {}", response.status().as_u16())));
         }
-        check_grpc_status(response.headers())?;
+        check_grpc_status(attempt, response.headers())?;
         let mut body = response.into_body();
         let mut read = Vec::new();
         while let Some(frame) = deadline.within("the gRPC message", body.frame()).await? {
@@ -187,7 +200,7 @@ pub(super) async fn grpc(
                     )));
                 }
                 Ok(data) => read.extend_from_slice(&data),
-                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_grpc_status)?,
+                Err(frame) => frame.trailers_ref().map_or(Ok(()), |trailers| check_grpc_status(attempt, trailers))?,
             }
             if body.is_end_stream() {
                 break;
@@ -218,13 +231,17 @@ fn health_check_request(service: &str) -> Vec<u8> {
 }
 
 /// Checks the gRPC status, which is in the headers or the trailers.
-fn check_grpc_status(headers: &HeaderMap) -> Result<(), CheckFailure> {
+fn check_grpc_status(attempt: &Attempt<'_>, headers: &HeaderMap) -> Result<(), CheckFailure> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     match text("grpc-status") {
         None | Some("0") => Ok(()),
         Some("5") => Err(CheckFailure::unhealthy("unknown service (gRPC status 5)")),
         Some("8") => Err(CheckFailure::busy("server is out of resources (gRPC status 8)")),
         Some("12") => Err(CheckFailure::unhealthy("server has no health check (gRPC status 12)")),
+        Some("16") => {
+            attempt.record_denial();
+            Err(CheckFailure::unhealthy("server denied the login (gRPC status 16)"))
+        }
         Some(status) => {
             tracing::debug!(status, reply = ?text("grpc-message"), "grpc probe got an error");
             match status.parse::<u8>() {

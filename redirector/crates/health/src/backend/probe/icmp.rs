@@ -8,6 +8,7 @@ use redirector_policy::backend::check_failure::CheckFailure;
 use socket2::{Domain, Type};
 
 use super::connect::{Deadline, Route};
+use super::limited::MAX_DATAGRAMS;
 use crate::icmp_echo;
 
 /// Maximum number of bytes read of a reply, including the IPv4 header.
@@ -31,7 +32,7 @@ pub(super) async fn send_probe(route: &Route<'_>, deadline: Deadline) -> Result<
 
     let socket = register(socket).map_err(CheckFailure::unhealthy)?;
     let mut reply = [0; MAX_REPLY_BYTES];
-    loop {
+    for _ in 0..MAX_DATAGRAMS {
         let ready = deadline.within("the echo reply", socket.readable()).await.map_err(CheckFailure::timed_out)?;
         let mut ready = ready.map_err(CheckFailure::unhealthy)?;
         match ready.get_inner().read(&mut reply) {
@@ -41,4 +42,5 @@ pub(super) async fn send_probe(route: &Route<'_>, deadline: Deadline) -> Result<
             Err(error) => return Err(CheckFailure::unreachable("no echo reply", &error)),
         }
     }
+    Err(CheckFailure::unhealthy("too many echo replies with other data"))
 }

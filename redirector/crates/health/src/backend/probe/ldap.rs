@@ -3,11 +3,11 @@
 use std::io::{Error, Result};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::attempt::{Attempt, OpenStream};
 use super::connect::Stream;
 use super::dialogue::{MAX_MESSAGE_BYTES, malformed, server_full};
+use super::limited::LimitedStream;
 use super::tls;
 
 /// At this port, TLS begins with the operation StartTLS. At all others, it begins at once.
@@ -27,11 +27,13 @@ const CONTEXT_0: u8 = 0x80;
 /// Result codes.
 const SUCCESS: u8 = 0;
 const BUSY: u8 = 51;
+/// A server may also say this while it is in maintenance.
+const UNWILLING: u8 = 53;
 /// These ask for credentials or for TLS.
-const DENIED: [u8; 7] = [7, 8, 13, 48, 49, 50, 53];
+const DENIED: [u8; 7] = [7, 8, 13, 48, 49, 50, UNWILLING];
 
-pub(super) async fn check(attempt: &Attempt<'_>, mut stream: TcpStream, open: &mut OpenStream) -> Result<()> {
-    if attempt.login().tls && stream.peer_addr()?.port() == PLAIN_PORT {
+pub(super) async fn check(attempt: &Attempt<'_>, mut stream: LimitedStream, open: &mut OpenStream) -> Result<()> {
+    if attempt.login().tls && stream.socket().peer_addr()?.port() == PLAIN_PORT {
         let code = request(&mut stream, 1, EXTENDED_REQUEST, &encode(CONTEXT_0, START_TLS)).await?;
         if code != SUCCESS {
             return Err(tls::not_offered());
@@ -45,6 +47,9 @@ pub(super) async fn check(attempt: &Attempt<'_>, mut stream: TcpStream, open: &m
     let code = request(stream, 2, BIND_REQUEST, &[version, name, password].concat()).await?;
     // Some servers close the connection after a denied bind.
     let _ = stream.write_all(&message(3, UNBIND_REQUEST, &[])).await;
+    if attempt.needs_login() && DENIED.contains(&code) && code != UNWILLING {
+        attempt.record_denial();
+    }
     match code {
         SUCCESS => Ok(()),
         _ if DENIED.contains(&code) && !attempt.needs_login() => Ok(()),

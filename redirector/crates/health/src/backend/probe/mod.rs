@@ -11,6 +11,7 @@
 //! With `target = "vip"`, it goes to the VIP through the path instead; see [`via_vip`].
 
 mod attempt;
+mod backoff;
 mod command;
 mod connect;
 mod datagram;
@@ -21,6 +22,7 @@ pub mod files;
 mod http;
 mod icmp;
 mod ldap;
+mod limited;
 mod mysql;
 mod neighbour;
 mod postgres;

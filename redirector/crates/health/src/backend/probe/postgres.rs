@@ -4,11 +4,11 @@
 use std::io::{Error, ErrorKind, Result};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::attempt::{Attempt, OpenStream};
 use super::connect::Stream;
 use super::dialogue::{MAX_MESSAGE_BYTES, check_result, malformed, server_full};
+use super::limited::LimitedStream;
 use super::scram::Scram;
 use super::tls;
 
@@ -45,9 +45,18 @@ const PGBOUNCER_ERRORS: [(&str, &str); 8] = [
     ("server down", "08006"),
 ];
 
+/// An error that the server logs, and repeats at each login until the operator acts.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Denial(String);
+
+fn is_denial(error: &Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<Denial>())
+}
+
 pub(super) async fn check(
     attempt: &Attempt<'_>,
-    mut stream: TcpStream,
+    mut stream: LimitedStream,
     database: Option<&str>,
     expected: Option<&str>,
     open: &mut OpenStream,
@@ -61,7 +70,11 @@ pub(super) async fn check(
     let stream = open.insert(tls::start_if_configured(attempt, stream).await?);
 
     let user = attempt.login().user.as_deref().unwrap_or("postgres");
-    match log_in(stream, user, database.unwrap_or("postgres"), attempt.password()).await {
+    let login = log_in(stream, user, database.unwrap_or("postgres"), attempt.password()).await;
+    if login.as_ref().is_err_and(is_denial) {
+        attempt.record_denial();
+    }
+    match login {
         Err(error) if error.kind() == ErrorKind::PermissionDenied && !attempt.needs_login() => return Ok(()),
         result => result?,
     }
@@ -158,16 +171,18 @@ fn server_error(fields: &str) -> Error {
         "08P01" => PGBOUNCER_ERRORS.iter().find(|(text, _)| fields.contains(text)).map_or("08P01", |(_, state)| *state),
         state => state,
     };
-    let (kind, reason) = match (state, state.get(..2).unwrap_or_default()) {
-        ("53300", _) => return server_full(),
-        ("57P03", _) => (ErrorKind::Other, "the server is starting, recovering or stopping"),
-        ("08006", _) => (ErrorKind::Other, "the pooler cannot reach its server"),
-        ("55000", _) => (ErrorKind::Other, "the database accepts no connections"),
-        ("3D000", _) => (ErrorKind::PermissionDenied, "the probe's database does not exist: set its `name`"),
-        (_, "28") => (ErrorKind::PermissionDenied, "the server denied the login"),
+    let with_state = |reason: &str| format!("{reason} (SQLSTATE {state:.5})");
+    let denial = |reason: &str| Error::new(ErrorKind::PermissionDenied, Denial(with_state(reason)));
+    match (state, state.get(..2).unwrap_or_default()) {
+        ("53300", _) => server_full(),
+        ("57P03", _) => Error::other(with_state("the server is starting, recovering or stopping")),
+        ("08006", _) => Error::other(with_state("the pooler cannot reach its server")),
+        ("55000", _) => Error::other(with_state("the database accepts no connections")),
+        ("3D000", _) => denial("the probe's database does not exist: set its `name`"),
+        (_, "28") => denial("the server denied the login"),
+        ("42501", _) => denial("the user lacks a privilege"),
         // A lack of resources, a shutdown, an I/O error or damaged data.
-        (_, "53" | "57" | "58" | "XX") => (ErrorKind::Other, "the server has failed"),
-        _ => (ErrorKind::PermissionDenied, "server returned an error"),
-    };
-    Error::new(kind, format!("{reason} (SQLSTATE {state:.5})"))
+        (_, "53" | "57" | "58" | "XX") => Error::other(with_state("the server has failed")),
+        _ => Error::new(ErrorKind::PermissionDenied, with_state("server returned an error")),
+    }
 }

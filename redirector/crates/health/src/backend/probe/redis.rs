@@ -5,11 +5,11 @@ use std::io::{Error, ErrorKind, Result};
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 
 use super::attempt::{Attempt, OpenStream};
 use super::connect::Stream;
-use super::dialogue::{MAX_MESSAGE_BYTES, malformed, server_full, unexpected_result};
+use super::dialogue::{malformed, server_full, unexpected_result};
+use super::limited::LimitedStream;
 use super::tls;
 
 /// How long after its last success a server counts as full, not failed, if it closes connections before the TLS
@@ -17,12 +17,12 @@ use super::tls;
 const PRESUMED_FULL: Duration = Duration::from_secs(30);
 
 /// The errors that a reason may name. Any other text of a server is not shown.
-const KNOWN_ERRORS: [&str; 10] =
-    ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "MISCONF", "DENIED", "READONLY", "OOM", "WRONGPASS", "NOPERM"];
+const KNOWN_ERRORS: [&str; 9] =
+    ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "MISCONF", "DENIED", "READONLY", "OOM", "NOPERM"];
 
 pub(super) async fn check(
     attempt: &Attempt<'_>,
-    stream: TcpStream,
+    stream: LimitedStream,
     expected: Option<&str>,
     open: &mut OpenStream,
 ) -> Result<()> {
@@ -35,7 +35,11 @@ pub(super) async fn check(
 
     if let Some(password) = attempt.password() {
         let words: Vec<&str> = ["AUTH"].into_iter().chain(attempt.login().user.as_deref()).chain([password]).collect();
-        call(stream, &words).await?;
+        let login = call(stream, &words).await;
+        if login.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+            attempt.record_denial();
+        }
+        login?;
     }
     // A server that is loading responds to some queries, such as `ROLE`, but not to this command.
     match call(stream, &["PING"]).await {
@@ -49,9 +53,18 @@ pub(super) async fn check(
     let words: Vec<&str> = query.split_whitespace().collect();
     let reply = call(stream, &words).await?;
     match expected {
-        Some(expected) if reply.lines().all(|line| line != expected) => Err(unexpected_result(reply.as_bytes())),
+        Some(expected) if !has_result(query, &reply, expected) => Err(unexpected_result(reply.as_bytes())),
         _ => Ok(()),
     }
+}
+
+/// Returns whether a reply has the expected line. Of `ROLE`, only the role counts: the names that follow it, such as
+/// the host of a replica's primary, may be "master" too.
+fn has_result(query: &str, reply: &str, expected: &str) -> bool {
+    if query.trim().eq_ignore_ascii_case("ROLE") {
+        return reply.lines().next() == Some(expected);
+    }
+    reply.lines().any(|line| line == expected)
 }
 
 /// Sends a command. Returns the values of its reply, each on its own lines.
@@ -60,7 +73,7 @@ async fn call(stream: &mut dyn Stream, words: &[&str]) -> Result<String> {
     stream.write_all(format!("*{}\r\n{strings}", words.len()).as_bytes()).await?;
 
     // In RESP, the first byte gives the type: `+` text, `:` integer, `-` error, `*` array, `$` bulk string. -1 is null.
-    let mut stream = BufReader::new(stream.take(MAX_MESSAGE_BYTES as u64));
+    let mut stream = BufReader::new(stream);
     let mut reply = Vec::new();
     let mut values_left = 1;
     while values_left > 0 {
@@ -86,6 +99,10 @@ fn parse_length(text: &str) -> Result<u64> {
 fn server_error(message: &str) -> Error {
     match message.split_whitespace().next() {
         _ if message.starts_with("ERR max number of clients") => server_full(),
+        // The second message is that of Redis before version 6.
+        _ if message.starts_with("WRONGPASS") || message.starts_with("ERR invalid password") => {
+            Error::new(ErrorKind::PermissionDenied, "the server denied the password")
+        }
         Some("NOAUTH") => Error::new(ErrorKind::PermissionDenied, "the server asks for a password"),
         Some(code) if KNOWN_ERRORS.contains(&code) => Error::other(format!("server returned {code}")),
         _ => Error::other("server returned an error"),

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
@@ -11,9 +12,9 @@ use redirector_types::time::Time;
 use tokio::sync::Semaphore;
 
 use super::attempt::Attempt;
+use super::backoff::Backoff;
 use super::connect::{self, Deadline, Route};
 use super::files::ProbeFiles;
-use super::mysql::MysqlProber;
 use super::neighbour::NeighbourProber;
 use super::via_vip::VipConnector;
 use super::{ProbeResults, Target, dispatch};
@@ -34,7 +35,7 @@ impl ProbeRunner {
     /// Probes the target until the task is aborted.
     pub(super) async fn run(self) {
         let mut files = None;
-        let mut mysql = MysqlProber::default();
+        let mut backoff = Backoff::default();
         loop {
             let due = self.results.machine().due;
             tokio::time::sleep(due - Time::now()).await;
@@ -44,7 +45,7 @@ impl ProbeRunner {
             // A missing file is a fault of this node, and must not take backends out.
             files = self.read_files().or(files);
             match &files {
-                Some(files) => self.probe(files, &mut mysql).await,
+                Some(files) => self.probe(files, &mut backoff).await,
                 // Leave the result pending: without a probe, a backend with the wrong role could get traffic.
                 None if self.target.may_select_role => {}
                 None => self.results.update(|machine| machine.give_up()),
@@ -59,7 +60,7 @@ impl ProbeRunner {
         files.ok()
     }
 
-    async fn probe(&self, files: &ProbeFiles, mysql: &mut MysqlProber) {
+    async fn probe(&self, files: &ProbeFiles, backoff: &mut Backoff) {
         let target = &self.target;
         // The VIPs are probed in turn. A failing one is repeated, so that successes of the others do not hide it.
         let turn = self.results.machine().succeeded as usize;
@@ -70,9 +71,16 @@ impl ProbeRunner {
 
         let deadline = Deadline::after(target.probe.timeout);
         let since_success = self.results.machine().succeeded_at.elapsed();
-        let attempt = Attempt { target, route: Route::new(target, vip.as_ref()), files, deadline, since_success };
+        let attempt = Attempt {
+            target,
+            route: Route::new(target, vip.as_ref()),
+            files,
+            deadline,
+            since_success,
+            denied: AtomicBool::new(false),
+        };
         let mut open = None;
-        let probe = dispatch::send(&attempt, &self.neighbours, mysql, &mut open);
+        let probe = backoff.run(&attempt, Time::now(), dispatch::send(&attempt, &self.neighbours, &mut open));
         self.await_result(deadline, self.with_host_check(deadline, probe)).await;
 
         if let Some(stream) = open {

@@ -9,11 +9,11 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::attempt::Attempt;
 use super::connect::{Stream, tcp};
+use super::limited::LimitedStream;
 use super::trust::Authorities;
 
 /// Opens a connection, with TLS if the probe uses it.
@@ -25,7 +25,7 @@ pub(super) async fn connect(attempt: &Attempt<'_>, port: u16) -> Result<Box<dyn 
 
 /// Starts TLS if the probe uses it. With `ca`, the certificate must be signed by one of these authorities, for `host`
 /// or else for the address.
-pub(super) async fn start_if_configured(attempt: &Attempt<'_>, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+pub(super) async fn start_if_configured(attempt: &Attempt<'_>, stream: LimitedStream) -> io::Result<Box<dyn Stream>> {
     if !attempt.login().tls {
         return Ok(Box::new(stream));
     }
@@ -37,7 +37,7 @@ pub(super) async fn start_if_configured(attempt: &Attempt<'_>, stream: TcpStream
 /// the caller must send no secret.
 pub(super) async fn start_unverified(
     attempt: &Attempt<'_>,
-    stream: TcpStream,
+    stream: LimitedStream,
 ) -> io::Result<(Box<dyn Stream>, io::Result<()>)> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = Arc::new(Verifier { ca: attempt.files.authorities.clone(), rejection: OnceLock::new() });

@@ -36,3 +36,25 @@ async fn ldap_probe_reads_the_responses_of_active_directory() {
     let why = probe(ProbeKind::Ldap { port: server(unavailable, b"", NOW, false).await }).await.unwrap_err();
     assert_eq!(why, "the bind failed with result code 52");
 }
+
+#[tokio::test]
+async fn redis_probe_compares_only_the_role() {
+    let passes = |query: &'static str, reply: &'static str, receive: &'static str| async move {
+        let port = serve(move |mut stream| async move {
+            for response in ["+PONG\r\n", reply] {
+                let _ = stream.read(&mut [0; 1024]).await;
+                let _ = stream.write_all(response.as_bytes()).await;
+            }
+        });
+        probe(ProbeKind::Redis { port: port.await, query: Some(query.into()), receive: Some(receive.into()) })
+            .await
+            .is_ok()
+    };
+    let replica = "*5\r\n$5\r\nslave\r\n$6\r\nmaster\r\n:6379\r\n$9\r\nconnected\r\n:14\r\n";
+    assert!(!passes("ROLE", replica, "master").await, "its primary's host is named `master`");
+    assert!(!passes("role", replica, "master").await);
+    assert!(passes("ROLE", replica, "slave").await);
+    assert!(passes("ROLE", "*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n", "master").await);
+    assert!(passes("INFO replication", "$27\r\n# Replication\r\nrole:slave\r\n\r\n", "role:slave").await);
+    assert!(passes("CONFIG GET appendonly", "*2\r\n$10\r\nappendonly\r\n$2\r\nno\r\n", "no").await);
+}

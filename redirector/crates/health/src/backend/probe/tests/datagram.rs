@@ -69,8 +69,8 @@ async fn sip(status: u16) -> u16 {
 }
 
 #[tokio::test]
-async fn sip_probe_accepts_servers_that_do_not_know_the_user_or_the_method() {
-    for status in [200, 404, 405, 501] {
+async fn sip_probe_accepts_servers_that_challenge_it_or_do_not_know_the_user_or_the_method() {
+    for status in [200, 401, 404, 405, 407, 501] {
         let port = sip(status).await;
         assert_eq!(probe(configured(&format!("kind = \"sip\"\nport = {port}"))).await, Ok(()), "{status}");
     }

@@ -4,7 +4,9 @@ mod causes;
 mod closing;
 mod databases;
 mod datagram;
+mod denials;
 mod early_reply;
+mod endless;
 mod failed_start;
 mod neighbour;
 mod old_certificates;
@@ -15,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use http_body_util::Full;
@@ -31,7 +34,6 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use super::attempt::Attempt;
 use super::connect::{Deadline, Route};
 use super::files::ProbeFiles;
-use super::mysql::MysqlProber;
 use super::neighbour::NeighbourProber;
 use super::*;
 
@@ -47,16 +49,20 @@ fn target(request: ProbeKind, timeout: Duration) -> Target {
     Target::local(ProbeConfig { interval, timeout, ..ProbeConfig::new(request) }, false, "nobody")
 }
 
-async fn ask_once(target: &Target) -> Result<(), CheckFailure> {
-    let files = &ProbeFiles::read(&target.probe.login).unwrap();
-    let attempt = Attempt {
+fn attempt<'a>(target: &'a Target, files: &'a ProbeFiles) -> Attempt<'a> {
+    Attempt {
         target,
         route: Route::new(target, None),
         files,
         since_success: Duration::ZERO,
         deadline: Deadline::after(target.probe.timeout),
-    };
-    dispatch::send(&attempt, &NeighbourProber::default(), &mut MysqlProber::default(), &mut None).await
+        denied: AtomicBool::new(false),
+    }
+}
+
+async fn ask_once(target: &Target) -> Result<(), CheckFailure> {
+    let files = ProbeFiles::read(&target.probe.login).unwrap();
+    dispatch::send(&attempt(target, &files), &NeighbourProber::default(), &mut None).await
 }
 
 /// Sends a probe with a timeout that only a hanging probe reaches.
