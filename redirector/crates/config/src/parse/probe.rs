@@ -156,7 +156,8 @@ fn request(r: &mut Reader<'_>, kind: Kind, login: &ProbeLogin) -> ProbeKind {
         }
         // A working SIP server may know neither the user nor the method, so these errors count as success.
         Kind::Sip => {
-            let default = [200, 404, 405, 501].map(|status| StatusRange { first: status, last: status });
+            // A working server challenges the probe, or knows neither its user nor its method.
+            let default = [200, 401, 404, 405, 407, 501].map(|status| StatusRange { first: status, last: status });
             ProbeKind::Sip { port: port(r, Some(5060)), status: statuses(r, &default) }
         }
         Kind::Neighbour => ProbeKind::Neighbour,

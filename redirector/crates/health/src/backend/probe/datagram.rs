@@ -157,8 +157,6 @@ fn check_sip_response(reply: &[u8], call: &str, statuses: &Statuses) -> Result<(
     }
     match status {
         100..=199 => Err(CheckFailure::unhealthy(format!("no final response after status {status}"))),
-        // The probe has no credentials, so a challenge is all that a working server such as Asterisk gives it.
-        401 | 407 => Ok(()),
         _ if statuses.contains(status) => Ok(()),
         _ => Err(CheckFailure::unhealthy(format!("status {status} is not {statuses}"))),
     }

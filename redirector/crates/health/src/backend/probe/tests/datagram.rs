@@ -76,7 +76,7 @@ async fn sip_probe_accepts_servers_that_challenge_it_or_do_not_know_the_user_or_
     }
     let port = sip(503).await;
     let overloaded = configured(&format!("kind = \"sip\"\nport = {port}"));
-    assert_timeout(overloaded, "status 503 is not 200, 404, 405, 501").await;
+    assert_timeout(overloaded, "status 503 is not 200, 401, 404, 405, 407, 501").await;
     let all = configured(&format!("kind = \"sip\"\nport = {port}\nstatus = [200, \"401-407\", 503]"));
     assert_eq!(probe(all).await, Ok(()));
 }
