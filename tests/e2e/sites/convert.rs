@@ -40,7 +40,7 @@ fn keepalived_file(id: u8, directory: &Path) -> String {
             unicast_peer {{ {peer} }}
             virtual_ipaddress {{ {floating} }}
             track_script {{ nginx }}
-            notify_master "/bin/touch {}/master-$REDIRECTOR_NODE"
+            notify_master "/bin/sh -c 'touch {}/master-$REDIRECTOR_NODE'"
         }}
         vrrp_instance web {{
             interface eth0
@@ -48,6 +48,7 @@ fn keepalived_file(id: u8, directory: &Path) -> String {
             virtual_ipaddress {{ {balanced} }}
         }}
         virtual_server {balanced} 80 {{
+            protocol TCP
             lb_kind DR
             delay_loop 1
             {}

@@ -102,19 +102,39 @@ fn convert(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<S
     // keepalived counts the retries after the first failure; `fall` counts all failures.
     let fall = retries.saturating_add(1);
     let defaults = Timing { interval: Duration::from_secs(60), timeout: default_timeout, rise: 1, fall };
-    Some(Probe { request, timing: scripts::timing(server.setting(check, "delay_loop"), timeout, defaults) })
+    let timing = scripts::timing(server.setting(check, "delay_loop"), timeout, defaults);
+    if retries > 0
+        && let Some(delay) = default_retry_delay(server, check).filter(|delay| *delay != timing.interval)
+    {
+        check.mark_changed(format!("a failed probe is repeated after its interval, and not after {delay:?}"));
+    }
+    Some(Probe { request, timing })
+}
+
+/// Returns how long keepalived waits before a retry, unless the file sets that or it is the interval.
+fn default_retry_delay(server: &RealServer<'_>, check: &Statement) -> Option<Duration> {
+    let is_set =
+        [check, server.block, server.virtual_server].iter().any(|block| !block.all("delay_before_retry").is_empty());
+    match check.word(0) {
+        _ if is_set => None,
+        "DNS_CHECK" => None,
+        "HTTP_GET" | "SSL_GET" => Some(Duration::from_secs(3)),
+        _ => Some(Duration::from_secs(1)),
+    }
 }
 
 /// The dialogue of `SMTP_CHECK`.
 const SMTP_STEPS: &str =
-    r#"[{ expect = "220" }, { send = "HELO localhost\r\n", expect = "250" }, { send = "QUIT\r\n" }]"#;
+    r#"[{ expect = "220" }, { send = "HELO smtpchecker.keepalived.org\r\n", expect = "250" }, { send = "QUIT\r\n" }]"#;
 
 fn http(server: &RealServer<'_>, check: &Statement) -> Option<Keys> {
-    let urls = check.all("url");
-    let Some((url, further)) = urls.split_first() else { return check.lose("it has no `url`") };
+    let (urls, without_path): (Vec<_>, Vec<_>) =
+        check.all("url").into_iter().partition(|url| !url.all("path").is_empty());
+    without_path.iter().for_each(|url| url.mark_all_unneeded("keepalived ignores a `url` without a `path`"));
+    let Some((url, further)) = urls.split_first() else { return check.lose("it has no `url` with a `path`") };
     further.iter().for_each(|url| url.mark_lost("a probe asks for one path"));
     url.mark_used();
-    let path = url.value("path").unwrap_or_else(|| "/".to_owned());
+    let path = url.value::<String>("path").or_else(|| check.lose("its `path` is not valid"))?;
     if !path.starts_with('/') || !path.chars().all(|c| c.is_ascii_graphic()) || path.len() > TEXT_BYTES_MAX {
         return check.lose(format!("{path:?} is not the path of a request"));
     }
@@ -200,9 +220,11 @@ fn command(server: &RealServer<'_>, check: &Statement, check_user: &mut Option<S
     };
     scripts::choose_user(server.node, check, check_user);
     let address = server.address.to_string();
-    // A shell replaces no variable within single quotes.
-    let is_address = |word: &str| word == address && !script.contains('\'');
-    let words: Vec<&str> =
-        script.split(' ').map(|word| if is_address(word) { "$REDIRECTOR_ADDRESS" } else { word }).collect();
-    Some(ProbeRequest::Command(scripts::command(&words.join(" "))))
+    if !script.contains(&address) {
+        return Some(ProbeRequest::Command(scripts::probe_command(script)));
+    }
+    let variable =
+        |word: &String| if *word == address { "$REDIRECTOR_ADDRESS".to_owned() } else { scripts::shell_word(word) };
+    let words: Vec<String> = script.iter().map(variable).collect();
+    Some(ProbeRequest::Command(scripts::in_shell(&words.join(" "))))
 }

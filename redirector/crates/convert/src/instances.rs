@@ -1,6 +1,8 @@
 //! Reads `vrrp_instance` and `vrrp_sync_group`: the addresses of a node that move together.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ptr;
 
 use super::statement::Statement;
 
@@ -18,6 +20,7 @@ pub(super) struct Group<'a> {
     /// The interface of the first instance.
     pub(super) interface: Option<String>,
     pub(super) addresses: Vec<Address<'a>>,
+    positions: BTreeMap<IpAddr, usize>,
 }
 
 /// An entry of `virtual_ipaddress`.
@@ -35,15 +38,22 @@ impl<'a> Group<'a> {
     }
 
     pub(super) fn priority(&self) -> u8 {
-        self.instances[0].value("priority").unwrap_or(100)
+        self.instances[0]
+            .value("priority")
+            .unwrap_or_else(|| if self.has_master_state() == Some(true) { 255 } else { 100 })
     }
 
     pub(super) fn is_master(&self) -> bool {
-        let Some(state) = self.instances[0].take("state") else { return false };
+        self.has_master_state().unwrap_or_else(|| self.priority() == 255)
+    }
+
+    /// Returns `None` without a `state`. keepalived derives a missing state from the priority, and the reverse.
+    fn has_master_state(&self) -> Option<bool> {
+        let state = self.instances[0].take("state")?;
         if !["MASTER", "BACKUP"].contains(&state.word(1)) || state.words.len() > 2 {
             state.mark_lost("the value is not valid");
         }
-        state.word(1) == "MASTER"
+        Some(state.word(1) == "MASTER")
     }
 
     pub(super) fn preempts(&self) -> bool {
@@ -77,8 +87,14 @@ impl<'a> Group<'a> {
         global.chain(instance.all("strict_mode")).next_back().filter(|line| line.is_on())
     }
 
-    pub(super) fn has(&self, address: IpAddr) -> bool {
-        self.addresses.iter().any(|own| own.address == address)
+    pub(super) fn address(&self, address: IpAddr) -> Option<&Address<'a>> {
+        self.positions.get(&address).map(|position| &self.addresses[*position])
+    }
+
+    fn add_instance(&mut self, instance: &'a Statement, addresses: Vec<Address<'a>>) {
+        self.instances.push(instance);
+        self.positions.extend(addresses.iter().map(|own| own.address).zip(self.addresses.len()..));
+        self.addresses.extend(addresses);
     }
 }
 
@@ -88,29 +104,44 @@ pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
     let mut groups = Vec::<Group<'_>>::new();
     let entries = sync_groups.iter().flat_map(|group| group.entries("group").into_iter().map(|entry| (*group, entry)));
     let entries: Vec<(&Statement, &Statement)> = entries.collect();
+    let mut listings = BTreeMap::new();
+    for &(group, entry) in &entries {
+        for name in &entry.words {
+            listings.entry(name.as_str()).or_insert((group, entry));
+        }
+    }
+
+    let mut taken = BTreeSet::new();
+    let mut position_of_sync_group = BTreeMap::new();
     for instance in node.all("vrrp_instance") {
         let interface = instance.take("interface").and_then(|line| interface_name(line, &line.argument::<String>()?));
-        let addresses = addresses(instance, interface.as_ref(), &groups);
+        let addresses = addresses(instance, interface.as_ref(), &mut taken);
         if addresses.is_empty() {
             continue;
         }
         instance.mark_used();
-        let listed = entries.iter().find(|(_, entry)| entry.words.iter().any(|name| name == instance.word(1)));
-        let sync_group = listed.map(|&(group, entry)| {
+        let sync_group = listings.get(instance.word(1)).map(|&(group, entry)| {
             group.mark_used();
             entry.mark_used();
             group
         });
-        let is_same =
-            |group: &&mut Group<'_>| group.sync_group.zip(sync_group).is_some_and(|(a, b)| std::ptr::eq(a, b));
-        match groups.iter_mut().find(is_same) {
-            Some(group) => {
-                instance.all(ELECTION).iter().for_each(|line| line.mark_unneeded("its group's first instance decides"));
-                group.instances.push(instance);
-                group.addresses.extend(addresses);
-            }
-            None => groups.push(Group { id, node, sync_group, instances: vec![instance], interface, addresses }),
+        let next = groups.len();
+        let position =
+            sync_group.map_or(next, |group| *position_of_sync_group.entry(ptr::from_ref(group)).or_insert(next));
+        if position == next {
+            groups.push(Group {
+                id,
+                node,
+                sync_group,
+                instances: Vec::new(),
+                interface,
+                addresses: Vec::new(),
+                positions: BTreeMap::new(),
+            });
+        } else {
+            instance.all(ELECTION).iter().for_each(|line| line.mark_unneeded("its group's first instance decides"));
         }
+        groups[position].add_instance(instance, addresses);
     }
 
     let blocks = sync_groups.iter().copied().chain(entries.iter().map(|(_, entry)| *entry));
@@ -121,14 +152,18 @@ pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
 }
 
 /// Returns the addresses of an instance that no earlier one has. Marks an instance without any as lost.
-fn addresses<'a>(instance: &'a Statement, interface: Option<&String>, earlier: &[Group<'_>]) -> Vec<Address<'a>> {
+fn addresses<'a>(
+    instance: &'a Statement,
+    interface: Option<&String>,
+    taken: &mut BTreeSet<IpAddr>,
+) -> Vec<Address<'a>> {
     let mut addresses: Vec<Address<'a>> = Vec::new();
     let entries = instance.entries("virtual_ipaddress|virtual_ipaddress_excluded");
     for new in entries.iter().filter_map(|entry| address(entry, interface)) {
-        if addresses.iter().any(|old| old.address == new.address) || earlier.iter().any(|old| old.has(new.address)) {
-            new.entry.mark_lost("an earlier line has this address");
-        } else {
+        if taken.insert(new.address) {
             addresses.push(new);
+        } else {
+            new.entry.mark_lost("an earlier line has this address");
         }
     }
     if addresses.is_empty() {

@@ -24,6 +24,7 @@ mod tests;
 mod tracking;
 mod vrrp;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hooks::Hooks;
@@ -126,18 +127,16 @@ pub fn fuzz(bytes: &[u8]) {
 fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
     let groups: Vec<_> = parsed.nodes.iter().zip(1..).flat_map(|(node, id)| instances::groups(id, node)).collect();
     let files = parsed.nodes.len();
-    let mut site = Site { files, members: members::find(files, &groups, addresses), ..Site::default() };
+    let mut site = Site::new(files, members::find(files, &groups, addresses));
     site.interfaces.extend(groups.iter().find_map(|group| group.interface.clone()));
     let mut hooks: Vec<Hooks<'_>> = parsed.nodes.iter().map(Hooks::new).collect();
-    for (node, hooks) in parsed.nodes.iter().zip(&mut hooks) {
-        lvs::add_services(&mut site, node, &groups, hooks);
-    }
+    lvs::add_services(&mut site, &parsed.nodes, &groups, &mut hooks);
     vrrp::add_vips(&mut site, &groups);
-    for address in site.services.iter().map(|service| service.vip) {
-        if !site.vips.iter().any(|vip| vip.address == address) {
-            site.vips.push(Vip { address, interface: None, prefix_length: None, role: Role::Routed });
-        }
+    for address in site.services.iter().map(|service| service.vip).collect::<Vec<_>>() {
+        site.add_vip(Vip { address, interface: None, prefix_length: None, role: Role::Routed });
     }
+    let mut seen = BTreeSet::new();
+    site.interfaces.retain(|name| seen.insert(name.clone()));
     for group in &groups {
         hooks[group.id - 1].add_group(&site, group);
     }
@@ -178,7 +177,8 @@ fn tasks(site: &Site) -> Vec<String> {
         (has_mode("ipip") || has_mode("gue"), "Run `redirector run --decap` on the backends behind tunnels."),
         (
             !site.check_commands().is_empty() && site.check_user.as_deref().is_none_or(|user| user == "root"),
-            "Probes run as root, as keepalived's scripts do by default. Set another `check_user` if they allow it.",
+            "Probes run as root, as keepalived's scripts do on a host without the user keepalived_script. \
+             Set another `check_user` if they allow it.",
         ),
     ];
     tasks.into_iter().filter(|(applies, _)| *applies).map(|(_, task)| task.to_owned()).collect()

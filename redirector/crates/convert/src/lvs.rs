@@ -1,5 +1,6 @@
 //! Converts `virtual_server` and `virtual_server_group` to services and pools.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::checks::{self, RealServer};
@@ -16,85 +17,173 @@ const SHARED_PORT_REASON: &str =
 /// Most addresses of a range. Each becomes a VIP.
 const RANGE_MAX: u128 = 256;
 
-/// Adds the virtual servers of a node, unless an earlier node has them too.
-pub(super) fn add_services<'a>(site: &mut Site, node: &'a Statement, groups: &[Group<'_>], hooks: &mut Hooks<'a>) {
-    for block in node.all("virtual_server") {
-        let Some((services, lines)) = services(site, node, block) else { continue };
-        let floating = groups.iter().flat_map(|group| &group.addresses).map(|own| own.address);
-        let vips = floating.chain(services.iter().chain(&site.services).map(|service| service.vip)).collect();
-        let mut server = VirtualServer { node, block, services, vips };
-        let Some((pools, real_servers)) = server.pools(site) else { continue };
+/// An address, a protocol and a port, where 0 stands for all ports.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Socket {
+    address: IpAddr,
+    protocol: &'static str,
+    port: u16,
+}
 
-        server.services = translatable(site, &server.services, &lines, &pools);
-        if server.services.first().is_none_or(|first| first.name() != first.pool) {
-            block.mark_lost(SHARED_PORT_REASON);
-            continue;
-        }
-
-        // The file of another node usually has the same virtual server.
-        let overlaps = |old: &&Service| server.services.iter().any(|new| overlap(old, new));
-        let is_known = server.services.iter().all(|new| site.services.contains(new))
-            && pools.iter().all(|new| site.pools.contains(new));
-        match site.services.iter().find(overlaps) {
-            Some(_) if is_known => {}
-            Some(old) => {
-                block.mark_lost(format!("an earlier virtual_server differs from it, and became {}", old.name()));
-                continue;
-            }
-            None => {
-                site.services.extend(server.services.iter().cloned());
-                site.pools.extend(pools.iter().cloned());
-            }
-        }
-
-        if server.services.iter().any(|service| !groups.iter().any(|group| group.has(service.vip))) {
-            block.mark_changed("no vrrp_instance has its address, so ports without a virtual_server are dropped");
-        }
-        block.mark_used();
-        hooks.add_virtual_server(block, &server.services[0].name());
-        for (real_server, backend) in real_servers.iter().zip(&pools[0].backends) {
-            hooks.add_real_server(real_server.block, &format!("{}/{}", pools[0].name, backend.name()));
-        }
-    }
-    for group in node.all("virtual_server_group").into_iter().filter(|group| group.outcome().is_none()) {
-        group.mark_all_unneeded("no virtual_server uses it");
+impl Socket {
+    fn of(service: &Service) -> Self {
+        Self { address: service.vip, protocol: service.protocol, port: service.port }
     }
 }
 
-fn overlap(a: &Service, b: &Service) -> bool {
-    (a.vip, a.protocol) == (b.vip, b.protocol) && (a.port == b.port || a.port == 0 || b.port == 0)
+/// Sockets that do not overlap, each with the position of its service.
+#[derive(Default)]
+struct Sockets(BTreeMap<Socket, usize>);
+
+impl Sockets {
+    /// Returns the services whose socket shares a port with this one.
+    fn overlapping(&self, socket: Socket) -> impl Iterator<Item = usize> {
+        let all_ports = Socket { port: 0, ..socket };
+        let single_ports = match socket.port {
+            0 => Socket { port: 1, ..socket }..=Socket { port: u16::MAX, ..socket },
+            _ => socket..=socket,
+        };
+        self.0.get(&all_ports).into_iter().chain(self.0.range(single_ports).map(|(_, service)| service)).copied()
+    }
+
+    fn overlaps(&self, socket: Socket) -> bool {
+        self.overlapping(socket).next().is_some()
+    }
 }
 
-/// Returns the services whose NAT replies can be distinguished from those of all earlier services. Marks the lines of
-/// the others as lost.
-fn translatable(site: &Site, services: &[Service], lines: &[&Statement], pools: &[Pool]) -> Vec<Service> {
-    let others = site.services.iter().filter(|old| !services.iter().any(|new| overlap(old, new)));
-    let mut taken: Vec<Service> = others.flat_map(|old| reply_sources(old, &site.pools)).collect();
+/// What the site has already, so that no virtual server is compared with each earlier one.
+#[derive(Default)]
+struct Known {
+    /// The addresses of the VRRP instances.
+    vrrp: BTreeSet<IpAddr>,
+    services: Sockets,
+    reply_sources: Sockets,
+    /// The position of each pool, by its name.
+    pools: BTreeMap<String, usize>,
+    backends: BTreeSet<IpAddr>,
+}
+
+impl Known {
+    /// Adds the services of a virtual server and their pools to the site.
+    fn add(&mut self, site: &mut Site, services: &[Service], pools: &[Pool]) {
+        for service in services {
+            let position = site.services.len();
+            self.services.0.insert(Socket::of(service), position);
+            self.reply_sources.0.extend(reply_sources(service, pools).map(|source| (source, position)));
+            *site.service_vips.entry(service.vip).or_default() |= pools[0].mode == "nat";
+            site.services.push(service.clone());
+        }
+        for pool in pools {
+            let addresses = pool.backends.iter().map(|backend| backend.address);
+            self.backends.extend(addresses.clone());
+            site.nat_backends.extend(addresses.filter(|_| pool.mode == "nat"));
+            self.pools.insert(pool.name.clone(), site.pools.len());
+            site.pools.push(pool.clone());
+        }
+    }
+
+    /// Returns whether the site has exactly these services and pools.
+    fn has(&self, site: &Site, services: &[Service], pools: &[Pool]) -> bool {
+        let has_service =
+            |new: &Service| self.services.0.get(&Socket::of(new)).is_some_and(|old| site.services[*old] == *new);
+        let has_pool = |new: &Pool| self.pools.get(&new.name).is_some_and(|old| site.pools[*old] == *new);
+        services.iter().all(has_service) && pools.iter().all(has_pool)
+    }
+}
+
+/// Adds the virtual servers of all nodes.
+pub(super) fn add_services<'a>(site: &mut Site, nodes: &'a [Statement], groups: &[Group<'_>], hooks: &mut [Hooks<'a>]) {
+    let vrrp = groups.iter().flat_map(|group| &group.addresses).map(|own| own.address).collect();
+    let mut known = Known { vrrp, ..Known::default() };
+    for (node, hooks) in nodes.iter().zip(hooks) {
+        for block in node.all("virtual_server") {
+            add_virtual_server(site, &mut known, node, block, hooks);
+        }
+        for group in node.all("virtual_server_group").into_iter().filter(|group| group.outcome().is_none()) {
+            group.mark_all_unneeded("no virtual_server uses it");
+        }
+    }
+}
+
+/// Adds a virtual server, unless an earlier node has it too.
+fn add_virtual_server<'a>(
+    site: &mut Site,
+    known: &mut Known,
+    node: &'a Statement,
+    block: &'a Statement,
+    hooks: &mut Hooks<'a>,
+) {
+    let Some((services, lines)) = services(site, known, node, block) else { return };
+    let server = VirtualServer {
+        node,
+        block,
+        first: &services[0],
+        vips: services.iter().map(|service| service.vip).collect(),
+        ports: services.iter().map(|service| service.port).collect(),
+        vrrp: &known.vrrp,
+    };
+    let Some((pools, real_servers)) = server.pools(site) else { return };
+
+    // The file of another node usually has the same virtual server.
+    let same: BTreeSet<usize> = services.iter().flat_map(|new| known.services.overlapping(Socket::of(new))).collect();
+    let services = translatable(known, &same, &services, &lines, &pools);
+    if services.first().is_none_or(|first| first.name() != first.pool) {
+        return block.mark_lost(SHARED_PORT_REASON);
+    }
+    let earlier = services.iter().flat_map(|new| known.services.overlapping(Socket::of(new))).min();
+    match earlier {
+        Some(_) if known.has(site, &services, &pools) => {}
+        Some(old) => {
+            let name = site.services[old].name();
+            return block.mark_lost(format!("an earlier virtual_server differs from it, and became {name}"));
+        }
+        None => known.add(site, &services, &pools),
+    }
+
+    if services.iter().any(|service| !known.vrrp.contains(&service.vip)) {
+        block.mark_changed("no vrrp_instance has its address, so ports without a virtual_server are dropped");
+    }
+    block.mark_used();
+    hooks.add_virtual_server(block, &services[0].name());
+    for (real_server, backend) in real_servers.iter().zip(&pools[0].backends) {
+        hooks.add_real_server(real_server.block, &format!("{}/{}", pools[0].name, backend.name()));
+    }
+}
+
+/// Returns the services whose NAT replies can be distinguished from those of all earlier services, except the `same`
+/// ones. Marks the lines of the others as lost.
+fn translatable(
+    known: &Known,
+    same: &BTreeSet<usize>,
+    services: &[Service],
+    lines: &[&Statement],
+    pools: &[Pool],
+) -> Vec<Service> {
     let has_own_port = pools.iter().flat_map(|pool| &pool.backends).any(|backend| backend.port.is_some());
+    let mut own = Sockets::default();
     let mut kept = Vec::new();
     for (service, line) in services.iter().zip(lines) {
-        let sources = reply_sources(service, pools);
-        let is_taken = sources.iter().any(|new| taken.iter().any(|old| overlap(old, new)));
-        if is_taken || (service.port == 0 && has_own_port) {
+        let is_taken = |source: Socket| {
+            own.overlaps(source) || known.reply_sources.overlapping(source).any(|old| !same.contains(&old))
+        };
+        if (service.port == 0 && has_own_port) || reply_sources(service, pools).any(is_taken) {
             line.mark_lost(SHARED_PORT_REASON);
         } else {
-            taken.extend(sources);
+            own.0.extend(reply_sources(service, pools).map(|source| (source, kept.len())));
             kept.push(service.clone());
         }
     }
     kept
 }
 
-/// Returns the sources of a service's NAT replies: copies of the service with each backend's address and port.
-fn reply_sources(service: &Service, pools: &[Pool]) -> Vec<Service> {
-    let backup = backup_name(&service.pool);
-    let pools = pools.iter().filter(|pool| pool.mode == "nat" && (pool.name == service.pool || pool.name == backup));
-    let source = |backend: &Backend| Service {
-        vip: backend.address,
+/// Returns the sources of a service's NAT replies. `pools` are its pool and the backup.
+fn reply_sources(service: &Service, pools: &[Pool]) -> impl Iterator<Item = Socket> {
+    let backends = pools.iter().filter(|pool| pool.mode == "nat").flat_map(|pool| &pool.backends);
+    backends.map(|backend| Socket {
+        address: backend.address,
+        protocol: service.protocol,
         port: backend.port.unwrap_or(service.port),
-        ..service.clone()
-    };
-    pools.flat_map(|pool| &pool.backends).map(source).collect()
+    })
 }
 
 fn backup_name(pool: &str) -> String {
@@ -102,29 +191,41 @@ fn backup_name(pool: &str) -> String {
 }
 
 /// Returns the services of a virtual server, and the line of each. There is at least one.
-fn services<'a>(site: &Site, node: &'a Statement, block: &'a Statement) -> Option<(Vec<Service>, Vec<&'a Statement>)> {
+fn services<'a>(
+    site: &Site,
+    known: &Known,
+    node: &'a Statement,
+    block: &'a Statement,
+) -> Option<(Vec<Service>, Vec<&'a Statement>)> {
     let targets = match block.word(1) {
         "fwmark" => return block.lose(FWMARK_REASON),
         "group" => group_targets(node, block)?,
         address => vec![(block.address(address)?, port(block, 2)?, block)],
     };
     let protocol = match block.value::<String>("protocol").map(|name| name.to_uppercase()).as_deref() {
-        None | Some("TCP") => "tcp",
+        None => {
+            block.mark_changed(
+                "without `protocol`, keepalived balances UDP, but the service has TCP: check its `protocol`",
+            );
+            "tcp"
+        }
+        Some("TCP") => "tcp",
         Some("UDP") => "udp",
         Some(other) => return block.lose(format!("a service has TCP, UDP or ICMP, and not {other}")),
     };
-    let balancing = balancing(block, protocol);
+    let balancing = balancing(block, protocol, targets.iter().any(|(_, port, _)| *port == 0));
     let mut services = Vec::<Service>::new();
+    let mut sockets = Sockets::default();
     for &(vip, port, _) in &targets {
         let mut service = Service { vip, protocol, port, balancing, pool: String::new() };
         service.pool = services.first().unwrap_or(&service).name();
-        let is_backend = site.pools.iter().flat_map(|pool| &pool.backends).any(|backend| backend.address == vip);
-        if is_backend || site.members.contains(&Some(vip)) {
+        if known.backends.contains(&vip) || site.members.contains(&Some(vip)) {
             return block.lose(format!("{vip} is the address of a node or backend: a VIP needs an address of its own"));
         }
-        if services.iter().any(|earlier| overlap(earlier, &service)) {
+        if sockets.overlaps(Socket::of(&service)) {
             return block.lose(format!("its group has a port of {vip} twice"));
         }
+        sockets.0.insert(Socket::of(&service), services.len());
         services.push(service);
     }
     Some((services, targets.into_iter().map(|(.., line)| line).collect()))
@@ -140,7 +241,7 @@ fn port(statement: &Statement, index: usize) -> Option<u16> {
 }
 
 fn group_targets<'a>(node: &'a Statement, block: &Statement) -> Option<Vec<(IpAddr, u16, &'a Statement)>> {
-    let Some(group) = node.all("virtual_server_group").into_iter().find(|group| group.word(1) == block.word(2)) else {
+    let Some(group) = node.named("virtual_server_group", block.word(2)) else {
         return block.lose("there is no virtual_server_group of this name");
     };
     group.mark_used();
@@ -184,10 +285,13 @@ fn range(entry: &Statement) -> Option<Vec<IpAddr>> {
 }
 
 /// Returns the `hash` or `scheduler` setting that replaces keepalived's scheduler, persistence and `ops`.
-fn balancing(block: &Statement, protocol: &str) -> Option<(&'static str, &'static str)> {
+fn balancing(block: &Statement, protocol: &str, has_all_ports: bool) -> Option<(&'static str, &'static str)> {
     let algorithm = block.take("lb_algo|lvs_sched");
-    let mut balancing = algorithm.and_then(|line| scheduler(block, line));
-    if let Some(line) = block.take("persistence_timeout").filter(|line| line.word(1) != "0") {
+    // keepalived's default is wlc.
+    let mut balancing = algorithm.map_or(Some(("scheduler", "least-connections")), |line| scheduler(block, line));
+    // keepalived makes a virtual server without a port persistent, because IPVS requires that.
+    let persistence = block.take("persistence_timeout").filter(|line| line.word(1) != "0");
+    if let Some(line) = persistence.or(has_all_ports.then_some(block)) {
         line.mark_changed("a client keeps its backend without a time limit, until the pool changes");
         if let (Some(algorithm), Some(("scheduler", _))) = (algorithm, balancing) {
             algorithm.mark_changed("with persistence, a hash of the client's address chooses the backend");
@@ -237,32 +341,39 @@ fn mode(line: &Statement) -> Option<&'static str> {
     }
 }
 
-struct VirtualServer<'a> {
+struct VirtualServer<'a, 'b> {
     node: &'a Statement,
     block: &'a Statement,
-    services: Vec<Service>,
-    /// Addresses that no backend may have.
-    vips: Vec<IpAddr>,
+    /// Its first service, and the addresses and ports of all of them.
+    first: &'b Service,
+    vips: BTreeSet<IpAddr>,
+    ports: BTreeSet<u16>,
+    /// The addresses of the VRRP instances.
+    vrrp: &'b BTreeSet<IpAddr>,
 }
 
-impl<'a> VirtualServer<'a> {
+impl<'a> VirtualServer<'a, '_> {
     /// Returns the pool and then its backup, and the real servers in the order of the backends.
     fn pools(&self, site: &mut Site) -> Option<(Vec<Pool>, Vec<RealServer<'a>>)> {
         let default_mode = match self.block.take(METHOD) {
             Some(line) => mode(line).or_else(|| self.block.lose(format!("no mode stands for {}", line.word(1))))?,
             None => "nat",
         };
-        let name = self.services[0].pool.clone();
+        let name = self.first.pool.clone();
         let mut pool = Pool { name, mode: default_mode, probe: None, backup: None, backends: Vec::new() };
         let mut servers = Vec::new();
+        let mut names = BTreeSet::new();
         for block in self.block.all("real_server") {
             let own_mode = block.take(METHOD).map_or(Some(default_mode), mode);
-            servers.extend(self.add_backend(site, &mut pool, block, own_mode));
+            servers.extend(self.add_backend(site, &mut pool, &mut names, block, own_mode));
         }
         if pool.backends.iter().all(|backend| backend.weight == 0) {
             let cause = self.block.all("real_server").first().and_then(|first| first.outcome());
             let cause = cause.filter(|(outcome, _)| *outcome == Outcome::Lost).map(|(_, reason)| format!(": {reason}"));
             return self.block.lose(format!("it has no real_server that gets flows{}", cause.unwrap_or_default()));
+        }
+        for unused in self.block.all("weight").into_iter().filter(|line| line.outcome().is_none()) {
+            unused.mark_unneeded("each real_server has its own");
         }
         checks::add_probes(&mut pool, &servers, &mut site.check_user);
         for (keyword, default) in [("quorum", "1"), ("hysteresis", "0")] {
@@ -280,7 +391,7 @@ impl<'a> VirtualServer<'a> {
         let own_mode = self.block.take("sorry_server_lvs_method").map_or(Some(default_mode), mode);
         let name = backup_name(&of.name);
         let mut pool = Pool { name, mode: default_mode, probe: None, backup: None, backends: Vec::new() };
-        self.add_backend(site, &mut pool, line, own_mode)?;
+        self.add_backend(site, &mut pool, &mut BTreeSet::new(), line, own_mode)?;
         if of.backends.iter().any(|backend| backend.name() == pool.backends[0].name()) {
             line.lose("it is a real_server too")
         } else {
@@ -288,46 +399,50 @@ impl<'a> VirtualServer<'a> {
         }
     }
 
-    /// Adds a `real_server` or `sorry_server`. The first one sets the mode of the pool.
+    /// Adds a `real_server` or `sorry_server`. The first one sets the mode of the pool, whose backends have `names`.
     fn add_backend(
         &self,
         site: &Site,
         pool: &mut Pool,
+        names: &mut BTreeSet<String>,
         block: &'a Statement,
         mode: Option<&'static str>,
     ) -> Option<RealServer<'a>> {
         let address = block.address(block.word(1))?;
         let own_port = port(block, 2)?;
         let mode = mode.or_else(|| block.lose("no mode stands for its method"))?;
-        let differs = |service: &Service| ![0, own_port].contains(&service.port);
-        let is_translated = mode == "nat" && own_port != 0 && self.services.iter().any(differs);
+        let differs = |port: &u16| ![0, own_port].contains(port);
+        let is_translated = mode == "nat" && own_port != 0 && self.ports.iter().any(differs);
         let backend = Backend {
             address,
             port: is_translated.then_some(own_port),
-            weight: self.weight(block),
+            weight: if block.word(0) == "real_server" { self.weight(block) } else { 1 },
             max_connections: block.value("uthreshold").filter(|limit| *limit != 0),
             probe: None,
         };
-        if self.vips.contains(&address) {
+        // IPv4 addresses sort first, so the two ends show all families.
+        let mixes_families =
+            self.vips.first().into_iter().chain(self.vips.last()).any(|vip| vip.is_ipv4() != address.is_ipv4());
+        if self.vips.contains(&address) || self.vrrp.contains(&address) || site.service_vips.contains_key(&address) {
             return block.lose("a backend needs an address of its own, and this is a VIP");
         } else if mode != "l2" && site.members.contains(&Some(address)) {
             return block.lose("a backend on a node needs mode \"l2\", which is `lb_kind DR`");
-        } else if mode == "nat" && self.services.iter().any(|service| service.vip.is_ipv4() != address.is_ipv4()) {
+        } else if mode == "nat" && mixes_families {
             return block.lose("NAT does not change the address family");
         } else if mode != pool.mode && !pool.backends.is_empty() {
             return block.lose(format!("a pool has one mode, and this one has {:?}", pool.mode));
-        } else if pool.backends.iter().any(|earlier| earlier.name() == backend.name()) {
+        } else if !names.insert(backend.name()) {
             return block.lose("an earlier real_server has this address");
         }
         block.mark_used();
         pool.mode = mode;
         pool.backends.push(backend);
-        let port = if own_port == 0 { self.services[0].port } else { own_port };
+        let port = if own_port == 0 { self.first.port } else { own_port };
         Some(RealServer { node: self.node, virtual_server: self.block, block, address, port })
     }
 
     fn weight(&self, real_server: &Statement) -> u16 {
-        let Some(line) = real_server.take("weight") else { return 1 };
+        let Some(line) = real_server.take("weight").or_else(|| self.block.take("weight")) else { return 1 };
         let weight = line.argument().unwrap_or(1);
         match self.block.take("lb_algo|lvs_sched").map(|scheduler| scheduler.word(1)) {
             Some(scheduler @ ("rr" | "lc")) if weight > 1 => {

@@ -78,10 +78,10 @@ impl<'a> MailAlerts<'a> {
 
         let host = if server.word(1).contains(':') { format!("[{}]", server.word(1)) } else { server.word(1).into() };
         let url = format!("smtp://{host}:{}", server.words.get(2).map_or("25", String::as_str));
-        let from = self.global("notification_email_from").map_or("redirector@localhost", |line| line.word(1));
+        let from = self.global("notification_email_from").map(|line| shell_word(line.word(1)));
+        let from = from.as_deref().unwrap_or("root@$(uname -n)");
         let timeout = self.global("smtp_connect_timeout").and_then(Statement::argument).unwrap_or(30u32);
-        let mut curl =
-            format!("curl -sS -T - --connect-timeout {timeout} {} --mail-from {}", shell_word(&url), shell_word(from));
+        let mut curl = format!("curl -sS -T - --connect-timeout {timeout} {} --mail-from {from}", shell_word(&url));
         for recipient in recipients {
             recipient.mark_used();
             curl.extend(recipient.words.iter().map(|address| format!(" --mail-rcpt {}", shell_word(address))));
@@ -89,9 +89,8 @@ impl<'a> MailAlerts<'a> {
 
         // A repeated event is no new transition, so it gets no mail.
         Some(format!(
-            "[ $REDIRECTOR_IS_REPEAT = true ] || printf 'From: %s\\r\\nSubject: %s: %s %s\\r\\n\\r\\n' {} \
-             $REDIRECTOR_NODE $REDIRECTOR_EVENT $REDIRECTOR_SUBJECT | {curl}",
-            shell_word(from)
+            "[ $REDIRECTOR_IS_REPEAT = true ] || printf 'From: %s\\r\\nSubject: %s: %s %s\\r\\n\\r\\n' {from} \
+             $REDIRECTOR_NODE $REDIRECTOR_EVENT $REDIRECTOR_SUBJECT | {curl}"
         ))
     }
 }

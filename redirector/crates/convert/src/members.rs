@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::instances::Group;
+use super::site::NODES_MAX;
 use super::statement::Statement;
 
 const SOURCE: &str = "unicast_src_ip|mcast_src_ip";
@@ -31,7 +32,7 @@ pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<
     keep_one_family(&mut nodes, given);
     let mut all_peers: Vec<IpAddr> = Vec::new();
     for (peer, _) in nodes.iter().flat_map(|node| &node.peers) {
-        all_peers.extend(Some(*peer).filter(|peer| !all_peers.contains(peer)));
+        all_peers.extend(Some(*peer).filter(|peer| all_peers.len() < NODES_MAX && !all_peers.contains(peer)));
     }
 
     let mut members: Vec<Option<IpAddr>> = given.iter().copied().map(Some).collect();
@@ -84,17 +85,20 @@ fn read<'a>(groups: &[Group<'a>], id: usize) -> NodeAddresses<'a> {
     let instances: Vec<&Statement> =
         groups.iter().filter(|group| group.id == id).flat_map(|group| group.instances.iter().copied()).collect();
     let interface = |instance: &'a Statement| instance.take("interface").map(|line| line.word(1));
+    let mut sources = BTreeSet::<IpAddr>::new();
     for instance in &instances {
         // The peers of a second source address are the same hosts again.
         let source = instance.all(SOURCE).pop().and_then(|line| line.word(1).parse::<IpAddr>().ok());
-        let is_second = |new: IpAddr| found.own.iter().any(|(old, _)| *old != new && old.is_ipv4() == new.is_ipv4());
+        let is_second = |new: IpAddr| sources.iter().any(|old| *old != new && old.is_ipv4() == new.is_ipv4());
         if interface(instance) != interface(instances[0]) || source.is_some_and(is_second) {
             for line in instance.all(SOURCE).into_iter().chain(instance.all("unicast_peer")) {
                 line.mark_all_unneeded("the nodes use their first network; a [[member.link]] adds another");
             }
             continue;
         }
+        let known = found.own.len();
         found.own.extend(instance.all(SOURCE).into_iter().filter_map(|line| Some((line.address(line.word(1))?, line))));
+        sources.extend(found.own[known..].iter().map(|(address, _)| *address));
         let peers = instance.entries("unicast_peer").into_iter();
         found.peers.extend(peers.filter_map(|entry| Some((entry.address(entry.word(0))?, entry))));
     }

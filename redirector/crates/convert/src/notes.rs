@@ -34,7 +34,7 @@ const KEYWORDS: &[(Outcome, &str, &str)] = &[
     (Unneeded, "sh-fallback mh-fallback", "a backend that is down gets no new flows"),
     (Unneeded, "inhibit_on_failure sorry_server_inhibit", "a backend that fails its probe keeps its connections"),
     (Unneeded, "ha_suspend warmup fast_recovery alpha omega init_fail", "every node checks from its start on"),
-    (Changed, "helo_name", "the probe says `HELO localhost`: edit its `steps` to change that"),
+    (Changed, "helo_name", "the probe says keepalived's default name: edit its `steps` to change that"),
     (Unneeded, "http_protocol enable_sni ip_family", "the probe or the address decides this"),
     (Changed, "use_vmac* use_ipvlan", "there is no virtual MAC address: the holder announces its own"),
     (Changed, "dont_track_primary", "a node that its peers cannot reach loses its VIPs"),

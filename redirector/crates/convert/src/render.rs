@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::scripts::in_shell;
 use super::site::{
     Hook, LocalCheck, Pool, Probe, ProbeRequest, Role, Service, Site, Timing, UNKNOWN_ADDRESS, Vip, node_name,
 };
@@ -31,7 +32,7 @@ impl Site {
         for (Hook { name, events, script }, number) in hooks.iter().zip(1..) {
             text += &format!("\n[[hook]]\nname = \"{name}-{number}\"\non = {}\n", list(events));
             // keepalived runs a script once, and without a time limit.
-            text += &format!("command = {}\ntimeout = \"5m\"\nretries = 0\n", list(["/bin/sh", "-c", script]));
+            text += &format!("command = {}\ntimeout = \"5m\"\nretries = 0\n", list(in_shell(script)));
         }
         text
     }

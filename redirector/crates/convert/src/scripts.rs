@@ -4,42 +4,86 @@ use std::time::Duration;
 
 use super::site::Timing;
 use super::statement::Statement;
+use super::syntax;
 
-/// Longest script, in bytes. A word of a command may have 1,024, and hooks join scripts.
-const SCRIPT_MAX: usize = 400;
+/// Longest script, in bytes. No word of a command may be longer.
+const SCRIPT_MAX: usize = 1024;
+/// Most bytes of a shell's program in one variable. With the variable's name, they are one word of a command.
+const PIECE_MAX: usize = 1000;
+/// It searches `PATH` and sets variables, and leaves no process of its own.
+const ENV: &str = "/usr/bin/env";
+/// Words that start a command in a shell, but are no programs.
+const SHELL_KEYWORDS: [&str; 11] = [".", ":", "case", "cd", "command", "exec", "exit", "for", "if", "source", "while"];
 
-/// Returns the script that is the first argument of a statement.
-pub(super) fn script(statement: &Statement) -> Option<String> {
-    let script = statement.word(1).trim();
-    if (1..=SCRIPT_MAX).contains(&script.len()) {
-        Some(script.to_owned())
-    } else {
-        statement.lose(format!("a script has 1 to {SCRIPT_MAX} bytes: move longer ones to a file"))
+/// Returns the command for the script that is the first argument of a statement.
+pub(super) fn script(statement: &Statement) -> Option<Vec<String>> {
+    if statement.word(1).len() > SCRIPT_MAX {
+        return statement.lose(format!("a script has up to {SCRIPT_MAX} bytes: move longer ones to a file"));
     }
+    let Some(mut words) = syntax::script_words(statement.word(1)).filter(|words| !words.is_empty()) else {
+        return statement.lose("keepalived runs no script that is empty, or has an open quote");
+    };
+    if statement.has_backslash {
+        statement.mark_changed("backslashes are read twice, as by keepalived before 2.3.2: check the arguments");
+    }
+
+    let program = words[0].as_str();
+    // Only this test whether a file can be opened is left to a shell. Of the shells, only bash opens sockets.
+    if program.strip_prefix('<').is_some_and(|file| file.trim_start().starts_with('/')) {
+        let shell =
+            if program.contains("/dev/tcp/") || program.contains("/dev/udp/") { "/bin/bash" } else { "/bin/sh" };
+        let line = format!("{program} {}", shell_line(&words[1..]));
+        return Some(vec![shell.to_owned(), "-c".to_owned(), line.trim_end().to_owned()]);
+    }
+    if program.starts_with('/') {
+        return Some(words);
+    }
+    let is_name = program == "[" || (is_plain(program) && !program.contains('=') && !program.starts_with('-'));
+    if !is_name || SHELL_KEYWORDS.contains(&program) {
+        return statement.lose(format!("keepalived uses no shell, and {program:?} is not a program"));
+    }
+    words.insert(0, ENV.to_owned());
+    Some(words)
 }
 
 /// As [`script`], for a keyword that has no further argument.
-pub(super) fn only_script(statement: &Statement) -> Option<String> {
+pub(super) fn only_script(statement: &Statement) -> Option<Vec<String>> {
     if statement.words.len() > 2 {
         statement.mark_changed("only the first word is the script: arguments need quotes");
     }
     script(statement)
 }
 
-/// Returns the command that runs a script. It uses a shell only if the script needs one, or has no absolute path.
-pub(super) fn command(script: &str) -> Vec<String> {
-    if script.starts_with('/') && script.split(' ').all(|word| word.is_empty() || is_plain(word)) {
-        return script.split_whitespace().map(str::to_owned).collect();
-    }
-    // Only bash has these.
-    let shell =
-        if ["/dev/tcp/", "&>", "[["].iter().any(|part| script.contains(part)) { "/bin/bash" } else { "/bin/sh" };
-    vec![shell.to_owned(), "-c".to_owned(), script.to_owned()]
+/// Returns a command in the form that a probe accepts, which has no empty word.
+pub(super) fn probe_command(command: Vec<String>) -> Vec<String> {
+    if command.iter().any(String::is_empty) { in_shell(&shell_line(&command)) } else { command }
 }
 
-/// Returns a script that fails while an interface has no link.
-pub(super) fn carrier_test(interface: &str) -> String {
-    format!("/bin/grep -qx 1 /sys/class/net/{interface}/carrier")
+/// Returns the command that runs a shell's program. The shell gets the program in its environment: in its command
+/// line, a script such as `pgrep -f NAME` would find the name, and never fail.
+pub(super) fn in_shell(mut program: &str) -> Vec<String> {
+    let mut command = vec![ENV.to_owned()];
+    let mut variables = String::new();
+    while !program.is_empty() {
+        let end = (0..=PIECE_MAX.min(program.len())).rfind(|end| program.is_char_boundary(*end));
+        let (piece, rest) = program.split_at(end.unwrap_or(program.len()));
+        let name = format!("SH{}", command.len());
+        command.push(format!("{name}={piece}"));
+        variables += &format!("${name}");
+        program = rest;
+    }
+    command.extend(["/bin/sh".to_owned(), "-c".to_owned(), format!("eval \"{variables}\"")]);
+    command
+}
+
+/// Returns a command that fails while an interface has no link.
+pub(super) fn carrier_test(interface: &str) -> Vec<String> {
+    ["/bin/grep", "-qx", "1", &format!("/sys/class/net/{interface}/carrier")].map(str::to_owned).into()
+}
+
+/// Returns a command as a shell must read it to pass the same words.
+pub(super) fn shell_line(command: &[String]) -> String {
+    command.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns a word that a shell reads as it is.
@@ -84,9 +128,10 @@ pub(super) fn timing(interval: Option<&Statement>, timeout: Option<&Statement>, 
     Timing { interval, timeout, rise: defaults.rise.clamp(1, 100), fall: defaults.fall.clamp(1, 100) }
 }
 
-/// Returns the time in a statement, or the default, within limits. Marks the statement if a limit changes its value.
+/// Returns the time in a statement, or the default if that is missing or 0, within limits.
+/// Marks the statement if a limit changes its value.
 fn clamped_time(statement: Option<&Statement>, default: Duration, shortest_ms: u64, longest: Duration) -> Duration {
-    let wanted = statement.and_then(Statement::seconds).unwrap_or(default);
+    let wanted = statement.and_then(Statement::seconds).filter(|time| !time.is_zero()).unwrap_or(default);
     let time = wanted.clamp(Duration::from_millis(shortest_ms), longest);
     if let Some(statement) = statement.filter(|_| time != wanted) {
         statement.mark_changed(format!("it is {time:?}: a probe has limits, and ends within its interval"));

@@ -1,6 +1,6 @@
 //! The converter's intermediate model, the *site*: members, VIPs, services and pools, before they are written as TOML.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -8,28 +8,30 @@ use std::time::Duration;
 pub(super) const UNKNOWN_ADDRESS: &str = "FILL-IN";
 /// The interface of a site whose files name none.
 pub(super) const DEFAULT_INTERFACE: &str = "eth0";
+/// Most nodes that are taken from conditions or peers. Each costs a pass over the input, and gets a file.
+pub(super) const NODES_MAX: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Site {
     /// The first one connects the nodes.
     pub(super) interfaces: Vec<String>,
-    pub(super) aliases: Vec<Alias>,
+    /// The name in the cluster file for an interface of a node, and the reverse.
+    shared_names: BTreeMap<(usize, String), String>,
+    local_names: BTreeMap<(usize, String), String>,
     /// The address of each node, in the order of the ids. A single node has no member.
     pub(super) members: Vec<Option<IpAddr>>,
     /// The number of nodes whose file was read. They have the first ids.
     pub(super) files: usize,
+    /// In the order of the files. [`Self::add_vip`] adds them.
     pub(super) vips: Vec<Vip>,
+    vip_positions: BTreeMap<IpAddr, usize>,
     pub(super) services: Vec<Service>,
     pub(super) pools: Vec<Pool>,
+    /// The addresses that have a service, and whether one of their services has mode `nat`.
+    pub(super) service_vips: BTreeMap<IpAddr, bool>,
+    pub(super) nat_backends: BTreeSet<IpAddr>,
     /// The user of `command` probes.
     pub(super) check_user: Option<String>,
-}
-
-/// The name that a node has for an interface of the first node.
-pub(super) struct Alias {
-    pub(super) node: usize,
-    pub(super) local: String,
-    pub(super) shared: String,
 }
 
 /// What the nodes of a floating VIP track.
@@ -152,20 +154,40 @@ pub(super) struct EventPair {
 }
 
 impl Site {
+    pub(super) fn new(files: usize, members: Vec<Option<IpAddr>>) -> Self {
+        Self { files, members, ..Self::default() }
+    }
+
+    pub(super) fn vip(&self, address: IpAddr) -> Option<&Vip> {
+        self.vip_positions.get(&address).map(|position| &self.vips[*position])
+    }
+
+    /// Adds a VIP, unless an earlier one has its address.
+    pub(super) fn add_vip(&mut self, vip: Vip) {
+        if self.vip(vip.address).is_none() {
+            self.vip_positions.insert(vip.address, self.vips.len());
+            self.vips.push(vip);
+        }
+    }
+
+    /// Records the name that a node has for an interface of the first node, unless one of the names is taken.
+    pub(super) fn add_alias(&mut self, node: usize, local: &str, shared: &str) {
+        let local_key = (node, local.to_owned());
+        let shared_key = (node, shared.to_owned());
+        if !self.shared_names.contains_key(&local_key) && !self.local_names.contains_key(&shared_key) {
+            self.shared_names.insert(local_key, shared.to_owned());
+            self.local_names.insert(shared_key, local.to_owned());
+        }
+    }
+
     /// Returns the name in the cluster file for an interface of a node.
     pub(super) fn shared_name<'a>(&'a self, node: usize, local: &'a str) -> &'a str {
-        self.aliases
-            .iter()
-            .find(|alias| alias.node == node && alias.local == local)
-            .map_or(local, |alias| &alias.shared)
+        self.shared_names.get(&(node, local.to_owned())).map_or(local, String::as_str)
     }
 
     /// Returns a node's name for an interface of the cluster file.
     pub(super) fn local_name<'a>(&'a self, node: usize, shared: &'a str) -> &'a str {
-        self.aliases
-            .iter()
-            .find(|alias| alias.node == node && alias.shared == shared)
-            .map_or(shared, |alias| &alias.local)
+        self.local_names.get(&(node, shared.to_owned())).map_or(shared, String::as_str)
     }
 
     /// Returns the commands that probes run.

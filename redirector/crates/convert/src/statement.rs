@@ -3,7 +3,8 @@
 //! The code that reads a statement marks it. `notes` reports a statement without a mark as lost, so none is dropped
 //! silently.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -44,8 +45,14 @@ pub(super) struct Statement {
     /// The line at which its block ends.
     pub(super) last_line: usize,
     pub(super) words: Vec<String>,
+    /// Whether its line has a backslash, which the words no longer show.
+    pub(super) has_backslash: bool,
     pub(super) block: Vec<Self>,
     outcome: RefCell<Option<(Outcome, String)>>,
+    /// The positions in the block, by keyword. It is built at the first search, when the parser has finished.
+    keywords: OnceCell<BTreeMap<String, Vec<usize>>>,
+    /// As `keywords`, for the first statement with a keyword and a name.
+    names: OnceCell<BTreeMap<[String; 2], usize>>,
 }
 
 impl Statement {
@@ -115,7 +122,30 @@ impl Statement {
 
     /// Returns the statements of the block that have one of these keywords, which `|` separates.
     pub(super) fn all(&self, keywords: &str) -> Vec<&Self> {
-        self.block.iter().filter(|inner| keywords.split('|').any(|keyword| keyword == inner.word(0))).collect()
+        let index = self.keywords.get_or_init(|| {
+            let mut index = BTreeMap::<String, Vec<usize>>::new();
+            for (position, inner) in self.block.iter().enumerate() {
+                index.entry(inner.word(0).to_owned()).or_default().push(position);
+            }
+            index
+        });
+        let mut positions: Vec<usize> =
+            keywords.split('|').filter_map(|keyword| index.get(keyword)).flatten().copied().collect();
+        positions.sort_unstable();
+        positions.into_iter().map(|position| &self.block[position]).collect()
+    }
+
+    /// Returns the first statement of the block that has this keyword and this name.
+    pub(super) fn named(&self, keyword: &str, name: &str) -> Option<&Self> {
+        let index = self.names.get_or_init(|| {
+            let key = |inner: &Self| [inner.word(0), inner.word(1)].map(str::to_owned);
+            let mut index = BTreeMap::new();
+            for (position, inner) in self.block.iter().enumerate() {
+                index.entry(key(inner)).or_insert(position);
+            }
+            index
+        });
+        index.get(&[keyword, name].map(str::to_owned)).map(|position| &self.block[*position])
     }
 
     /// Returns the last statement with such a keyword, and marks it as used. It replaces earlier ones.

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
+use super::site::NODES_MAX;
 use super::statement::{Location, Statement};
 
 /// Deepest nesting of blocks. keepalived needs four levels.
@@ -13,6 +15,10 @@ const DEPTH_MAX: usize = 32;
 const INCLUDES_MAX: usize = 10_000;
 /// Most replacements in one line. The limit stops recursive definitions.
 const REPLACEMENTS_MAX: usize = 100;
+/// Longest placeholder of a template, in characters. The limit ends the search for its closing braces.
+const TEMPLATE_MAX: usize = 256;
+
+const ENDLESS: &str = "the files include each other without an end";
 
 /// A file and its text.
 #[derive(Clone, Debug)]
@@ -69,7 +75,7 @@ struct Parser<'a> {
     host: &'a str,
     include: Include<'a>,
     /// The files that are being read, the outermost first.
-    open_files: Vec<PathBuf>,
+    open_files: Vec<Rc<Source>>,
     includes: usize,
     definitions: BTreeMap<String, String>,
     /// The names in conditions, in their order.
@@ -97,7 +103,7 @@ impl<'a> Parser<'a> {
             outer: Vec::new(),
             directives: Vec::new(),
         };
-        parser.read_file(source);
+        parser.read_file(source.clone());
         // keepalived accepts blocks that end with the file.
         while !parser.outer.is_empty() {
             parser.close_block();
@@ -105,8 +111,9 @@ impl<'a> Parser<'a> {
         parser
     }
 
-    fn read_file(&mut self, source: &Source) {
-        self.open_files.push(source.path.clone());
+    fn read_file(&mut self, source: Source) {
+        let source = Rc::new(source);
+        self.open_files.push(Rc::clone(&source));
         let mut location = Location { file: source.path.display().to_string().into(), line: 0 };
         let mut lines = source.text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..);
         while let Some((line, number)) = lines.next() {
@@ -130,7 +137,7 @@ impl<'a> Parser<'a> {
         if self.define(text) {
             return;
         }
-        let directory = self.open_files.last().and_then(|file| file.parent()).unwrap_or(Path::new("")).to_owned();
+        let directory = self.open_files.last().and_then(|file| file.path.parent()).unwrap_or(Path::new("")).to_owned();
         self.definitions.insert("_PWD".into(), directory.display().to_string());
         for line in self.substitute(text).lines() {
             let Some(line) = self.check_condition(line.trim(), location) else { continue };
@@ -139,7 +146,7 @@ impl<'a> Parser<'a> {
                     self.read_included(&directory, without_comment(pattern).trim_matches(['"', '\'']), location);
                 }
                 _ if self.define(line) => {}
-                _ => self.read_tokens(tokens(line), location),
+                _ => self.read_statements(line, location),
             }
         }
     }
@@ -149,7 +156,7 @@ impl<'a> Parser<'a> {
         let Some(conditional) = line.strip_prefix('@') else { return Some(line) };
         let (condition, rest) = conditional.split_once(char::is_whitespace).unwrap_or((conditional, ""));
         let host = condition.trim_start_matches('^');
-        if !host.is_empty() && !self.hosts.iter().any(|known| known == host) {
+        if !host.is_empty() && self.hosts.len() < NODES_MAX && !self.hosts.iter().any(|known| known == host) {
             self.hosts.push(host.to_owned());
         }
         let applies = !host.is_empty() && (host == self.host) != condition.starts_with('^');
@@ -179,9 +186,12 @@ impl<'a> Parser<'a> {
     /// Returns the span and the value of the variable whose `$` is at an offset, if it is defined.
     fn variable_at(&self, line: &str, at: usize) -> Option<(Range<usize>, &String)> {
         let rest = &line[at + 1..];
-        let (name, length) = match rest.strip_prefix('{') {
-            Some(braced) => braced.split_once('}').map(|(name, _)| (name, name.len() + 2))?,
-            None => rest.split(char::is_whitespace).next().map(|name| (name, name.len()))?,
+        let braced = rest.strip_prefix('{');
+        let text = braced.unwrap_or(rest);
+        let (name, after) = text.split_at(text.find(|c| !is_in_name(c)).unwrap_or(text.len()));
+        let length = match braced {
+            Some(_) => after.starts_with('}').then_some(name.len() + 2)?,
+            None => after.chars().next().is_none_or(char::is_whitespace).then_some(name.len())?,
         };
         Some((at..at + 1 + length, self.definitions.get(name)?))
     }
@@ -189,36 +199,41 @@ impl<'a> Parser<'a> {
     fn read_included(&mut self, directory: &Path, pattern: &str, location: &Location) {
         let line = Statement::new(location.clone(), vec!["include".into(), pattern.into()]);
         line.mark_used();
-        let sources = (self.include)(&directory.join(pattern)).unwrap_or_else(|error| {
+        let found = if self.includes < INCLUDES_MAX {
+            (self.include)(&directory.join(pattern))
+        } else {
+            Err(ENDLESS.to_owned())
+        };
+        let sources = found.unwrap_or_else(|error| {
             line.mark_lost(error);
             Vec::new()
         });
         for source in sources {
             self.includes += 1;
-            if self.open_files.contains(&source.path)
-                || self.open_files.len() > DEPTH_MAX
-                || self.includes > INCLUDES_MAX
-            {
-                line.mark_lost("the files include each other without an end");
+            // A file has many paths, by `..` and by links, so it is known by its text.
+            let is_open = self.open_files.iter().any(|open| open.text == source.text);
+            if is_open || self.open_files.len() > DEPTH_MAX || self.includes > INCLUDES_MAX {
+                line.mark_lost(ENDLESS);
             } else {
-                self.read_file(&source);
+                self.read_file(source);
             }
         }
         self.directives.push(line);
     }
 
-    fn read_tokens(&mut self, tokens: Vec<Token>, location: &Location) {
+    fn read_statements(&mut self, line: &str, location: &Location) {
+        let has_backslash = without_comment(line).contains('\\');
         let mut words = Vec::new();
-        for token in tokens {
+        for token in tokens(line) {
             self.extend_blocks_to(location);
             match token {
                 Token::Word(word) => words.push(word),
                 Token::Open => {
-                    self.add_statement(mem::take(&mut words), location);
+                    self.add_statement(mem::take(&mut words), has_backslash, location);
                     self.open_block(location);
                 }
                 Token::Close => {
-                    self.add_statement(mem::take(&mut words), location);
+                    self.add_statement(mem::take(&mut words), has_backslash, location);
                     if self.outer.is_empty() {
                         self.reject("}", location, "this brace closes no block");
                     }
@@ -226,7 +241,7 @@ impl<'a> Parser<'a> {
                 }
             }
         }
-        self.add_statement(words, location);
+        self.add_statement(words, has_backslash, location);
     }
 
     fn extend_blocks_to(&mut self, location: &Location) {
@@ -236,9 +251,11 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn add_statement(&mut self, words: Vec<String>, location: &Location) {
+    fn add_statement(&mut self, words: Vec<String>, has_backslash: bool, location: &Location) {
         if !words.is_empty() {
-            self.current.block.push(Statement::new(location.clone(), words));
+            let mut statement = Statement::new(location.clone(), words);
+            statement.has_backslash = has_backslash;
+            self.current.block.push(statement);
         }
     }
 
@@ -269,7 +286,11 @@ impl<'a> Parser<'a> {
 /// Returns name and value if the line is `$NAME=VALUE`.
 fn definition(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.strip_prefix('$')?.split_once('=')?;
-    (!name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')).then_some((name, value))
+    (!name.is_empty() && name.chars().all(is_in_name)).then_some((name, value))
+}
+
+fn is_in_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
 }
 
 /// Returns the text before a `#` or `!` that is outside of quotes.
@@ -303,7 +324,10 @@ fn tokens(line: &str) -> Vec<Token> {
         let (token, after) = match rest.split_at_checked(1) {
             Some(("{", after)) if template_length(rest).is_none() => (Token::Open, after),
             Some(("}", after)) => (Token::Close, after),
-            _ => word(rest),
+            _ => {
+                let Word { text, rest, .. } = word(rest, Level::Line);
+                (Token::Word(text), rest)
+            }
         };
         tokens.push(token);
         rest = after.trim_start();
@@ -311,41 +335,103 @@ fn tokens(line: &str) -> Vec<Token> {
     tokens
 }
 
-/// Returns the first word without its quotes, and the text behind it.
-fn word(mut rest: &str) -> (Token, &str) {
-    let mut word = String::new();
-    let mut quote = None;
-    loop {
-        if let Some(length) = template_length(rest).filter(|_| quote.is_none()) {
-            word.push_str(&rest[..length]);
-            rest = &rest[length..];
-            continue;
+/// Divides a script into its program and arguments. keepalived reads the quotes and backslashes of a script a second
+/// time, and knows no other syntax of a shell. Returns `None` if a quote or an escape is incomplete.
+pub(super) fn script_words(script: &str) -> Option<Vec<String>> {
+    let mut words = Vec::new();
+    let mut rest = script.trim_ascii_start();
+    while !rest.is_empty() {
+        let word = word(rest, Level::Script);
+        if !word.is_complete {
+            return None;
         }
-        let mut chars = rest.chars();
-        match chars.next() {
-            None => break,
-            Some(c) if quote.is_none() && (c.is_whitespace() || c == '{' || c == '}') => break,
-            Some(c) if quote == Some(c) => quote = None,
-            Some(c @ ('"' | '\'')) if quote.is_none() => quote = Some(c),
-            Some('\\') => word.extend(chars.next().map(unescape)),
-            Some(c) => word.push(c),
-        }
-        rest = chars.as_str();
+        words.push(word.text);
+        rest = word.rest.trim_ascii_start();
     }
-    (Token::Word(word), rest)
+    Some(words)
 }
 
-fn unescape(c: char) -> char {
-    match c {
-        'n' => '\n',
-        'r' => '\r',
-        't' => '\t',
-        other => other,
+/// What is divided into words.
+#[derive(Clone, Copy, PartialEq)]
+enum Level {
+    Line,
+    Script,
+}
+
+impl Level {
+    fn ends_word(self, c: char) -> bool {
+        match self {
+            Self::Line => c.is_whitespace() || c == '{' || c == '}',
+            Self::Script => c.is_ascii_whitespace(),
+        }
     }
+}
+
+struct Word<'a> {
+    /// The word without its quotes.
+    text: String,
+    rest: &'a str,
+    /// Whether each quote is closed, and something follows each backslash.
+    is_complete: bool,
+}
+
+/// Returns the first word. Unlike in a shell, a backslash also escapes between single quotes.
+fn word(mut rest: &str, level: Level) -> Word<'_> {
+    let mut bytes = Vec::new();
+    let mut quote = None;
+    while let Some(c) = rest.chars().next() {
+        let mut length = c.len_utf8();
+        match (c, template_length(rest).filter(|_| quote.is_none() && level == Level::Line)) {
+            (_, Some(template)) => {
+                length = template;
+                bytes.extend(rest[..length].bytes());
+            }
+            _ if quote.is_none() && level.ends_word(c) => break,
+            _ if quote == Some(c) => quote = None,
+            ('"' | '\'', _) if quote.is_none() => quote = Some(c),
+            // A last backslash stays open, like a quote.
+            ('\\', _) if rest.len() == 1 => quote = Some(c),
+            ('\\', _) => length += unescape(&rest[1..], &mut bytes),
+            _ => bytes.extend(rest[..length].bytes()),
+        }
+        rest = &rest[length..];
+    }
+    // keepalived's words are C strings.
+    bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
+    Word { text: String::from_utf8_lossy(&bytes).into_owned(), rest, is_complete: quote.is_none() }
+}
+
+/// Appends what the text behind a backslash stands for. Returns the length of that text.
+fn unescape(text: &str, bytes: &mut Vec<u8>) -> usize {
+    let number = |digits: &str, radix: u8, most: usize| {
+        let digits = digits.chars().take(most).map_while(|c| c.to_digit(radix.into()));
+        digits.fold((0u8, 0), |(value, count), digit| (value.wrapping_mul(radix) | digit as u8, count + 1))
+    };
+    let (byte, length) = match text.as_bytes() {
+        [b'x', digit, ..] if digit.is_ascii_hexdigit() => {
+            let (value, count) = number(&text[1..], 16, usize::MAX);
+            (value, count + 1)
+        }
+        [b'0'..=b'7', ..] => number(text, 8, 3),
+        [b'c', letter, ..] if letter.is_ascii() => (letter & 0x1f, 2),
+        [b'a', ..] => (0x07, 1),
+        [b'b', ..] => (0x08, 1),
+        [b't', ..] => (b'\t', 1),
+        [b'n', ..] => (b'\n', 1),
+        [b'v', ..] => (0x0b, 1),
+        [b'f', ..] => (0x0c, 1),
+        [b'r', ..] => (b'\r', 1),
+        [b'E', ..] => (0x1b, 1),
+        [other, ..] if other.is_ascii() => (*other, 1),
+        _ => return 0,
+    };
+    bytes.push(byte);
+    length
 }
 
 /// Returns the length of a leading placeholder, `${NAME}` or `{{ name }}`. Its braces open no block.
 fn template_length(text: &str) -> Option<usize> {
     let (_, end) = [("${", "}"), ("{{", "}}")].into_iter().find(|(start, _)| text.starts_with(start))?;
-    Some(text.find(end)? + end.len())
+    let head = text.char_indices().nth(TEMPLATE_MAX).map_or(text, |(at, _)| &text[..at]);
+    Some(head.find(end)? + end.len())
 }

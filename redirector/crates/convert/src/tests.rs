@@ -2,6 +2,10 @@ use std::path::Path;
 
 use super::*;
 
+mod defaults;
+mod large;
+mod scripts;
+
 const KEY: &str = "000102030405060708090a0b0c0d0e0f";
 
 const FLOATING: &str = r#"! Two web servers
@@ -158,9 +162,9 @@ fn vrrp_becomes_floating_vips() {
         &[
             "name = \"lb2\"\ncheck_commands = [[\"/usr/local/bin/check\", \"web\"]]\ncheck_user = \"www-data\"",
             "vip-acquired@192.0.2.10) /usr/local/bin/up;;",
-            "runuser -u www-data -- /usr/local/bin/check web; then",
+            r#"setpriv --reuid www-data --regid \"$(id -g www-data)\" --clear-groups /usr/local/bin/check web; then"#,
             "else /usr/local/bin/fault; fi",
-            "smtp://192.0.2.25:25 --mail-from redirector@localhost --mail-rcpt admin@example.org",
+            "smtp://192.0.2.25:25 --mail-from root@$(uname -n) --mail-rcpt admin@example.org",
         ],
     );
     assert_eq!((site.nodes.len(), site.losses), (2, 1));
@@ -188,12 +192,13 @@ fn virtual_servers_become_services() {
             "address = \"198.51.100.11\"\nport = 8080\nweight = 3",
             "port = 8080\nstate = \"draining\"",
             "mode = \"ipip\"",
-            "\"/usr/local/bin/check $REDIRECTOR_ADDRESS\"]\ninterval = \"60s\"",
+            "=/usr/local/bin/check $REDIRECTOR_ADDRESS\", ",
+            "]\ninterval = \"60s\"",
         ],
     );
     assert_has(&site.nodes[0], &["backend-down@203.0.113.1-udp-53/198.51.100.13) /usr/local/bin/page;;"]);
     assert_has(&site.tasks.concat(), &["FILL-IN", "no vrrp_instance", "decap", "as root"]);
-    assert_has(&site.nodes[0], &["check_commands = [[\"/bin/sh\", \"-c\", "]);
+    assert_has(&site.nodes[0], &["check_commands = [[\"/usr/bin/env\", "]);
     assert_eq!(losses(&site), "");
 }
 
@@ -202,7 +207,7 @@ fn each_kind_of_check_becomes_a_probe() {
     for (check, probe) in [
         ("TCP_CHECK { connect_port 81 }", "kind = \"tcp\"\nport = 81"),
         (
-            "SSL_GET { url { regex ready } }",
+            "SSL_GET { url { path /\nregex ready } }",
             "kind = \"https\"\nport = 80\npath = \"/\"\nstatus = \"200-299\"\nbody = \"ready\"",
         ),
         ("SMTP_CHECK", "steps = [{ expect = \"220\" }"),
@@ -225,7 +230,7 @@ fn priorities_order_the_nodes() {
         (&["state BACKUP"], "nodes = [\"lb2\", \"lb1\"]\npreempt = true"),
         (&["state BACKUP\nnopreempt"], "nodes = [\"lb1\", \"lb2\"]\npreempt = false"),
         (&["state MASTER\nnopreempt"], "nodes = [\"lb1\", \"lb2\"]\npreempt = true"),
-        (&["", "state MASTER"], "nodes = [\"lb2\", \"lb1\"]\npreempt = false"),
+        (&["", "state MASTER\npriority 100"], "nodes = [\"lb2\", \"lb1\"]\npreempt = false"),
         (&["priority 90", "priority 200", ""], "nodes = [\"lb2\", \"lb3\", \"lb1\"]\npreempt = true"),
     ] {
         let texts: Vec<String> = nodes.iter().map(|lines| node(lines)).collect();
@@ -247,10 +252,15 @@ fn weights_count_as_in_keepalived_or_are_named() {
         ("", "track_script { s }", "preempt = true\n\n[vip.probe]", ""),
         ("", "track_script { s weight -51 }", "last_resort = true", ""),
         ("", "track_script { s weight 51 }", "[\"/bin/s\"]", ""),
-        ("", "track_script { s weight -50 }", "( /bin/s ) || true", "never moves"),
-        ("", "nopreempt\ntrack_script { s weight -60 }", "( /bin/s ) || true", "never moves"),
-        ("", "track_script { s weight 30\nt weight 30 }", "( /bin/s ) && ( /bin/t )", "whatever the weight"),
-        ("", "track_script { s\nt weight -60 }", "( /bin/t ) || true", "NOT carried over"),
+        ("", "track_script { s weight -50 }", "/bin/s || true", "never moves"),
+        ("", "nopreempt\ntrack_script { s weight -60 }", "/bin/s || true", "never moves"),
+        (
+            "",
+            "track_script { s weight 30\nt weight 30 }",
+            "/bin/s || failed=1; /bin/t || failed=1",
+            "whatever the weight",
+        ),
+        ("", "track_script { s\nt weight -60 }", "/bin/t || true", "NOT carried over"),
         ("vrrp_sync_group g { group { v } }", "track_script { s weight -60\nt }", "[\"/bin/t\"]", ""),
         ("vrrp_sync_group g { group { v }\ntrack_script { s weight -60 } }", "", "last_resort = true", ""),
     ] {
@@ -269,8 +279,10 @@ fn other_ports_go_to_the_holder_or_are_named() {
         ("DR", "nopreempt", true, "returns to the first of its `nodes`"),
         ("NAT", "", false, "ports without a virtual_server are dropped"),
     ] {
-        let site =
-            pair(&format!("virtual_server 192.0.2.10 80 {{\nlb_kind {kind}\nreal_server 198.51.100.1 80\n}}"), lines);
+        let site = pair(
+            &format!("virtual_server 192.0.2.10 80 {{\nprotocol TCP\nlb_kind {kind}\nreal_server 198.51.100.1 80\n}}"),
+            lines,
+        );
         assert_has(&site.cluster, &["nodes = [\"lb1\", \"lb2\"]", note]);
         assert_eq!(site.cluster.contains("default_action = \"pass\""), is_passed, "{kind} {lines}");
         assert_eq!(site.losses + site.differences == 0, note.is_empty(), "{}", site.report);

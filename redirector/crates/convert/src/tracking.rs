@@ -1,10 +1,11 @@
 //! Converts `track_script`, `track_process` and `track_interface` to the single `command` probe of a floating VIP.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::election::{Election, WeightEffect};
 use super::instances::Group;
-use super::scripts::{self, shell_word};
+use super::scripts::{self, shell_line, shell_word};
 use super::site::{LocalCheck, Probe, ProbeRequest, Timing};
 use super::statement::Statement;
 
@@ -20,7 +21,7 @@ const NO_EFFECT: &str = "with these priorities or `nopreempt`, its weight never 
 /// A tracked script, process or interface.
 struct Tracked<'a> {
     entry: &'a Statement,
-    script: String,
+    command: Vec<String>,
     timing: Timing,
     /// With 0, a failure makes the node give up the addresses. Otherwise it changes the node's priority.
     weight: i32,
@@ -32,38 +33,52 @@ pub(super) fn check(group: &Group<'_>, election: &Election<'_>, check_user: &mut
     let timing = all.first()?.timing;
     let is_weighted = all.iter().all(|tracked| tracked.weight != 0);
     let total = all.iter().map(|tracked| tracked.weight.abs()).sum();
-    let mut parts: Vec<String> = Vec::new();
-    for Tracked { entry, script, timing: own_timing, weight } in &all {
+    let mut parts = Vec::new();
+    for Tracked { entry, command, timing: own_timing, weight } in &all {
         if *own_timing != timing {
             entry.mark_changed("a VIP has one probe: it runs all checks with the timing of the first");
         }
-        // A script whose result does not count still runs: many restart their application.
-        let ignored = format!("( {script} ) || true");
-        let part = match election.effect_of(*weight, total) {
-            _ if *weight == 0 => script.clone(),
+        let counts = match election.effect_of(*weight, total) {
+            _ if *weight == 0 => true,
             WeightEffect::Never => {
                 entry.mark_changed(NO_EFFECT);
-                ignored
+                false
             }
             _ if !is_weighted => {
                 entry.mark_lost("a VIP has one probe, in which only the checks without a weight count");
-                ignored
+                false
             }
             WeightEffect::Sometimes => {
                 entry.mark_changed("each failure moves the VIP to a node that passes all checks, whatever the weight");
-                script.clone()
+                true
             }
-            WeightEffect::Always => script.clone(),
+            WeightEffect::Always => true,
         };
-        if !parts.contains(&part) {
-            parts.push(part);
-        }
+        parts.push(Part { command, counts });
     }
-    let script = match parts.as_slice() {
-        [only] => only.clone(),
-        _ => parts.iter().map(|part| format!("( {part} )")).collect::<Vec<_>>().join(" && "),
-    };
-    Some(LocalCheck { probe: Probe { request: ProbeRequest::Command(scripts::command(&script)), timing }, is_weighted })
+    Some(LocalCheck { probe: Probe { request: ProbeRequest::Command(joined(parts)), timing }, is_weighted })
+}
+
+/// One of the commands of a probe.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Part<'a> {
+    command: &'a [String],
+    /// Whether the probe fails with it.
+    counts: bool,
+}
+
+/// Returns one command for all parts. Each runs whatever the results are, since many scripts restart their application.
+fn joined(mut parts: Vec<Part<'_>>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    parts.retain(|part| seen.insert(*part));
+    if let [Part { command, counts: true }] = parts[..] {
+        return scripts::probe_command(command.to_vec());
+    }
+    let mut program = "failed=0; ".to_owned();
+    for Part { command, counts } in parts {
+        program += &format!("{}{} || failed=1; ", shell_line(command), if counts { "" } else { " || true" });
+    }
+    scripts::in_shell(&(program + "exit $failed"))
 }
 
 /// Returns what an instance or a sync group tracks.
@@ -93,7 +108,7 @@ pub(super) fn mark_untracked(node: &Statement) {
 
 fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<String>) -> Option<Tracked<'a>> {
     let (definition, weight) = definition(node, "vrrp_script", entry)?;
-    let Some(script) = definition.take("script").and_then(scripts::only_script) else {
+    let Some(command) = definition.take("script").and_then(scripts::only_script) else {
         definition.mark_lost("it has no valid `script`");
         return entry.lose("its vrrp_script is not carried over");
     };
@@ -102,7 +117,7 @@ fn script<'a>(node: &Statement, entry: &'a Statement, check_user: &mut Option<St
     let fall = definition.value("fall").unwrap_or(1);
     let timing =
         scripts::timing(definition.take("interval"), definition.take("timeout"), Timing { rise, fall, ..DEFAULT });
-    Some(Tracked { entry, weight, script, timing })
+    Some(Tracked { entry, weight, command, timing })
 }
 
 fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
@@ -111,11 +126,11 @@ fn process<'a>(node: &Statement, entry: &'a Statement) -> Option<Tracked<'a>> {
         definition.mark_lost("only the name of a process, without arguments, is carried over");
         return entry.lose("its vrrp_track_process is not carried over");
     };
-    let script = match definition.value::<u32>("quorum") {
-        None | Some(1) => format!("/usr/bin/pgrep -x {}", shell_word(&name)),
-        Some(quorum) => format!("[ $(pgrep -cx {}) -ge {quorum} ]", shell_word(&name)),
+    let command = match definition.value::<u32>("quorum") {
+        None | Some(1) => vec!["/usr/bin/pgrep".to_owned(), "-x".to_owned(), name],
+        Some(quorum) => scripts::in_shell(&format!("[ $(pgrep -cx {}) -ge {quorum} ]", shell_word(&name))),
     };
-    Some(Tracked { entry, weight, script, timing: scripts::timing(None, None, DEFAULT) })
+    Some(Tracked { entry, weight, command, timing: scripts::timing(None, None, DEFAULT) })
 }
 
 fn interface<'a>(group: &Group<'_>, entry: &'a Statement) -> Option<Tracked<'a>> {
@@ -125,12 +140,12 @@ fn interface<'a>(group: &Group<'_>, entry: &'a Statement) -> Option<Tracked<'a>>
         return None;
     }
     let weight = check_weight(entry, entry.option("weight"))?;
-    Some(Tracked { entry, weight, script: scripts::carrier_test(&name), timing: scripts::timing(None, None, DEFAULT) })
+    Some(Tracked { entry, weight, command: scripts::carrier_test(&name), timing: scripts::timing(None, None, DEFAULT) })
 }
 
 /// Returns the definition that an entry names and its weight, unless its result is reversed.
 fn definition<'a>(node: &'a Statement, keyword: &str, entry: &Statement) -> Option<(&'a Statement, i32)> {
-    let Some(definition) = node.all(keyword).into_iter().find(|one| one.word(1) == entry.word(0)) else {
+    let Some(definition) = node.named(keyword, entry.word(0)) else {
         return entry.lose(format!("there is no {keyword} of this name"));
     };
     let default = definition.take("weight");

@@ -1,20 +1,26 @@
 //! Converts `vrrp_instance` and `vrrp_sync_group` to VIPs.
 
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
 use super::election::Election;
 use super::instances::{Address, Group, bits};
-use super::site::{Alias, LocalCheck, Role, Site, Vip};
+use super::site::{LocalCheck, Role, Site, Vip};
 use super::tracking;
 
 /// Adds the VIPs of all nodes. The site has its members and services already.
 pub(super) fn add_vips(site: &mut Site, groups: &[Group<'_>]) {
     // Each element has the VRRP groups of several nodes that share an address.
     let mut routers: Vec<Vec<&Group<'_>>> = Vec::new();
+    let mut router_of = BTreeMap::new();
     for group in groups {
-        let shares = |peer: &&Group<'_>| group.addresses.iter().any(|own| peer.has(own.address));
-        match routers.iter_mut().find(|peers| peers.iter().any(shares)) {
-            Some(peers) => peers.push(group),
-            None => routers.push(vec![group]),
+        let known = group.addresses.iter().filter_map(|own| router_of.get(&own.address).copied()).min();
+        let router = known.unwrap_or(routers.len());
+        if known.is_none() {
+            routers.push(Vec::new());
         }
+        routers[router].push(group);
+        router_of.extend(group.addresses.iter().map(|own| (own.address, router)));
     }
     // All names must be known before a node adds an interface that only its own file has.
     routers.iter().for_each(|peers| match_interfaces(site, peers));
@@ -28,15 +34,12 @@ fn match_interfaces(site: &mut Site, peers: &[&Group<'_>]) {
     let first = peers[0];
     for group in peers.iter().filter(|group| first.id == 1 && group.id != 1) {
         let of_addresses = group.addresses.iter().filter_map(|own| {
-            let same = first.addresses.iter().find(|other| other.address == own.address)?;
+            let same = first.address(own.address)?;
             Some((&own.interface, &same.interface))
         });
         for names in [(&group.interface, &first.interface)].into_iter().chain(of_addresses) {
             let (Some(local), Some(shared)) = names else { continue };
-            let overlaps = |old: &Alias| old.node == group.id && (old.local == *local || old.shared == *shared);
-            if !site.aliases.iter().any(overlaps) {
-                site.aliases.push(Alias { node: group.id, local: local.clone(), shared: shared.clone() });
-            }
+            site.add_alias(group.id, local, shared);
         }
     }
 }
@@ -49,16 +52,16 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
     for (group, own) in peers.iter().flat_map(|group| group.addresses.iter().map(move |own| (group, own))) {
         let Address { entry, address, .. } = own;
         let interface = own.interface.as_ref().map(|name| site.shared_name(group.id, name).to_owned());
-        if !peers.iter().all(|peer| peer.has(*address)) {
+        if !peers.iter().all(|peer| peer.address(*address).is_some()) {
             entry.mark_changed("another node's file lacks it, but all nodes share the VIPs");
         }
-        if let Some(earlier) = site.vips.iter().find(|vip| vip.address == *address) {
+        if let Some(earlier) = site.vip(*address) {
             if earlier.interface != interface {
                 entry.mark_lost("another node has it on another interface: check `name` and `alias` of each");
             }
             continue;
         }
-        let has_service = site.services.iter().any(|service| service.vip == *address);
+        let has_service = site.service_vips.contains_key(address);
         let role = if site.members.contains(&Some(*address)) {
             entry.mark_lost("this is the address of a node: a VIP needs an address of its own");
             continue;
@@ -72,8 +75,8 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
             leader = Some(*address);
             floating(site, peers, &election)
         };
-        site.interfaces.extend(interface.clone().filter(|name| !site.interfaces.contains(name)));
-        site.vips.push(Vip { address: *address, interface, prefix_length: prefix_length(own, &role), role });
+        site.interfaces.extend(interface.clone());
+        site.add_vip(Vip { address: *address, interface, prefix_length: prefix_length(own, &role), role });
     }
 
     if has_balanced && !election.preempt {
@@ -103,8 +106,7 @@ fn has_other_ports(site: &Site, peers: &[&Group<'_>], own: &Address<'_>) -> bool
     if !no_accept_lines.is_empty() {
         return false;
     }
-    let mut services = site.services.iter().filter(|service| service.vip == own.address);
-    let has_nat = services.any(|service| site.pools.iter().any(|pool| pool.name == service.pool && pool.mode == "nat"));
+    let has_nat = site.service_vips.get(&own.address) == Some(&true);
     if has_nat {
         own.entry.mark_changed(
             "with mode \"nat\", ports without a virtual_server are dropped: programs on the nodes need a floating VIP",
@@ -117,9 +119,12 @@ fn has_other_ports(site: &Site, peers: &[&Group<'_>], own: &Address<'_>) -> bool
 fn is_gateway(site: &Site, candidate: &Address<'_>) -> bool {
     let (own, width) = bits(candidate.address);
     let host_bits = width - candidate.prefix_length.unwrap_or(if width == 32 { 24 } else { 64 });
-    let backends = site.pools.iter().filter(|pool| pool.mode == "nat").flat_map(|pool| &pool.backends);
-    let mut backends = backends.map(|backend| bits(backend.address));
-    backends.any(|(other, other_width)| other_width == width && (own ^ other).checked_shr(host_bits).unwrap_or(0) == 0)
+    let hosts = u128::MAX.checked_shr(128 - host_bits).unwrap_or(0);
+    let address = |bits: u128| match candidate.address {
+        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::from_bits(bits as u32)),
+        IpAddr::V6(_) => Ipv6Addr::from_bits(bits).into(),
+    };
+    site.nat_backends.range(address(own & !hosts)..=address(own | hosts)).next().is_some()
 }
 
 fn floating(site: &mut Site, peers: &[&Group<'_>], election: &Election<'_>) -> Role {
