@@ -154,7 +154,6 @@ fn request(r: &mut Reader<'_>, kind: Kind, login: &ProbeLogin) -> ProbeKind {
             let response_codes = codes.unwrap_or_else(|| vec![ResponseCode::NoError]);
             ProbeKind::Dns { port: port(r, Some(53)), name, query_type, response_codes }
         }
-        // A working SIP server may know neither the user nor the method, so these errors count as success.
         Kind::Sip => {
             // A working server challenges the probe, or knows neither its user nor its method.
             let default = [200, 401, 404, 405, 407, 501].map(|status| StatusRange { first: status, last: status });
