@@ -111,7 +111,7 @@ pub(super) const PROGRAMS: &[Program] = &[
     debian("ansible-playbook", "ansible-core", Purpose::Ci, "runs the playbook"),
     debian("ssh", "openssh-client", Purpose::Ci, "connects Ansible to its hosts"),
     debian("keepalived", "keepalived", Purpose::Bench, "is the reference in failover measurements"),
-    debian("keepalived", "keepalived", Purpose::Ci, "is the reference in the test of `convert`"),
+    debian("keepalived", "keepalived", Purpose::Test, "is the reference in the test of `convert`"),
     debian("haproxy", "haproxy", Purpose::Bench, "is a balancer to compare with"),
     debian("haproxy", "haproxy", Purpose::Ci, "is the reference for what clients see when a server fails"),
     debian("ipvsadm", "ipvsadm", Purpose::Bench, "configures IPVS, a balancer to compare with"),
