@@ -21,5 +21,5 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       # Debian has no kubelet, so the programs of Kubernetes come from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run

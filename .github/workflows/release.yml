@@ -17,7 +17,7 @@ jobs:
       - uses: actions/checkout@v5
       - run: cargo xtask package
       - run: cargo xtask package --target arm64
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages
           path: target/package
@@ -29,7 +29,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: packages
       - run: sha256sum redirector* > SHA256SUMS
