@@ -124,7 +124,7 @@ impl HostHealth {
 
     fn read_metrics(&mut self, now: Time) -> Vec<MetricValue> {
         self.facts.received = self.interface_stats.take_update();
-        self.facts.denied = self.load_shedder.denied();
+        self.facts.xdp_packets = self.load_shedder.xdp_packets();
         let values = self.collector.read(&self.facts, now);
         self.facts.delay = Duration::ZERO;
         values

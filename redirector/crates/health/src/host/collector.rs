@@ -12,7 +12,7 @@ use redirector_node::shedding::metric::MetricValue;
 use redirector_node::shedding::thresholds::Metric;
 use redirector_types::time::Time;
 
-use super::receive_drops::ReceiveDrops;
+use super::receive_drops::{ReceiveDrops, XdpPackets};
 use super::storage::Storage;
 
 /// What the agent already knows about its host.
@@ -24,8 +24,7 @@ pub struct HostFacts {
     pub links: Option<(usize, usize)>,
     /// Received packets by interface index; `None` if they were not counted since the last call.
     pub received: Option<BTreeMap<u32, Received>>,
-    /// Packets that XDP dropped on purpose.
-    pub denied: u64,
+    pub xdp_packets: XdpPackets,
     /// Peers that reply on their primary link, and all peers that reply. Only peers with several links count.
     pub preferred_link_replies: (usize, usize),
     /// The longest delay of the agent's main task since the last call.
@@ -97,7 +96,7 @@ impl HostCollector {
             readings.push(MetricValue { metric: Metric::ATTACHED, value: percent(attached, host.interfaces) });
         }
         if let Some(received) = &host.received {
-            self.receive_drops.observe(received.clone(), host.denied);
+            self.receive_drops.observe(received.clone(), host.xdp_packets);
         }
         if let Some(lost) = self.receive_drops.lost_percent() {
             readings.push(MetricValue { metric: Metric::RECEIVE_DROPS, value: lost });

@@ -10,3 +10,4 @@ mod receive_drops;
 mod storage;
 
 pub use collector::{HostCollector, HostFacts};
+pub use receive_drops::XdpPackets;

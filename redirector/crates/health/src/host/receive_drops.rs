@@ -8,11 +8,19 @@ use redirector_base::netlink::Received;
 /// counts each spanning tree frame, one every two seconds, as dropped.
 const MIN_PACKETS: u64 = 500;
 
-/// Received packets by interface index, and the packets that XDP dropped on purpose.
+/// The packets that XDP has counted on all interfaces.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct XdpPackets {
+    pub all: u64,
+    /// Those that it has dropped on purpose.
+    pub denied: u64,
+}
+
+/// Received packets by interface index, and XDP's counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Counts {
     received: BTreeMap<u32, Received>,
-    denied: u64,
+    xdp: XdpPackets,
 }
 
 /// Computes the share of lost packets from successive counts.
@@ -27,8 +35,8 @@ pub(super) struct ReceiveDrops {
 }
 
 impl ReceiveDrops {
-    pub(super) fn observe(&mut self, received: BTreeMap<u32, Received>, denied: u64) {
-        self.counts.push_back(Counts { received, denied });
+    pub(super) fn observe(&mut self, received: BTreeMap<u32, Received>, xdp: XdpPackets) {
+        self.counts.push_back(Counts { received, xdp });
         if self.counts.len() > 3 {
             self.counts.pop_front();
         }
@@ -54,7 +62,9 @@ impl ReceiveDrops {
             missed += after.missed.saturating_sub(before.missed).max(overruns);
             dropped += after.dropped.saturating_sub(before.dropped);
         }
-        let lost = missed + dropped.saturating_sub(third.denied.saturating_sub(first.denied));
+        // mlx5 counts only what XDP passes to the kernel. Generic XDP counts merged packets as one.
+        let received = received.max(second.xdp.all.saturating_sub(first.xdp.all));
+        let lost = missed + dropped.saturating_sub(third.xdp.denied.saturating_sub(first.xdp.denied));
         Some((lost as f64 * 100.0 / (received + missed).max(MIN_PACKETS) as f64).min(100.0))
     }
 }
@@ -67,10 +77,24 @@ mod tests {
         Received { packets, missed, overruns, dropped }
     }
 
+    fn denied(denied: u64) -> XdpPackets {
+        XdpPackets { all: denied, denied }
+    }
+
+    #[test]
+    fn packets_that_only_xdp_counts_are_received_too() {
+        let mut arrivals = ReceiveDrops::default();
+        for step in 0..3 {
+            let xdp = XdpPackets { all: step * 999_900, denied: 0 };
+            arrivals.observe([(3, received(step * 400, step * 100, 0, 0))].into(), xdp);
+        }
+        assert_eq!(arrivals.lost_percent(), Some(0.01));
+    }
+
     #[test]
     fn ring_losses_count_and_drops_by_xdp_do_not() {
         // Received in a window; XDP's drops from its start to the end of the next window; the share lost.
-        for (delta, denied, share) in [
+        for (delta, by_xdp, share) in [
             (received(0, 0, 0, 0), 0, 0.0),
             (received(100_000, 0, 0, 0), 0, 0.0),
             (received(99_000, 1_000, 0, 0), 0, 1.0),
@@ -90,22 +114,22 @@ mod tests {
             let base = received(7, 7, 7, 7);
             let after = received(7 + delta.packets, 7 + delta.missed, 7 + delta.overruns, 7 + delta.dropped);
             let mut arrivals = ReceiveDrops::default();
-            arrivals.observe([(3, base)].into(), 11);
-            arrivals.observe([(3, after)].into(), 11);
+            arrivals.observe([(3, base)].into(), denied(11));
+            arrivals.observe([(3, after)].into(), denied(11));
             assert_eq!(arrivals.lost_percent(), None, "too early");
-            arrivals.observe([(3, received(u64::MAX, 0, 0, 0))].into(), 11 + denied);
-            assert_eq!(arrivals.lost_percent(), Some(share), "{delta:?}, {denied} dropped by XDP");
+            arrivals.observe([(3, received(u64::MAX, 0, 0, 0))].into(), denied(11 + by_xdp));
+            assert_eq!(arrivals.lost_percent(), Some(share), "{delta:?}, {by_xdp} dropped by XDP");
         }
     }
 
     #[test]
     fn new_or_reset_interface_has_no_losses() {
         let mut arrivals = ReceiveDrops::default();
-        arrivals.observe([(3, received(5, 900, 0, 9))].into(), 50);
-        arrivals.observe([(3, received(1, 1, 0, 1)), (4, received(1, 100_000, 0, 1))].into(), 50);
-        arrivals.observe(BTreeMap::new(), 0);
+        arrivals.observe([(3, received(5, 900, 0, 9))].into(), denied(50));
+        arrivals.observe([(3, received(1, 1, 0, 1)), (4, received(1, 100_000, 0, 1))].into(), denied(50));
+        arrivals.observe(BTreeMap::new(), denied(0));
         assert_eq!(arrivals.lost_percent(), Some(0.0));
-        arrivals.observe(BTreeMap::new(), 0);
+        arrivals.observe(BTreeMap::new(), denied(0));
         assert_eq!(arrivals.lost_percent(), None, "nothing was counted");
     }
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::capacity::Capacity;
 use super::work;
+use crate::host::XdpPackets;
 
 /// Each measurement counts the flows in so many entries of the larger flow table.
 const SAMPLE_ENTRIES: usize = 1024;
@@ -41,8 +42,8 @@ pub struct KernelShedder {
     measured: Option<Capacity>,
     /// The part of the flow tables that the last sample has counted.
     part: usize,
-    /// Packets that XDP has dropped until the last measurement.
-    denied: u64,
+    /// What XDP had counted at the last measurement.
+    xdp_packets: XdpPackets,
 }
 
 impl KernelShedder {
@@ -63,9 +64,9 @@ impl KernelShedder {
         if settings.capacity == 0 { measured } else { settings.capacity.into() }
     }
 
-    /// Returns the packets that XDP had dropped at the last measurement.
-    pub fn denied(&self) -> u64 {
-        self.denied
+    /// Returns the packets that XDP had counted at the last measurement.
+    pub fn xdp_packets(&self) -> XdpPackets {
+        self.xdp_packets
     }
 
     /// Returns the load for `get health`.
@@ -125,7 +126,7 @@ impl KernelShedder {
                 cpus.iter_mut().zip(counts).for_each(|(cpu, count)| cpu.packets += count);
             }
         })?;
-        self.denied = denied;
+        self.xdp_packets = XdpPackets { all: packets, denied };
         add_cpu_times(&mut cpus);
 
         let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
