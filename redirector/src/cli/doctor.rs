@@ -4,7 +4,7 @@ use std::env::consts::ARCH;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use redirector_config::{DecapConfig, parse_duration};
+use redirector_config::{DecapConfig, XdpMode, parse_duration};
 use redirector_health::doctor;
 use redirector_health::doctor::{Facts, Finding, Level, TestMode, backend};
 use serde::Serialize;
@@ -78,6 +78,8 @@ impl Doctor {
         let mut facts = doctor::gather(self.interface.as_deref(), mode)?;
         if let Some(config) = &config {
             facts.host.heartbeat = config.liveness.heartbeat;
+            let mut modes = config.interfaces.iter().map(|interface| interface.mode);
+            facts.host.mode = modes.find(|mode| *mode != XdpMode::Auto).unwrap_or(XdpMode::Auto);
         }
         // `run` requires the measurement for heartbeats as fast as `extreme`.
         if let (Some(config), Some(wakeups)) = (config, facts.host.wakeups)

@@ -20,6 +20,7 @@ use redirector_base::error::with_causes;
 use redirector_config::XdpMode;
 use redirector_types::net::interface::{AttachedMode, Interface};
 
+use super::drivers::{Hardware, Hazard};
 use super::load::LoadError;
 use super::offloads::{self, Bits, Restored};
 use super::{host_setup, local_clients, other_program};
@@ -84,7 +85,8 @@ pub fn claim(directory: &Path, wanted: &[(&Interface, XdpMode)]) -> Result<Claim
         }
     }
     let configured: Vec<_> = wanted.iter().map(|(interface, mode)| (interface.name.as_str(), *mode)).collect();
-    let (first, fallback) = modes(&configured, &running)?;
+    let hardware = Hardware::read(wanted.iter().map(|(interface, _)| (interface.name.as_str(), interface.mtu)));
+    let (first, fallback) = modes(&configured, &running, hardware.hazards().next())?;
     if missing.is_empty() {
         return Ok(Claim { mode: first, interfaces });
     }
@@ -108,7 +110,11 @@ pub fn claim(directory: &Path, wanted: &[(&Interface, XdpMode)]) -> Result<Claim
 }
 
 /// Returns the mode for all interfaces, and the mode to try if that one fails.
-fn modes(configured: &[(&str, XdpMode)], running: &[(&str, Mode)]) -> Result<(Mode, Option<Mode>), LoadError> {
+fn modes(
+    configured: &[(&str, XdpMode)],
+    running: &[(&str, Mode)],
+    hazard: Option<Hazard>,
+) -> Result<(Mode, Option<Mode>), LoadError> {
     let configured = |wanted| configured.iter().find(|(_, mode)| *mode == wanted).map(|(name, _)| *name);
     let running = |wanted| running.iter().find(|(_, mode)| *mode == wanted).map(|(name, _)| *name);
     let fix = "give all [[interface]] the same `mode`, or \"auto\"";
@@ -124,9 +130,17 @@ fn modes(configured: &[(&str, XdpMode)], running: &[(&str, Mode)]) -> Result<(Mo
         );
     }
     // Changing the mode would interrupt a running data plane.
-    Ok(match running.or(configured) {
-        Some(mode) => (mode, None),
-        None => (Mode::Native, Some(Mode::Generic)),
+    Ok(match (running.or(configured), hazard) {
+        (Some(Mode::Native), Some(hazard)) => {
+            tracing::warn!("native XDP may lose packets: {hazard}; run `{}`", hazard.fix());
+            (Mode::Native, None)
+        }
+        (Some(mode), _) => (mode, None),
+        (None, Some(hazard)) => {
+            tracing::warn!("all interfaces use generic XDP, which is slower: {hazard}; see `redirector doctor`");
+            (Mode::Generic, None)
+        }
+        (None, None) => (Mode::Native, Some(Mode::Generic)),
     })
 }
 
@@ -401,20 +415,33 @@ mod tests {
         ] {
             let [eth0, eth1] = configured;
             let running: Vec<_> = running.map(|mode| ("eth0", mode)).into_iter().collect();
-            let modes = modes(&[("eth0", eth0), ("eth1", eth1)], &running);
+            let modes = modes(&[("eth0", eth0), ("eth1", eth1)], &running, None);
             assert_eq!(modes.expect("they fit"), expected, "{configured:?}, {running:?}");
         }
     }
 
     #[test]
+    fn hazard_makes_auto_generic_unless_native_is_required_or_runs() {
+        for (configured, running, expected) in [
+            (AUTO, &[][..], Mode::Generic),
+            (XdpMode::Native, &[], Mode::Native),
+            (AUTO, &[("eth0", Mode::Native)], Mode::Native),
+        ] {
+            let hazard = Hazard::HiddenFrames { nic: "eth0".into(), limit: 3498 };
+            let modes = modes(&[("eth0", configured)], running, Some(hazard));
+            assert_eq!(modes.expect("they fit"), (expected, None), "{configured:?}, {running:?}");
+        }
+    }
+
+    #[test]
     fn mixed_modes_are_rejected() {
-        let error = modes(&[("eth0", XdpMode::Generic), ("eth1", XdpMode::Native), ("eth2", AUTO)], &[]);
+        let error = modes(&[("eth0", XdpMode::Generic), ("eth1", XdpMode::Native), ("eth2", AUTO)], &[], None);
         let message = error.expect_err("packets from eth1 to eth0 would be lost").to_string();
         assert!(
             message.starts_with("eth1 uses native XDP and eth0 generic") && message.contains("same `mode`"),
             "{message}"
         );
-        let error = modes(&[("eth0", AUTO), ("eth1", AUTO)], &[("eth0", Mode::Native), ("eth1", Mode::Generic)]);
+        let error = modes(&[("eth0", AUTO), ("eth1", AUTO)], &[("eth0", Mode::Native), ("eth1", Mode::Generic)], None);
         assert!(error.expect_err("the same").to_string().contains("redirector unload"));
     }
 }

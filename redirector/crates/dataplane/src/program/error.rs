@@ -22,6 +22,11 @@ pub enum LoadError {
     /// Another user has made a directory of the pins, or can write to it.
     #[error("another user can replace the pins in {path}: remove it if it is not yours, and run `chmod 700 {shared}`")]
     Exposed { path: PathBuf, shared: PathBuf },
+    #[error(
+        "this kernel is built with PREEMPT_RT, where one packet can interrupt another on the same CPU, and XDP would mix \
+         them up: boot a kernel without PREEMPT_RT"
+    )]
+    RealTimeKernel,
     #[error("cannot load the BPF object")]
     Object(#[from] EbpfError),
     #[error("cannot use the pinned map {path}; `redirector unload` removes all pins")]

@@ -120,8 +120,24 @@ pub fn is_permitted() -> bool {
     has_capabilities(CapabilitySet::NET_ADMIN) && (may_load || has_capabilities(CapabilitySet::SYS_ADMIN))
 }
 
-/// Creates the directory of pins, which only its owner can use.
+/// Returns the running kernel's build, as `uname -v` prints it.
+pub fn kernel_build() -> String {
+    rustix::system::uname().version().to_string_lossy().into_owned()
+}
+
+/// Checks that a kernel of this build runs one XDP program at a time on each CPU. The programs keep the current packet's
+/// context in per-CPU maps.
+///
+/// With PREEMPT_RT, soft interrupts can be preempted. Only `CONFIG_PREEMPT_RT_NEEDS_BH_LOCK` keeps them from
+/// overlapping, and a running kernel does not tell whether it has that lock.
+pub fn check_preemption(build: &str) -> Result<(), LoadError> {
+    if build.contains("PREEMPT_RT") { Err(LoadError::RealTimeKernel) } else { Ok(()) }
+}
+
+/// Checks that the kernel is safe for the programs, and creates the directory of pins, which only its owner can use.
 pub fn prepare(pins: &Path) -> Result<PathBuf, LoadError> {
+    check_preemption(&kernel_build())?;
+
     let own = directory(pins);
     private_directory::create(pins)?;
     for path in attach::pins(pins)? {
@@ -304,4 +320,52 @@ fn last_lines(log: &str) -> String {
     let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty()).collect();
     let last = &lines[lines.len().saturating_sub(LINES)..];
     last.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_PERCPU_ARRAY;
+
+    use super::*;
+
+    #[test]
+    fn only_real_time_kernels_are_refused() {
+        for (build, is_safe) in [
+            ("#1 SMP PREEMPT_DYNAMIC Debian 6.12.57-1 (2025-11-05)", true),
+            ("#1 SMP PREEMPT Thu Jan  1 00:00:00 UTC 2026", true),
+            ("#1 SMP PREEMPT_RT Debian 6.12.57-1 (2025-11-05)", false),
+            ("#16-Ubuntu SMP PREEMPT_RT Thu Jan  1 00:00:00 UTC 2026", false),
+        ] {
+            assert_eq!(check_preemption(build).is_ok(), is_safe, "{build}");
+        }
+    }
+
+    /// Returns the MiB that the maps take for each possible CPU.
+    fn per_cpu_mib(map_sizes: &str) -> f64 {
+        let text = format!("node = {{ name = 'n1' }}\ninterface = [{{ name = 'eth0' }}]\n[map_sizes]\n{map_sizes}");
+        let sizes = sizes(&redirector_config::parse("test", &text).unwrap());
+        let mut bytes = 0;
+        for (name, map) in aya_obj::Object::parse(OBJECT).unwrap().maps {
+            if map.map_type() == BPF_MAP_TYPE_PERCPU_ARRAY as u32 {
+                let configured = sizes.iter().find(|(sized, _)| *sized == name);
+                bytes += map.value_size() * configured.map_or(map.max_entries(), |(_, size)| *size);
+            }
+        }
+        f64::from(bytes) / f64::from(1 << 20)
+    }
+
+    #[test]
+    fn guide_and_chart_count_the_memory_of_each_cpu() {
+        let guide = include_str!("../../../../docs/production.md");
+        for map_sizes in ["", "services = 1024\nbackends = 1024"] {
+            let figure = format!("{:.1} MiB for each", per_cpu_mib(map_sizes));
+            assert!(guide.contains(&figure), "production.md lacks `{figure}`");
+        }
+
+        // The agent and the other maps, as the guide has them.
+        let needed_mib = 70.0 + 27.0 + 128.0 * per_cpu_mib("");
+        let (_, request) = include_str!("../../../../packaging/helm/values.yaml").split_once("memory: ").unwrap();
+        let requested_mib: f64 = request.split_once("Mi").unwrap().0.parse().unwrap();
+        assert!(requested_mib >= needed_mib, "a Node with 128 CPUs needs {needed_mib} MiB");
+    }
 }

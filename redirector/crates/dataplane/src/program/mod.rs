@@ -4,6 +4,7 @@
 //! without an agent. [`host_setup`] and [`offloads`] change settings of the host, which [`attach::unload`] restores.
 
 pub mod attach;
+pub mod drivers;
 pub(crate) mod error;
 pub mod filter_watch;
 pub mod host_setup;

@@ -4,7 +4,7 @@ use std::{fs, thread};
 
 use redirector_base::proc::bpf_mounts;
 use redirector_base::process::has_capabilities;
-use redirector_config::HeartbeatTiming;
+use redirector_config::{HeartbeatTiming, XdpMode};
 use redirector_dataplane::program::load;
 use rustix::process::{Resource, getrlimit};
 use rustix::thread::CapabilitySet;
@@ -17,6 +17,8 @@ use super::{KernelFeature, WakeupLatency, kernel_features};
 pub struct Host {
     /// The kernel's release: `6.18.44-arch1`.
     pub kernel: String,
+    /// Its build: `#1 SMP PREEMPT_DYNAMIC`.
+    pub kernel_build: String,
     /// The features that a node needs from it.
     pub kernel_features: Vec<KernelFeature>,
     /// Whether this process may load and attach programs.
@@ -36,12 +38,15 @@ pub struct Host {
     pub wakeups: Option<WakeupLatency>,
     /// The heartbeats that its timers must be precise enough for.
     pub heartbeat: HeartbeatTiming,
+    /// The configured XDP mode, which all interfaces share.
+    pub mode: XdpMode,
 }
 
 /// Gathers the facts. Takes a fifth of a second.
 pub(super) fn gather() -> Host {
     Host {
         kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned(),
+        kernel_build: load::kernel_build(),
         kernel_features: kernel_features::probe(),
         can_load: load::is_permitted(),
         cpus: thread::available_parallelism().map_or(1, usize::from),
@@ -51,6 +56,7 @@ pub(super) fn gather() -> Host {
         realtime_us: number("/proc/sys/kernel/sched_rt_runtime_us"),
         wakeups: measure(),
         heartbeat: HeartbeatTiming::STANDARD,
+        mode: XdpMode::Auto,
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use redirector_base::net::ethtool::{Ethtool, Switch};
 use redirector_base::netlink;
 use redirector_base::netlink::{VethPeer, XdpFeatures};
+use redirector_dataplane::program::drivers::Hardware;
 use redirector_dataplane::program::other_program;
 use redirector_types::net::interface::{Attached, AttachedMode, Interface as KernelInterface};
 use serde::Serialize;
@@ -23,6 +24,8 @@ pub struct Interface {
     pub kind: Option<String>,
     /// The driver's name, as in `ethtool -i`.
     pub driver: Option<String>,
+    /// The NICs that would run its program: itself, or the members of a bond.
+    pub hardware: Hardware,
     /// Whether it is up.
     pub up: bool,
     /// Whether it has a carrier.
@@ -130,6 +133,7 @@ pub(super) async fn gather(
     let is_changeable = |feature| features.as_ref()?.is_changeable(feature);
     Ok(Interface {
         driver: ethtool.and_then(Ethtool::driver),
+        hardware: Hardware::read([(name.as_str(), mtu)]),
         page: rustix::param::page_size() as u32,
         programs: programs(&xdp),
         features: netlink::xdp_features(index).await?,

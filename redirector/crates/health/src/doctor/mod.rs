@@ -166,7 +166,7 @@ pub fn evaluate(facts: &Facts) -> Vec<Finding> {
             findings.push(Finding::note(&interface.name, "not in use by this node").fix(fix));
             continue;
         }
-        findings.extend(rules::interface(interface, facts.host.cpus));
+        findings.extend(rules::interface(interface, &facts.host));
     }
     findings
 }

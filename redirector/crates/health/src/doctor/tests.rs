@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use redirector_base::netlink::{DefaultRoute, Routes, XdpFeatures};
-use redirector_config::{DecapConfig, HeartbeatTiming};
+use redirector_config::{DecapConfig, HeartbeatTiming, XdpMode};
+use redirector_dataplane::program::drivers::{Hardware, Nic};
 use redirector_types::net::interface::AttachedMode;
 
 use super::{backend, *};
@@ -11,6 +12,7 @@ use super::{backend, *};
 fn good_host() -> Host {
     Host {
         kernel: "6.12.3-amd64".into(),
+        kernel_build: "#1 SMP PREEMPT_DYNAMIC".into(),
         kernel_features: vec![KernelFeature { name: "timers in BPF", is_present: Some(true) }],
         can_load: true,
         cpus: 4,
@@ -20,6 +22,7 @@ fn good_host() -> Host {
         realtime_us: Some(950_000),
         wakeups: Some(WakeupLatency { p50_us: 20, p99_us: 90, max_us: 200, realtime: true, steal_percent: 0.0 }),
         heartbeat: HeartbeatTiming::FAST,
+        mode: XdpMode::Auto,
     }
 }
 
@@ -28,6 +31,7 @@ fn good_interface() -> Interface {
         name: "eth0".into(),
         kind: None,
         driver: Some("ice".into()),
+        hardware: Hardware::default(),
         up: true,
         carrier: true,
         mtu: 1600,
@@ -89,7 +93,8 @@ fn each_host_fault_is_found() {
     use Level::{Error, Note, Ok, Warning};
     let slow = WakeupLatency { p50_us: 60, p99_us: 40_000, max_us: 90_000, realtime: true, steal_percent: 0.1 };
     type Fault = fn(&mut Host);
-    let cases: [(Fault, Level, &str); 17] = [
+    let cases: [(Fault, Level, &str); 18] = [
+        (|host| host.kernel_build = "#1 SMP PREEMPT_RT".into(), Error, "built with PREEMPT_RT"),
         (|host| host.can_load = false, Error, "without CAP_BPF"),
         (|host| host.kernel_features[0].is_present = Some(false), Error, "6.12.3-amd64 lacks timers in BPF"),
         (|host| host.kernel_features[0].is_present = None, Note, "could not probe for timers in BPF"),
@@ -130,7 +135,7 @@ fn each_interface_fault_is_found() {
     const NO_FRAGS: XdpFeatures = XdpFeatures { receive_frags: false, transmit_frags: false, ..ALL };
     type Fault = fn(&mut Interface);
     const NO_TRANSMIT: XdpFeatures = XdpFeatures { transmit: false, ..ALL };
-    let cases: [(Fault, Level, &str); 45] = [
+    let cases: [(Fault, Level, &str); 44] = [
         (|it| it.features = Some(NONE), Warning, "has no native XDP"),
         (|it| it.features = Some(XdpFeatures { redirect: false, ..ALL }), Warning, "cannot redirect"),
         (|it| it.features = Some(NO_TRANSMIT), Note, "only while a program is attached"),
@@ -168,7 +173,7 @@ fn each_interface_fault_is_found() {
         ),
         (|it| it.kind = Some("bond".into()), Note, "is a bond"),
         (|it| it.kind = Some("vlan".into()), Warning, "is a vlan"),
-        (|it| (it.mtu, it.features) = (9000, Some(NO_FRAGS)), Error, "only packets that fit into a page"),
+        (|it| (it.mtu, it.features) = (9000, Some(NO_FRAGS)), Warning, "only packets that fit into a page"),
         (|it| (it.mtu, it.features) = (9000, None), Warning, "many drivers"),
         (
             |it| (it.mtu, it.features) = (9000, Some(XdpFeatures { transmit_frags: false, ..ALL })),
@@ -184,9 +189,8 @@ fn each_interface_fault_is_found() {
         (|it| it.queues = None, Ok, "native XDP"),
         (|it| it.lro = Some(true), Warning, "LRO is on"),
         (|it| (it.mtu, it.features) = (9000, Some(NONE)), Warning, "has no native XDP"),
-        (|it| (it.trial, it.native_mtu) = (Some(Err("Invalid".into())), Some(3000)), Error, "3000 works"),
+        (|it| (it.trial, it.native_mtu) = (Some(Err("Invalid".into())), Some(3000)), Warning, "3000 works"),
         (|it| (it.trial, it.native_mtu) = (Some(Err("Invalid".into())), Some(3000)), Ok, "with a smaller MTU"),
-        (|it| it.driver = Some("igb".into()), Note, "the link is down for 2 s"),
         (virtio_without_guest_offloads, Warning, "does not offer `ctrl_guest_offloads`"),
         (virtio_without_guest_offloads, Warning, "send incomplete checksums"),
         (|it| it.driver = Some("virtio_net".into()), Ok, "native XDP (driver `virtio_net`)"),
@@ -209,6 +213,44 @@ fn each_interface_fault_is_found() {
         let mut interface = good_interface();
         break_it(&mut interface);
         expect(&evaluate(&Facts { host: good_host(), interfaces: vec![interface] }), level, words);
+    }
+}
+
+/// Returns a bond of one NIC with 4 queues, on a host with 8 CPUs.
+fn bond_of(driver: &str, mtu: u32, has_redirects: bool) -> Interface {
+    let nic = Nic { name: "eth0".into(), driver: Some(driver.into()), mtu, queues: Some(4) };
+    let hardware = Hardware { nics: vec![nic], has_redirects, cpus: 8, has_large_pages: false };
+    let has_frags = !["ixgbe", "igc", "other"].contains(&driver);
+    let features = Some(XdpFeatures { receive_frags: has_frags, transmit_frags: has_frags, ..ALL });
+    Interface { name: "bond0".into(), hardware, mtu, features, ..good_interface() }
+}
+
+#[test]
+fn limits_of_drivers_are_errors_only_if_they_stop_the_node() {
+    use Level::{Error, Note, Warning};
+    use XdpMode::{Auto, Generic, Native};
+    for (driver, mtu, has_redirects, mode, level, words) in [
+        ("mlx5_core", 9000, false, Auto, Warning, "above 3498, the driver of eth0 gives native XDP frames that it"),
+        ("mlx5_core", 1600, true, Auto, Warning, "eth0 has 4 queues for 8 CPUs"),
+        ("i40e", 1600, false, Auto, Note, "if the node has another interface"),
+        ("ixgbe", 9000, false, Auto, Warning, "above 3050, the driver of eth0 refuses"),
+        ("ixgbe", 9000, false, Native, Error, "above 3050, the driver of eth0 refuses"),
+        ("igc", 1600, false, Auto, Warning, "above 1500"),
+        ("igc", 1600, false, Native, Error, "above 1500"),
+        ("other", 9000, false, Auto, Warning, "fit into a page"),
+        ("other", 9000, false, Native, Error, "fit into a page"),
+        ("igb", 1600, false, Auto, Note, "restarts eth0 when native XDP is attached or detached"),
+        ("bnxt_en", 1600, false, Auto, Note, "replaced by an upgrade"),
+    ] {
+        let findings = |mode| {
+            evaluate(&Facts {
+                host: Host { mode, ..good_host() },
+                interfaces: vec![bond_of(driver, mtu, has_redirects)],
+            })
+        };
+        let worst = |mode| findings(mode).iter().map(|finding| finding.level).max();
+        expect(&findings(mode), level, words);
+        assert_eq!([worst(mode), worst(Generic)], [Some(level), Some(Note)], "{driver}, {mtu}, {mode:?}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Evaluates facts about the host as a whole.
 
 use redirector_config::HeartbeatTiming;
-use redirector_dataplane::program::load::CAPABILITIES;
+use redirector_dataplane::program::load::{CAPABILITIES, check_preemption};
 
 use crate::doctor::{Finding, Host, WakeupLatency};
 
@@ -32,7 +32,10 @@ fn kernel(host: &Host) -> Finding {
     let release = &host.kernel;
     let missing = feature_names(host, Some(false));
     let unknown = feature_names(host, None);
-    if !missing.is_empty() {
+    if check_preemption(&host.kernel_build).is_err() {
+        let message = format!("{release} is built with PREEMPT_RT, where XDP would mix up the packets on one CPU");
+        Finding::error("kernel", message).fix("boot a kernel without PREEMPT_RT")
+    } else if !missing.is_empty() {
         Finding::error("kernel", format!("{release} lacks {missing}")).fix("boot Linux 6.1 or newer")
     } else if !unknown.is_empty() {
         Finding::note("kernel", format!("{release}: could not probe for {unknown}"))

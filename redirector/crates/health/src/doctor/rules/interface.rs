@@ -1,11 +1,12 @@
 //! Evaluates facts about one interface.
 
+use redirector_config::XdpMode;
 use redirector_dataplane::program::other_program;
 use redirector_types::net::interface::AttachedMode;
 
-use super::{INNER_MTU, TUNNEL_BYTES, sysctl_name};
+use super::{INNER_MTU, TUNNEL_BYTES, driver, sysctl_name};
 use crate::doctor::veth::{checksum_command, pass_command};
-use crate::doctor::{Finding, Interface, Level, Program};
+use crate::doctor::{Finding, Host, Interface, Level, Program};
 
 /// Bytes of a page that a packet cannot use, if the driver puts each packet into one page: headroom, Ethernet and VLAN
 /// headers, and the kernel's own data.
@@ -16,17 +17,19 @@ const ONE_PAGE_MTU: u32 = 3000;
 
 const RP_FILTER_STRICT: i64 = 1;
 
-/// Evaluates an interface of a host with `cpus` CPUs.
-pub(crate) fn interface(interface: &Interface, cpus: usize) -> Vec<Finding> {
+/// Evaluates an interface of this host.
+pub(crate) fn interface(interface: &Interface, host: &Host) -> Vec<Finding> {
     let mut findings = vec![native(interface)];
     findings.extend(link(interface));
     findings.extend(lost_frames(interface));
     findings.extend(unfinished_checksums(interface));
-    findings.extend(reset(interface));
     findings.extend(programs(interface));
     findings.extend(controller(interface));
-    findings.extend(mtu(interface));
-    findings.extend(queues(interface, cpus));
+    if host.mode != XdpMode::Generic {
+        findings.extend(native_limits(interface, host.mode));
+    }
+    findings.extend(tunnel_mtu(interface));
+    findings.extend(queues(interface, host.cpus));
     findings.extend(offloads(interface));
     findings.extend(stack(interface));
     findings
@@ -142,11 +145,16 @@ fn unfinished_checksums(interface: &Interface) -> Option<Finding> {
     Some(Finding::warning(&interface.name, message).fix(checksum_command(interface.far_end.as_ref())))
 }
 
-/// Notes that the NIC is down for a moment when a program is attached or detached.
-fn reset(interface: &Interface) -> Option<Finding> {
-    let resets = interface.driver.as_deref() == Some("igb") && !is_generic(interface);
-    let message = "the driver resets the NIC when native XDP is attached or detached: the link is down for 2 s";
-    resets.then(|| Finding::note(&interface.name, message))
+/// Checks what native XDP needs of the interface's NICs.
+fn native_limits(interface: &Interface, mode: XdpMode) -> Vec<Finding> {
+    let nics = &interface.hardware.nics;
+    let known_limit = nics.iter().find_map(|nic| driver::mtu(interface, nic, mode));
+    let mut findings = Vec::from_iter(known_limit.or_else(|| native_mtu(interface, mode)));
+    findings.extend(nics.iter().filter_map(|nic| driver::queues(interface, nic)));
+    if !is_generic(interface) {
+        findings.extend(nics.iter().filter_map(|nic| driver::restart(interface, nic)));
+    }
+    findings
 }
 
 fn programs(interface: &Interface) -> Vec<Finding> {
@@ -201,32 +209,38 @@ fn controller(interface: &Interface) -> Option<Finding> {
     }
 }
 
-fn mtu(interface: &Interface) -> Option<Finding> {
+/// Checks the MTU by the test, or else by the features that the driver reports.
+fn native_mtu(interface: &Interface, mode: XdpMode) -> Option<Finding> {
     let Interface { name, mtu, page, .. } = interface;
+    let refusal = driver::refusal_level(mode);
     if let Some(largest) = interface.native_mtu {
         let message = format!("MTU {mtu}: too large for native XDP with this driver; {largest} works (tested)");
-        return Some(Finding::error(name, message).fix(format!("ip link set dev {name} mtu {largest}")));
+        return Some(Finding::new(refusal, name, message).fix(format!("ip link set dev {name} mtu {largest}")));
     }
-    if *mtu > page.saturating_sub(PAGE_OVERHEAD) && !is_generic(interface) {
-        let frags = interface.features.map(|features| (features.receive_frags, features.transmit_frags));
-        let (level, message) = match frags {
-            Some((true, true)) => (Level::Ok, "larger than a page, and supported by the driver's XDP"),
-            Some((true, false)) => {
-                (Level::Warning, "packets larger than a page are received, but cannot be redirected to it")
-            }
-            Some((false, _)) => {
-                (Level::Error, "with native XDP, the driver supports only packets that fit into a page")
-            }
-            None => (Level::Warning, "with native XDP, many drivers support only packets that fit into a page"),
-        };
-        let finding = Finding::new(level, name, format!("MTU {mtu}: {message}"));
-        let test_hint =
-            format!("`redirector doctor --test-attach {name}` finds the largest possible MTU, but interrupts traffic");
-        return Some(match level {
-            Level::Ok => finding,
-            _ => finding.fix(format!("ip link set dev {name} mtu {ONE_PAGE_MTU} ({test_hint})")),
-        });
+    if *mtu <= page.saturating_sub(PAGE_OVERHEAD) || is_generic(interface) {
+        return None;
     }
+
+    let frags = interface.features.map(|features| (features.receive_frags, features.transmit_frags));
+    let (level, message) = match frags {
+        Some((true, true)) => (Level::Ok, "larger than a page, and supported by the driver's XDP"),
+        Some((true, false)) => {
+            (Level::Warning, "packets larger than a page are received, but cannot be redirected to it")
+        }
+        Some((false, _)) => (refusal, "with native XDP, the driver supports only packets that fit into a page"),
+        None => (Level::Warning, "with native XDP, many drivers support only packets that fit into a page"),
+    };
+    let finding = Finding::new(level, name, format!("MTU {mtu}: {message}"));
+    let test_hint =
+        format!("`redirector doctor --test-attach {name}` finds the largest possible MTU, but interrupts traffic");
+    Some(match level {
+        Level::Ok => finding,
+        _ => finding.fix(format!("ip link set dev {name} mtu {ONE_PAGE_MTU} ({test_hint})")),
+    })
+}
+
+fn tunnel_mtu(interface: &Interface) -> Option<Finding> {
+    let Interface { name, mtu, .. } = interface;
     let needed = INNER_MTU + TUNNEL_BYTES;
     (*mtu < needed).then(|| {
         let message = format!("packets of {INNER_MTU} bytes do not fit into a tunnel; clients get ICMP packet too big");

@@ -1,5 +1,6 @@
 //! Evaluates facts: pure functions from facts to findings.
 
+mod driver;
 pub(crate) mod host;
 pub(crate) mod interface;
 
