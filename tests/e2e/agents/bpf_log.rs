@@ -1,4 +1,5 @@
-//! Errors in the BPF programs reach the agent's log, with a rate limit, also across a restart of the agent.
+//! Errors in the BPF programs reach the agent's log, with a rate limit, also across a restart of the agent. If they
+//! last, `status` names them.
 
 use std::net::UdpSocket;
 use std::time::Instant;
@@ -7,10 +8,12 @@ use anyhow::{Context as _, Result, ensure};
 use aya::maps::{Map, MapData, ProgramArray};
 use lab::testbed::{Config, Topology, vip4};
 use lab::traffic::ECHO_PORT;
+use redirector::api::view::ProblemKind;
 use redirector_dataplane::program::load;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::Reason;
 
+use crate::harness::views::problems;
 use crate::harness::{Cluster, wait_until};
 
 const PACKETS: u64 = 100;
@@ -45,7 +48,8 @@ fn errors_of_the_data_plane_are_logged() -> Result<()> {
     ensure!(logged(cluster, "")?.is_empty(), "a healthy data plane has logged errors");
 
     missing_program_is_logged_with_a_rate_limit_by_each_agent(cluster)?;
-    table_that_was_missing_without_an_agent_is_logged_by_the_next(cluster)
+    table_that_was_missing_without_an_agent_is_logged_by_the_next(cluster)?;
+    lasting_drops_are_named_by_status(cluster)
 }
 
 fn missing_program_is_logged_with_a_rate_limit_by_each_agent(cluster: &Cluster) -> Result<()> {
@@ -84,5 +88,15 @@ fn table_that_was_missing_without_an_agent_is_logged_by_the_next(cluster: &Clust
     cluster.lab.start_agent("n1")?;
     wait_until("the log has all dropped packets", || {
         Ok(logged(cluster, &format!("MAGLEV_TABLES port={ECHO_PORT} "))?.iter().sum::<u64>() == PACKETS)
+    })
+}
+
+fn lasting_drops_are_named_by_status(cluster: &Cluster) -> Result<()> {
+    let programs = MapData::from_pin(load::directory(&cluster.pins("n1")?).join("PROGRAMS"))?;
+    ProgramArray::try_from(Map::ProgramArray(programs))?.clear_index(&program::TRANSMIT)?;
+    wait_until("`status` names the drops", || {
+        send(cluster, UNUSED_PORT, Reason::TablesMissing)?;
+        let named = problems(cluster, "n1", ProblemKind::NodeDrops)?;
+        Ok(named.iter().any(|problem| problem.subject == "n1" && problem.cause.contains("program is missing")))
     })
 }

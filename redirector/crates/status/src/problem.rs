@@ -57,7 +57,7 @@ kinds! {
     InterfaceDown "interface-down" Partition "An interface of a node has no carrier.";
     LinkFaulty "link-faulty" Partition "A node's link loses frames, lacks its address, or does not lead to the clients.";
     ChecksumsUnfinished "checksums-unfinished" Redundancy "Packets arrive at a veth with unfinished checksums.";
-    DriverDrops "driver-drops" Redundancy "A driver drops frames that XDP has sent.";
+    DriverDrops "driver-drops" Redundancy "A driver drops frames that XDP has sent, or gives it frames that it cannot forward.";
     HostPolicy "host-policy" Other "A setting or the firewall of a node drops packets of clients, or replies to them.";
     RouterUnreachable "router-unreachable" Other "No node reaches the router, or a tracked address.";
     NetworkFaulty "network-faulty" Clients "All nodes lose frames, so the fault is not in one node's link.";
@@ -90,6 +90,7 @@ kinds! {
     UpgradeStopped "upgrade-stopped" Other "A rolling upgrade has failed at a member.";
     NodeUnhealthy "node-unhealthy" Other "A node gives slots away because of its health score.";
     NodeOverloaded "node-overloaded" Clients "A node denies new flows because of its load.";
+    NodeDrops "node-drops" Clients "A node keeps dropping packets, since it lacks a table, a path or an address.";
     FlowTableFull "flow-table-full" Other "The flow table of a node is almost full, or cannot grow.";
     SnatExhausted "snat-exhausted" Clients "A node rejects new flows in mode `snat`, for lack of source ports or flow entries.";
     BackendsFull "backends-full" Clients "New flows wait or are rejected, since all backends of a pool have their `max_connections`.";

@@ -28,6 +28,9 @@ pub struct NodeSnapshot {
     /// Whether it gets the packets of clients, although its upstreams have stopped answering pings.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_filtered_pings: bool,
+    /// The cause of its `node-drops`. It is not among `problems`, since older releases cannot read that kind.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own_drops: Option<String>,
     /// Whether heartbeats with a wrong key arrive.
     pub has_wrong_heartbeats: bool,
     /// The VIPs for which it answers ARP or ND.

@@ -1,5 +1,5 @@
-//! Watches counters whose growth is a problem: frames that a driver drops after XDP has sent them, frames that XDP
-//! cannot read, heartbeats with a wrong key, and rejected flows.
+//! Watches counters whose growth is a problem: frames that a driver drops after XDP has sent them, heartbeats
+//! with a wrong key, and rejected flows.
 //!
 //! The counters are cumulative, so only their growth between two samples counts.
 
@@ -47,7 +47,6 @@ struct Sample {
     /// Those of them that came from clients.
     served: u64,
     wrong_heartbeats: u64,
-    not_linear: u64,
 }
 
 /// The last sample, and what the samples have shown.
@@ -64,7 +63,6 @@ pub(super) struct DropWatch {
     /// Whether XDP sent clients' frames between the last two samples.
     had_clients: bool,
     pub(super) has_wrong_heartbeats: bool,
-    has_unreadable_frames: bool,
     /// The flows that source NAT has rejected, by what they lacked.
     pub(super) without_port: Rejections,
     pub(super) without_flow_entry: Rejections,
@@ -80,11 +78,10 @@ impl DropWatch {
             let sent = counts.sum(Reason::ALL.iter().copied().filter(|reason| reason.action() == XdpAction::Transmit));
             let served = counts.sum([Reason::Served, Reason::Forwarded, Reason::ForwardedFinal]);
             let wrong_heartbeats = counts.sum([Reason::HeartbeatBadAuth]);
-            let not_linear = counts.sum([Reason::NotLinear]);
             self.without_port.update(counts.sum([Reason::SnatPortsExhausted]), Time::now());
             self.without_flow_entry.update(counts.sum([Reason::SnatNoFlowEntry]), Time::now());
             self.at_limits.update(counts.sum([Reason::BackendsFull]), Time::now());
-            self.compare(Sample { dropped, sent, served, wrong_heartbeats, not_linear }, Time::now());
+            self.compare(Sample { dropped, sent, served, wrong_heartbeats }, Time::now());
         }
         if self.reading.is_empty() && self.started_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
             let nics = desired.host_interfaces.iter().filter(|(_, link)| link.vlan.is_none());
@@ -98,7 +95,6 @@ impl DropWatch {
     fn compare(&mut self, sample: Sample, now: Time) {
         if let Some(last) = &self.last {
             self.has_wrong_heartbeats = sample.wrong_heartbeats > last.wrong_heartbeats;
-            self.has_unreadable_frames = sample.not_linear > last.not_linear;
             let sent = sample.sent.saturating_sub(last.sent);
             let served = sample.served.saturating_sub(last.served);
             let has_clients = served > 0;
@@ -125,11 +121,6 @@ impl DropWatch {
 
     /// Returns the losses of the node with this name.
     pub(super) fn problems(&self, node: &str) -> impl Iterator<Item = ClusterProblem> {
-        let unreadable = self.has_unreadable_frames.then(|| {
-            let cause = "a driver gives XDP frames whose headers it cannot read, so they are not balanced";
-            let fix = "ethtool --set-priv-flags IFACE rx_striding_rq off";
-            ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, fix)
-        });
         let losses = self.losses.iter().map(move |(interface, (dropped, _))| {
             let cause =
                 format!("the driver of {interface} drops the frames that XDP sends: {dropped} within {INTERVAL:?}");
@@ -142,7 +133,7 @@ impl DropWatch {
             );
             ClusterProblem::on_node(ProblemKind::BackendsFull, node, cause, "redirector get backends")
         });
-        losses.chain(unreadable).chain(full)
+        losses.chain(full)
     }
 }
 
@@ -169,7 +160,7 @@ mod tests {
             ("the loss lasts", 410, 12_107, 120, true),
         ] {
             let dropped = [("eth0".to_owned(), dropped)].into();
-            let sample = Sample { dropped, sent: served + seconds, served, wrong_heartbeats: 7, not_linear: 7 };
+            let sample = Sample { dropped, sent: served + seconds, served, wrong_heartbeats: 7 };
             watch.compare(sample, start + Duration::from_secs(seconds));
             assert_eq!(watch.problems("n1").count() == 1, is_problem, "{label}");
             assert!(!watch.has_wrong_heartbeats);
@@ -184,16 +175,6 @@ mod tests {
         {
             watch.at_limits.update(total, Time::ZERO + Duration::from_secs(seconds));
             assert_eq!(watch.problems("n1").count() == 1, is_problem, "after {seconds} s");
-        }
-    }
-
-    #[test]
-    fn unreadable_frames_are_a_problem_while_they_arrive() {
-        let mut watch = DropWatch::default();
-        for (not_linear, is_problem) in [(5, false), (6, true), (6, false)] {
-            let sample = Sample { dropped: DriverDrops::new(), sent: 0, served: 0, wrong_heartbeats: 0, not_linear };
-            watch.compare(sample, Time::now());
-            assert_eq!(watch.problems("n1").any(|problem| problem.cause.contains("cannot read")), is_problem);
         }
     }
 }

@@ -13,6 +13,8 @@ use redirector_tables::desired::DesiredTables;
 
 use super::drops::DropWatch;
 use super::host_policy::PolicyWatch;
+use super::own_drops::OwnDropWatch;
+use super::redirects::RedirectWatch;
 use super::replies::ReplyWatch;
 use super::veths::VethWatch;
 use crate::port_usage::PortUsageWatch;
@@ -22,6 +24,8 @@ use crate::port_usage::PortUsageWatch;
 pub struct HostWatch {
     pub(super) drops: DropWatch,
     pub(super) policy: PolicyWatch,
+    own_drops: OwnDropWatch,
+    redirects: RedirectWatch,
     replies: ReplyWatch,
     veths: VethWatch,
 }
@@ -31,6 +35,8 @@ impl HostWatch {
     pub async fn update(&mut self, config: &Config, desired: &DesiredTables, maps: &Maps, mode: Mode) {
         self.drops.update(desired, maps);
         self.policy.update(desired, maps);
+        self.own_drops.update(maps);
+        self.redirects.update(desired, maps, mode);
         self.replies.update(desired, maps);
         self.veths.update(config, &desired.host_interfaces, mode).await;
     }
@@ -59,11 +65,13 @@ impl HostDiagnosis<'_> {
     pub fn add_to(&self, snapshot: &mut NodeSnapshot) {
         snapshot.has_wrong_heartbeats = self.watch.drops.has_wrong_heartbeats;
         self.watch.replies.add_to(snapshot, self.desired);
+        self.watch.own_drops.add_to(snapshot, &self.config.node.name, self.desired);
 
         let problems = &mut snapshot.problems;
         problems.extend(self.watch.veths.problem(&self.config.node.name));
         problems.extend(self.host_policy_problems());
         problems.extend(self.watch.drops.problems(&self.config.node.name));
+        problems.extend(self.watch.redirects.problem(&self.config.node.name));
         problems.extend(self.flow_table_problem());
         problems.extend(self.snat_problems());
         problems.extend(self.exposure());

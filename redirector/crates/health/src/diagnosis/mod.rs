@@ -6,6 +6,8 @@ mod drops;
 mod flow_table;
 mod host;
 mod host_policy;
+mod own_drops;
+mod redirects;
 mod rejections;
 mod replies;
 mod snat;

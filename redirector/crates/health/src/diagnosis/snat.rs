@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn recent_rejections_say_what_to_add() {
         for (growth_failure, advice) in [(None, "them: raise `flows4`"), (Some("no memory"), "them: no memory")] {
-            let mut rejections = Rejections::default();
+            let mut rejections: Rejections = Rejections::default();
             for (seconds, total, rejected) in [(100, 7, 0), (102, 10, 3), (104, 12, 5), (160, 12, 5), (164, 12, 0)] {
                 rejections.update(total, Time::from_secs(seconds));
                 let problem = rejections.problem("n1", || flow_entry_advice(growth_failure));

@@ -41,6 +41,10 @@ fn explains(cause: &ClusterProblem, effect: &ClusterProblem, hosts: &BackendHost
         (RouterUnreachable | NetworkFaulty | HostPolicy | DriverDrops | ChecksumsUnfinished, ConnectionsFail) => true,
         (LinkFaulty, ConnectionsFail) => is_host() || pool_of(effect).is_none(),
         (BackendRepliesBypass | BackendLacksVip | BackendDown, ConnectionsFail) => is_same,
+        // A node loses its paths and next hops with the links and hosts that they lead to.
+        (DataPlaneMissing | ConfigNotApplied | SnatExhausted, NodeDrops) => is_same,
+        (BackendDown | PathDown | ServiceDown | RouterUnreachable | NetworkFaulty, NodeDrops) => true,
+        (kind, NodeDrops) => matches!(kind.impact(), Impact::Partition | Impact::Backend),
         _ => false,
     }
 }
@@ -58,6 +62,18 @@ mod tests {
         let problems = problems.iter().map(|&(kind, subject)| ClusterProblem::new(kind, subject, "", "")).collect();
         let hosts = [("web/b2".to_owned(), "n2".to_owned())].into();
         keep_causes(problems, &hosts).iter().map(|problem| problem.kind).collect()
+    }
+
+    #[test]
+    fn drops_of_a_node_are_named_unless_another_fault_causes_them() {
+        use ProblemKind::*;
+
+        for (cause, subject) in [(NodeDown, "n2"), (BackendAddressUnused, "web/b1"), (DataPlaneMissing, "n1")] {
+            assert_eq!(kinds_after(&[(cause, subject), (NodeDrops, "n1")]), [cause]);
+        }
+        for (other, subject) in [(DataPlaneMissing, "n2"), (FileNotApplied, "n1")] {
+            assert_eq!(kinds_after(&[(other, subject), (NodeDrops, "n1")]), [other, NodeDrops]);
+        }
     }
 
     #[test]

@@ -7,13 +7,14 @@ use crate::events::Reason;
 const OUTAGES: [&str; 4] = ["router-unreachable", "service-down", "vip-conflict", "vip-not-held"];
 
 /// The kinds whose subject is a node or the network, and that cost clients of any Service.
-const SHARED: [&str; 8] = [
+const SHARED: [&str; 9] = [
     "checksums-unfinished",
     "config-not-applied",
     "driver-drops",
     "flow-table-full",
     "host-policy",
     "network-faulty",
+    "node-drops",
     "node-overloaded",
     "router-unreachable",
 ];

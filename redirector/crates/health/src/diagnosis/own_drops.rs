@@ -1,0 +1,259 @@
+//! Names the packets of clients that XDP keeps losing by this node's own fault.
+//!
+//! [`fault`] decides for every reason whether it is one. No sender can cause such a drop on a healthy node. It must also
+//! last, since a failover or a change may cause a few.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redirector_base::clock::TimeExt as _;
+use redirector_dataplane::maps::{Maps, ReasonCounts};
+use redirector_ebpf::pipeline::transmit::max_packet_len;
+use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::path::kind;
+use redirector_status::problem::{ClusterProblem, ProblemKind};
+use redirector_status::snapshot::NodeSnapshot;
+use redirector_tables::desired::DesiredTables;
+use redirector_types::time::Time;
+
+use super::rejections::Rejections;
+
+/// Time between two samples.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Drops are a problem once they have gone on for this long. A failover is shorter.
+pub(super) const LASTING_TIME: Duration = Duration::from_secs(4);
+
+/// Drops that end with a pause of 5 s. That bridges the first retransmissions of a single client, and separates two
+/// failovers.
+pub(super) type Drops = Rejections<5>;
+
+/// What is wrong with a node that loses packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    UnreadableFrames,
+    NoHeadroom,
+    MergedPackets,
+    MissingTable,
+    MissingInterface,
+    MissingPath,
+    UnresolvedNextHop,
+    NoSourceAddress,
+}
+
+/// Returns the fault of this node that a reason shows.
+fn fault(reason: Reason) -> Option<Fault> {
+    use Reason::*;
+
+    match reason {
+        NotLinear => Some(Fault::UnreadableFrames),
+        ResizeFailed => Some(Fault::NoHeadroom),
+        IcmpTooBigSent | MtuExceeded => Some(Fault::MergedPackets),
+        TablesMissing => Some(Fault::MissingTable),
+        NoInterface => Some(Fault::MissingInterface),
+        NoPath => Some(Fault::MissingPath),
+        NextHopUnresolved => Some(Fault::UnresolvedNextHop),
+        SnatNotReady => Some(Fault::NoSourceAddress),
+
+        // Any sender can cause these. Heartbeats show a peer with a wrong key or version.
+        MalformedEthernet
+        | MalformedIpv4
+        | MalformedIpv6
+        | MalformedTransport
+        | TooManyExtHeaders
+        | RoutingHeader
+        | IcmpUnsupported
+        | IcmpBadQuote
+        | FragmentWithoutFirst
+        | TtlExceeded
+        | IcmpTimeExceededSent
+        | SnatUnknownReply
+        | SnatNoBinding
+        | SnatOutOfState
+        | SnatContention
+        | SnatNoIdentification
+        | ForwardUnknownNode
+        | ForwardMalformed
+        | ForwardBadAuth
+        | TunnelUnknownSource
+        | TunnelNotVip
+        | TunnelEcnDrop
+        | HeartbeatMalformed
+        | HeartbeatBadVersion
+        | HeartbeatUnknownSender
+        | HeartbeatBadAuth
+        | HeartbeatReplayed => None,
+
+        // The operator has asked for these.
+        NoServiceDrop | IcmpEchoDrop | ClientNotAllowed | NewFlowLimit | SourceLimit | ReplyLimit | SnatOneWayReply
+        | TcpResetSent | IcmpUnreachableSent | Drill => None,
+
+        // These follow from the load or from the backends, which have their own problems.
+        ShedNewFlow | ShedEstablished | NoBackend | ConnectionQueued | SnatSynRefused => None,
+
+        // No packet is lost.
+        OtherHost | NotIp | NotVip | NoServicePass | NdPass | IcmpEchoPass | Served | Delivered | NatReply
+        | NatReplyViaKernel | NatReplyUnresolved | Forwarded | ForwardedFinal | ArpReplySent | NdReplySent
+        | IcmpEchoReplySent | SnatCheckReply | ReplyViaKernel | OtherTunnel | HeartbeatReplied | HeartbeatAccepted
+        | LinkEchoReplied | Decapsulated => None,
+
+        // Notes: the packet has another reason too.
+        FlowInsertLimit | FlowBucketFull | FlowEvicted | FlowInserted | NoPathAlive | FlowEventLost | FlowReset
+        | SnatPortsExhausted | SnatNoFlowEntry | SnatPortReused | SnatBackendReset | SnatSynRetried | BackendsFull
+        | FlowRedispatched => None,
+    }
+}
+
+impl Fault {
+    fn cause(self) -> &'static str {
+        match self {
+            Self::UnreadableFrames => "a driver gives XDP frames whose headers it cannot read",
+            Self::NoHeadroom => "a driver does not let XDP resize frames",
+            Self::MergedPackets => "they arrive larger than its MTU, probably merged by an offload",
+            Self::MissingTable => "a BPF table or program is missing",
+            Self::MissingInterface => "the interface of their path is not attached",
+            Self::MissingPath => "it has no path to their backend",
+            Self::UnresolvedNextHop => "it does not know the MAC address of their next hop",
+            Self::NoSourceAddress => "it has no source address that it may use",
+        }
+    }
+
+    /// Returns whether it lies below XDP. The others may follow from the failure of a link, a peer or a backend.
+    fn is_of_driver(self) -> bool {
+        matches!(self, Self::UnreadableFrames | Self::NoHeadroom | Self::MergedPackets)
+    }
+}
+
+/// Returns whether a packet that fits one of the interfaces can be too big for a path, as for a tunnel. Such drops are
+/// then the normal discovery of the path's MTU.
+fn has_narrow_path(desired: &DesiredTables) -> bool {
+    let of_interfaces = desired.host_interfaces.values().map(|interface| interface.mtu.min(u16::MAX.into()));
+    let paths = desired.paths.values().chain(desired.peer_paths.values()).filter(|path| path.kind != kind::LOCAL);
+    let of_paths = paths.map(|path| u32::from(max_packet_len(path)));
+    of_paths.chain(of_interfaces.clone()).min() < of_interfaces.max()
+}
+
+/// The recent drops of each fault.
+#[derive(Debug, Default)]
+pub(super) struct OwnDropWatch {
+    drops: BTreeMap<Fault, Drops>,
+    sampled_at: Time,
+}
+
+impl OwnDropWatch {
+    /// Takes a sample if one is due.
+    pub(super) fn update(&mut self, maps: &Maps) {
+        if self.sampled_at.elapsed() >= INTERVAL
+            && let Ok(counts) = ReasonCounts::read(maps)
+        {
+            self.observe(|reason| counts.sum([reason]), Time::now());
+        }
+    }
+
+    fn observe(&mut self, count: impl Fn(Reason) -> u64, now: Time) {
+        let mut totals: BTreeMap<Fault, u64> = BTreeMap::new();
+        for &reason in Reason::ALL {
+            if let Some(fault) = fault(reason) {
+                *totals.entry(fault).or_default() += count(reason);
+            }
+        }
+        for (fault, total) in totals {
+            self.drops.entry(fault).or_default().update(total, now);
+        }
+        self.sampled_at = now;
+    }
+
+    /// Adds the lasting drops to the snapshot of the node with this name.
+    pub(super) fn add_to(&self, snapshot: &mut NodeSnapshot, node: &str, desired: &DesiredTables) {
+        for (&fault, drops) in self.drops.iter().filter(|(_, drops)| drops.have_lasted(LASTING_TIME)) {
+            if fault == Fault::MergedPackets && has_narrow_path(desired) {
+                continue;
+            }
+            let cause = format!("it keeps losing packets, {} so far, because {}", drops.recent, fault.cause());
+            if fault.is_of_driver() {
+                snapshot.problems.push(ClusterProblem::on_node(
+                    ProblemKind::DriverDrops,
+                    node,
+                    cause,
+                    "redirector doctor",
+                ));
+            } else {
+                snapshot.own_drops.get_or_insert(cause);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use redirector_ebpf::tables::Path;
+    use redirector_tables::desired::HostInterface;
+
+    use super::*;
+
+    /// Returns a node with an MTU of 1500, and one path.
+    fn node(kind: u8, mtu: u16) -> DesiredTables {
+        let interface =
+            HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses: Vec::new(), is_reachable: true, vlan: None };
+        DesiredTables {
+            host_interfaces: [("eth0".to_owned(), interface)].into(),
+            paths: Arc::new([(1, Path { kind, mtu, ..Path::default() })].into()),
+            ..DesiredTables::default()
+        }
+    }
+
+    /// Takes a sample for each character of `drops`, where `x` is a drop. Returns `!` for each sample with a problem.
+    fn problems(reason: Reason, drops: &str, desired: &DesiredTables) -> String {
+        let mut watch = OwnDropWatch::default();
+        // Drops from before the agent's start.
+        let mut total = 1000;
+        let sample = |(second, drop): (u64, char)| {
+            total += u64::from(drop == 'x');
+            watch.observe(|other| if other == reason { total } else { 0 }, Time::from_secs(second));
+            let mut snapshot = NodeSnapshot::default();
+            watch.add_to(&mut snapshot, "n1", desired);
+            if snapshot.problems.is_empty() && snapshot.own_drops.is_none() { '.' } else { '!' }
+        };
+        (100..).zip(drops.chars()).map(sample).collect()
+    }
+
+    #[test]
+    fn only_lasting_drops_are_a_problem() {
+        for (label, drops, expected) in [
+            ("a failover", ".xxxx.......", "............"),
+            ("two failovers", ".xxx.....xxx", "............"),
+            ("a fault, and its repair", ".xxxxxx.....", ".....!!!!!!."),
+            ("the SYNs of one client", ".xx.x...x...", "........!!!!"),
+        ] {
+            assert_eq!(problems(Reason::NextHopUnresolved, drops, &node(kind::L2, 1500)), expected, "{label}");
+        }
+    }
+
+    #[test]
+    fn senders_cannot_raise_a_problem() {
+        let raised = |desired: DesiredTables| -> Vec<&str> {
+            let reasons = Reason::ALL.iter().filter(|reason| problems(**reason, ".xxxxx", &desired).ends_with('!'));
+            reasons.map(|reason| reason.name()).collect()
+        };
+        let own = [
+            "not-linear",
+            "snat-not-ready",
+            "no-path",
+            "next-hop-unresolved",
+            "no-interface",
+            "tables-missing",
+            "resize-failed",
+        ];
+        assert_eq!(raised(node(kind::GUE, 1500)), own);
+        assert_eq!(raised(node(kind::L2, 1400)), own);
+
+        // Here no packet on the wire is too big.
+        for desired in [node(kind::L2, 1500), node(kind::LOCAL, 0)] {
+            let mut raised = raised(desired);
+            raised.retain(|name| !own.contains(name));
+            assert_eq!(raised, ["icmp-too-big-sent", "mtu-exceeded"]);
+        }
+    }
+}
