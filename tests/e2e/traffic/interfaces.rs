@@ -4,13 +4,13 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::programs::{Xdp, XdpMode};
-use lab::testbed::{BackendPath, Topology};
+use lab::testbed::{BackendPath, Role, Topology};
 use lab::traffic::ECHO_PORT;
 use redirector_ebpf::reason::Reason;
 use redirector_health::doctor;
 use redirector_health::doctor::TestMode;
 
-use crate::harness::requests::ensure_served;
+use crate::harness::requests::{ensure_served, ensure_uploads_succeed};
 use crate::harness::servers::wait_for_too_big;
 use crate::harness::{Cluster, all_service_kinds, shell, wait_until};
 
@@ -26,6 +26,41 @@ fn second_interface_is_attached_in_the_same_mode_and_restored() -> Result<()> {
         wait_until("nothing is attached", || Ok(cluster.program("n1")?.is_none()))?;
     }
     vlan_tags_are_kept_while_a_program_is_attached(&mut cluster)
+}
+
+#[test]
+fn devices_below_a_bridge_do_not_merge_segments() -> Result<()> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test("bridged") };
+    let cluster = Cluster::without_agents(&topology, all_service_kinds(&topology, &["l2"]))?;
+    let on_node = |script: &str| shell(&cluster.lab, "n1", script);
+    let has_gro =
+        |name: &str| anyhow::Ok(on_node(&format!("ethtool -k {name}"))?.contains("generic-receive-offload: on"));
+    cluster.lab.join_bridge("n1")?;
+    // The client's bursts give GRO something to merge.
+    cluster.lab.enable_offloads("c1")?;
+    on_node(&format!("ip link set br0 address {} && ethtool -K eth0 gro on", Role::Node(1).mac()))?;
+    cluster.edit_file("n1", "eth0", "br0")?;
+    cluster.edit_file("n1", "\"native\"", "\"auto\"")?;
+    let agent = cluster.lab.start_agent("n1")?;
+    wait_until("all VIPs serve", || Ok(ensure_served(&cluster).is_ok()))?;
+    ensure_uploads_succeed(&cluster)?;
+    for reason in [Reason::IcmpTooBigSent, Reason::MtuExceeded] {
+        ensure!(cluster.count("n1", reason)? == 0, "segments were merged: {reason:?}");
+    }
+
+    on_node("ip link add eth1 type veth peer name far1 && ethtool -K eth1 gro on")?;
+    on_node(&format!(
+        "ip link set eth1 mtu {} && ip link add link eth1 name port1 master br0 type macvlan",
+        topology.mtu
+    ))?;
+    wait_until("the parent of a new port has no GRO", || Ok(!has_gro("eth1")?))?;
+    on_node("ip link set port1 nomaster && ethtool -K eth0 gro on")?;
+    wait_until("only the remaining port has no GRO", || Ok(has_gro("eth1")? && !has_gro("eth0")?))?;
+
+    agent.stop()?;
+    cluster.ensure_prints("n1", &["unload"], "eth0: gro is on again")?;
+    ensure!(has_gro("eth0")?, "GRO is still off");
+    Ok(())
 }
 
 /// Writes these interfaces and modes to the node's configuration.

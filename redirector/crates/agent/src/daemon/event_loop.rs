@@ -145,7 +145,7 @@ async fn handle_netlink_event(agent: &mut Agent, event: NetlinkEvent) {
             agent.data_plane.handle_neighbour(&neighbour);
         }
         NetlinkEvent::NeighbourGone { index, address } => agent.data_plane.neighbour_gone(index, address),
-        NetlinkEvent::Link { index, carrier, .. } => handle_link_change(agent, index, carrier).await,
+        NetlinkEvent::Link { index, carrier, .. } => handle_link_change(agent, index, carrier),
         NetlinkEvent::LinkGone { index } => agent.interface_gone(index),
         NetlinkEvent::AddressesChanged => handle_address_change(agent),
         NetlinkEvent::Missed => {
@@ -156,7 +156,7 @@ async fn handle_netlink_event(agent: &mut Agent, event: NetlinkEvent) {
     }
 }
 
-async fn handle_link_change(agent: &mut Agent, index: u32, has_carrier: bool) {
+fn handle_link_change(agent: &mut Agent, index: u32, has_carrier: bool) {
     agent.host_repair.schedule_now();
     agent.interface_changed(index, has_carrier);
     // A floating VIP needs a carrier too, and its interface may be one without XDP.
@@ -164,7 +164,6 @@ async fn handle_link_change(agent: &mut Agent, index: u32, has_carrier: bool) {
         agent.cluster.handle(Input::AddressesStale);
     }
     if has_carrier {
-        agent.data_plane.restore_offloads(index).await;
         restore_next_hops(agent);
     }
 }

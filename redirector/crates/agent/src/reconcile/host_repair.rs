@@ -45,6 +45,7 @@ impl HostRepair {
         if !was_failing && let Err(error) = result {
             tracing::error!("cannot restore the VIPs of this host, will retry: {}", with_causes(&error));
         }
+        data_plane.restore_offloads();
         data_plane.restore_local_clients().await;
         if let Some(vips) = vips {
             if self.arp_flux.announce() {

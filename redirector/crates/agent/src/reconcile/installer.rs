@@ -19,7 +19,7 @@ use redirector_dataplane::maps::held_vips;
 use redirector_dataplane::maps::install::GcStats;
 use redirector_dataplane::maps::{Maps, install, overlay};
 use redirector_dataplane::network::routes::{RouteWatch, Routed};
-use redirector_dataplane::network::{next_hops, routes};
+use redirector_dataplane::network::{next_hops, routes, stacked};
 use redirector_dataplane::program::filter_watch::FilterWatch;
 use redirector_dataplane::program::loader::{self, Loader, Timer};
 use redirector_dataplane::program::local_clients_watch::LocalClientsWatch;
@@ -67,6 +67,8 @@ pub(crate) struct DataPlane {
     refreshed_by_agent: Vec<NextHop>,
     /// Whether the kernel may have deleted its entries of next hops.
     may_lack_next_hops: bool,
+    /// Whether any device has changed since the offloads were checked.
+    may_have_offloads: bool,
     routes: RouteWatch,
     pub(crate) host_filter: FilterWatch,
     pub(crate) resets: BackendResets,
@@ -179,15 +181,24 @@ impl DataPlane {
         host_addresses::check_ports(config, &all)?;
         let mut route_watch = RouteWatch::new(&config.node.data_dir, &present);
         let routed = route_watch.complete(config, &all, &present).await?;
-        // A route may have changed since the configuration was committed. That must not stop this node.
+        // A route or a bond may have changed since the configuration was committed. That must not stop this node.
         if !committed {
+            stacked::check_bonds(config, &all)?;
             routes::check(&routed.errors)?;
         }
         let mut desired = compile(&routed.config, key, &links(all.clone()), &present)?;
-        desired.routes = routed.routes;
 
+        let mut claim = attach::claim(&directory, &nics(config, &all))?;
+        // Only a claim shows the mode, and the mode decides where VLANs are served.
+        let mut all = all.clone();
+        if claim.mode() == Mode::Generic && stacked::separate_vlans(config, &mut all) {
+            drop(claim);
+            desired = compile(&routed.config, key, &links(all.clone()), &present)?;
+            let generic: Vec<_> = nics(config, &all).into_iter().map(|(nic, _)| (nic, XdpMode::Generic)).collect();
+            claim = attach::claim(&directory, &generic)?;
+        }
+        desired.routes = routed.routes;
         let wanted = nics(config, &all);
-        let claim = attach::claim(&directory, &wanted)?;
         let is_new = !attach::is_attached(&directory)?;
         // Flows of an earlier configuration may still need programs that this one does not.
         let shared = ProgramSet::installed(&directory) | ProgramSet::needed_by(&desired);
@@ -242,6 +253,7 @@ impl DataPlane {
             directory,
             refreshed_by_agent,
             may_lack_next_hops: false,
+            may_have_offloads: true,
             routes: route_watch,
             host_filter,
             resets: BackendResets::default(),
@@ -251,14 +263,23 @@ impl DataPlane {
             log,
             _lock: lock,
         };
-        data_plane.keep_vlan_tags().await;
+        data_plane.keep_offloads();
         data_plane.restore_local_clients().await;
         Ok(data_plane)
     }
 
+    /// Returns this host's interfaces as XDP serves them in its mode.
+    async fn host_interfaces(&self, config: &Config) -> Result<Vec<Interface>, netlink::Error> {
+        let mut all = routes::interfaces(config, &self.desired).await?;
+        if self.mode() == Mode::Generic {
+            stacked::separate_vlans(config, &mut all);
+        }
+        Ok(all)
+    }
+
     /// Computes the desired tables of a configuration, which may replace the present ones.
     pub(crate) async fn compile(&self, config: &Config, key: [u8; 16]) -> Result<DesiredTables, ApplyError> {
-        let interfaces = routes::interfaces(config, &self.desired).await?;
+        let interfaces = self.host_interfaces(config).await?;
         let Routed { config, routes, .. } = self.routes.complete(config, &interfaces, &self.desired).await?;
         let links = links(interfaces.clone());
         let is_same = |checked: &Checked| {
@@ -275,7 +296,7 @@ impl DataPlane {
     /// Checks that this host can run a configuration. Keeps its tables, since it will probably be committed. The
     /// caller completes the check by loading the returned programs.
     pub(crate) async fn check(&self, config: &Config, key: [u8; 16]) -> Result<NewPrograms, ApplyError> {
-        let interfaces = routes::interfaces(config, &self.desired).await?;
+        let interfaces = self.host_interfaces(config).await?;
         let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
         let links = links(interfaces);
         let registry = self.desired.registry.changes();
@@ -293,7 +314,7 @@ impl DataPlane {
 
     /// Returns the new paths of a configuration that have no usable route.
     pub(crate) async fn unrouted_paths(&self, config: &Config) -> Result<Vec<RouteError>, netlink::Error> {
-        let interfaces = routes::interfaces(config, &self.desired).await?;
+        let interfaces = self.host_interfaces(config).await?;
         Ok(self.routes.complete(config, &interfaces, &self.desired).await?.errors)
     }
 
@@ -318,7 +339,7 @@ impl DataPlane {
     /// Returns the addresses of this host that VIPs cover, if the host's interfaces or routes have changed since the tables
     /// were computed: their MAC and IP addresses are in the tables.
     pub(crate) async fn changed_interfaces(&self, config: &Config) -> Result<Option<BTreeSet<Prefix>>, netlink::Error> {
-        let all = routes::interfaces(config, &self.desired).await?;
+        let all = self.host_interfaces(config).await?;
         let has_new = all.iter().any(|interface| self.attachments.is_new(interface));
         let now = links(all);
         let own = desired::own_addresses(config, &now);
@@ -369,7 +390,7 @@ impl DataPlane {
         let before = std::mem::replace(&mut self.desired, desired);
         self.resets.start(&self.directory, &self.desired, &before.overlay);
         self.routes.note_installed(&self.desired);
-        self.keep_vlan_tags().await;
+        self.keep_offloads();
         self.read_next_hops().await;
         Ok(())
     }
@@ -427,26 +448,18 @@ impl DataPlane {
         host_setup::keep_local_vips(&self.directory, &local_vips)
     }
 
-    /// Switches VLAN stripping off again after an interface has changed, as by `ethtool -K`.
-    pub(crate) async fn restore_offloads(&self, index: u32) {
-        if self.interface(index).is_some() {
-            self.keep_vlan_tags().await;
+    /// Switches offloads off again after a device has changed, as by `ethtool -K` or by joining a bridge.
+    pub(super) fn restore_offloads(&mut self) {
+        if self.may_have_offloads {
+            self.keep_offloads();
         }
     }
 
-    /// Switches off VLAN stripping on interfaces where a path uses a VLAN, or the host has a VLAN interface.
-    async fn keep_vlan_tags(&self) {
-        let all = match netlink::interfaces().await {
-            Ok(all) => all,
-            Err(error) => return tracing::warn!(%error, "cannot check the interfaces for VLAN stripping"),
-        };
-        let below_vlans: Vec<u32> =
-            all.iter().filter(|one| one.kind.as_deref() == Some("vlan")).filter_map(|one| one.lower).collect();
-        let attached = all.iter().filter(|interface| self.interface(interface.index).is_some());
-        for interface in attached.filter(|one| self.desired.has_vlans(one.index) || below_vlans.contains(&one.index)) {
-            if let Err(error) = offloads::keep_vlan_tags(&self.directory, &interface.name, interface.index) {
-                tracing::warn!(interface = interface.name, %error, "cannot switch off VLAN stripping");
-            }
+    fn keep_offloads(&mut self) {
+        self.may_have_offloads = false;
+        let attached: Vec<u32> = self.desired.interfaces.iter().map(|interface| interface.ifindex).collect();
+        if let Err(error) = offloads::keep(&self.directory, &attached, self.mode(), |nic| self.desired.has_vlans(nic)) {
+            tracing::warn!("cannot check the offloads of the interfaces: {}", with_causes(&error));
         }
     }
 
@@ -492,6 +505,7 @@ impl DataPlane {
     /// Checks an interface's program soon: after a change, the driver may no longer run it. Returns the interface's place
     /// in the desired tables.
     pub(crate) fn interface_changed(&mut self, index: u32) -> Option<u8> {
+        self.may_have_offloads = true;
         let interface = self.interface(index)?;
         self.attachments.check_soon(index);
         Some(interface)

@@ -15,17 +15,25 @@ use super::wire::{self, Message, Request};
 /// Returns all interfaces of this network namespace.
 pub async fn interfaces() -> Result<Vec<Interface>, Error> {
     let mut connection = Connection::rtnetlink()?;
-    let mut links = LinkMessage::default();
-    // Counters are the largest part of a link message, and not needed here.
-    links.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-    let links = Request::dump("list interfaces", RouteNetlinkMessage::GetLink(links));
-    let mut interfaces = connection.query(links, link).await?;
+    let mut interfaces = connection.query(list_links(), link).await?;
     for (index, address, length) in connection.query(list_addresses(), own_address).await? {
         if let Some(interface) = interfaces.iter_mut().find(|interface| interface.index == index) {
             interface.addresses.push((address, length));
         }
     }
     Ok(interfaces)
+}
+
+/// Returns all interfaces without their addresses. It blocks, but not for long.
+pub fn links() -> Result<Vec<Interface>, Error> {
+    query_blocking(&list_links(), link)
+}
+
+fn list_links() -> Request {
+    let mut links = LinkMessage::default();
+    // Counters are the largest part of a link message, and not needed here.
+    links.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    Request::dump("list interfaces", RouteNetlinkMessage::GetLink(links))
 }
 
 /// Returns all addresses as interface index, address and prefix length. It blocks, but not for long.
@@ -61,8 +69,10 @@ pub(super) fn link(message: Message<'_>) -> Option<Interface> {
             // The settings beside the kind differ for each kind and kernel, so most stay undecoded.
             libc::IFLA_LINKINFO => {
                 link.kind = wire::attribute(attribute.value(), libc::IFLA_INFO_KIND).map(|kind| wire::text(&kind));
-                if link.kind.as_deref() == Some("vlan") {
-                    link.vlan = vlan_id(attribute.value());
+                match link.kind.as_deref() {
+                    Some("vlan") => link.vlan = vlan_id(attribute.value()),
+                    Some("bond") => link.is_alb_bond = is_alb(attribute.value()),
+                    _ => {}
                 }
             }
             libc::IFLA_XDP => link.xdp = wire::attributes(attribute.value()).filter_map(attached).collect(),
@@ -80,7 +90,10 @@ pub(super) fn link(message: Message<'_>) -> Option<Interface> {
         }
     }
     // If the parent is in another namespace, its index means nothing here: treat the VLAN as a plain interface.
-    link.vlan = link.vlan.filter(|_| !is_lower_foreign);
+    if is_lower_foreign && link.is_stacked() {
+        link.vlan = None;
+        link.lower = None;
+    }
     (link.mtu != 0 && !link.name.is_empty()).then_some(link)
 }
 
@@ -93,6 +106,15 @@ fn vlan_id(info: &[u8]) -> Option<u16> {
     let protocol = parse_u16_be(wire::attribute(data.value(), IFLA_VLAN_PROTOCOL)?.value()).ok()?;
     let id = parse_u16(wire::attribute(data.value(), IFLA_VLAN_ID)?.value()).ok()?;
     (i32::from(protocol) == libc::ETH_P_8021Q && id != 0).then_some(id)
+}
+
+/// Returns whether the link info of a bond has the mode `balance-alb`.
+fn is_alb(info: &[u8]) -> bool {
+    // From `linux/if_link.h` and `linux/if_bonding.h`.
+    const IFLA_BOND_MODE: u16 = 1;
+    const BOND_MODE_ALB: u8 = 6;
+    let Some(data) = wire::attribute(info, libc::IFLA_INFO_DATA) else { return false };
+    wire::attribute(data.value(), IFLA_BOND_MODE).is_some_and(|mode| mode.value() == [BOND_MODE_ALB])
 }
 
 fn attached(attribute: wire::Attribute<'_>) -> Option<Attached> {

@@ -6,5 +6,6 @@ pub mod own_addresses;
 mod path_mtus;
 pub mod routes;
 mod saved_sources;
+pub mod stacked;
 pub mod unsent_replies;
 pub mod vip_routes;

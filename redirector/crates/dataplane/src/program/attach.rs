@@ -22,7 +22,7 @@ use redirector_types::net::interface::{AttachedMode, Interface};
 
 use super::drivers::{Hardware, Hazard};
 use super::load::LoadError;
-use super::offloads::{self, Bits, Restored};
+use super::offloads::{self, Provisional, Restored};
 use super::{host_setup, local_clients, other_program};
 
 /// Interfaces to which a program could be attached. Dropping this detaches the program from interfaces that were new.
@@ -36,11 +36,10 @@ pub struct Claim {
 #[derive(Debug)]
 struct Claimed {
     name: String,
-    index: u32,
     pin: PathBuf,
     link: Link,
-    /// Offloads that the kernel switched off when the program was attached.
-    offloads: Bits,
+    /// Offloads that were switched off for the program. They come on again after it is detached.
+    offloads: Provisional,
     /// Whether dropping this detaches the program.
     is_provisional: bool,
 }
@@ -51,7 +50,6 @@ impl Drop for Claimed {
             // If this fails, closing the file descriptor removes the link.
             let _ = self.link.detach();
             let _ = fs::remove_file(&self.pin);
-            offloads::switch_on(&self.name, self.offloads);
         }
     }
 }
@@ -220,14 +218,13 @@ impl AttachFailure<'_> {
 impl Claimed {
     /// An interface that already runs the data plane.
     fn existing(interface: &Interface, pin: PathBuf, link: Link) -> Self {
-        Self { name: interface.name.clone(), index: interface.index, pin, link, offloads: 0, is_provisional: false }
+        Self { name: interface.name.clone(), pin, link, offloads: Provisional::default(), is_provisional: false }
     }
 
     fn new<'a>(interface: &'a Interface, pin: &Path, program: &OwnedFd, mode: Mode) -> Result<Self, AttachFailure<'a>> {
-        let before = offloads::active(&interface.name);
+        let offloads = Provisional::switch_off(interface, mode);
         let link = Link::attach(program.as_fd(), interface.index, mode)
             .map_err(|reason| AttachFailure { interface, reason })?;
-        let offloads = before & !offloads::active(&interface.name);
         let mut claimed = Self::existing(interface, pin.to_owned(), link);
         claimed.is_provisional = true;
         claimed.offloads = offloads;
@@ -260,15 +257,9 @@ impl Claim {
         }
         for claimed in &mut self.interfaces {
             claimed.is_provisional = false;
-            remember_offloads(directory, &claimed.name, claimed.index, claimed.offloads);
+            claimed.offloads.commit(directory);
         }
         Ok(())
-    }
-}
-
-fn remember_offloads(directory: &Path, interface: &str, index: u32, offloads: Bits) {
-    if let Err(error) = offloads::remember(directory, index, offloads) {
-        tracing::warn!(interface, %error, "cannot save offloads: `unload` will not switch them on again");
     }
 }
 
@@ -323,11 +314,11 @@ pub fn reattach(directory: &Path, interface: &Interface, mode: Mode) -> Result<(
     let program = program(&old).ok_or_else(|| error(io::ErrorKind::NotFound.into()))?;
     let program = program.fd().map_err(|source| LoadError::Program { program: "redirector", source })?;
     old.detach().map_err(error)?;
-    let before = offloads::active(&interface.name);
+    let mut offloads = Provisional::switch_off(interface, mode);
     // The old link's pin keeps the program loaded until the new link exists.
     let new = Link::attach(program.as_fd(), interface.index, mode)
         .map_err(|reason| AttachFailure { interface, reason }.explain(mode, None))?;
-    remember_offloads(directory, &interface.name, interface.index, before & !offloads::active(&interface.name));
+    offloads.commit(directory);
     let next = directory.join("next-link");
     new.pin(&next).and_then(|()| fs::rename(&next, &pin)).map_err(error)
 }
@@ -339,7 +330,7 @@ pub fn detach_others(directory: &Path, keep: &[&Interface]) -> Result<(), LoadEr
             detach(&pin)?;
         }
     }
-    restore_offloads(directory, |index| !keep.iter().any(|interface| interface.index == index));
+    restore_offloads(directory, keep);
     Ok(())
 }
 
@@ -352,8 +343,8 @@ fn detach(pin: &Path) -> Result<(), LoadError> {
     remove(pin)
 }
 
-fn restore_offloads(directory: &Path, is_selected: impl Fn(u32) -> bool) -> Vec<Restored> {
-    offloads::restore(directory, is_selected).unwrap_or_else(|error| {
+fn restore_offloads(directory: &Path, keep: &[&Interface]) -> Vec<Restored> {
+    offloads::restore(directory, keep).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot restore offloads, their earlier state is unknown: check `ethtool -k`");
         Vec::new()
     })
@@ -384,7 +375,7 @@ pub fn unload(all: &Path) -> Result<Option<Vec<Restored>>, LoadError> {
     for version in pins(all)? {
         let (links, others): (Vec<_>, Vec<_>) = pins(&version)?.into_iter().partition(|pin| is_link(pin));
         links.iter().try_for_each(|pin| detach(pin))?;
-        restored.extend(restore_offloads(&version, |_| true));
+        restored.extend(restore_offloads(&version, &[]));
         if let Err(error) = host_setup::undo(&version).and_then(|()| local_clients::remove(&version)) {
             tracing::warn!("VIPs or ARP settings may remain, check `ip address show lo`: {}", with_causes(&error));
         }

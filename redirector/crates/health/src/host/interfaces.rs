@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use redirector_base::netlink;
 use redirector_config::{Config, Prefix, XdpMode};
 use redirector_dataplane::host_addresses;
+use redirector_dataplane::network::stacked;
 use redirector_types::net::interface::AttachedMode;
 
 /// State of the configured interfaces.
@@ -20,7 +21,7 @@ pub struct InterfaceStates {
     pub without_carrier: Vec<String>,
     /// The first of them that does not exist at all.
     pub missing: Option<String>,
-    /// Why an interface is not usable, if it has become a port of a bridge or of a bond.
+    /// Why an interface is not usable, if it has become a port of a bridge or of a bond, or a bond in a wrong mode.
     pub port_problem: Option<String>,
     /// The subnets of the interfaces, each with its interface's name.
     pub subnets: Vec<(String, Prefix)>,
@@ -38,6 +39,7 @@ pub async fn read(config: &Config) -> Option<InterfaceStates> {
         }
     };
     let port_problem = host_addresses::check_ports(config, &all).err().map(|error| error.to_string());
+    let port_problem = port_problem.or_else(|| stacked::check_bonds(config, &all).err().map(|error| error.to_string()));
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let missing_address = own.filter(|_| host_addresses::check_member(config, &all).is_err()).map(|own| own.address);
     let mut states = InterfaceStates { is_attached: true, port_problem, missing_address, ..InterfaceStates::default() };
