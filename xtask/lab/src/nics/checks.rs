@@ -91,8 +91,7 @@ fn ensure_served(testbed: &Testbed) -> Result<()> {
     let client = testbed.client();
     for way in &WAYS {
         let target = way.target();
-        let upload = || client.run(|| upload(target, &"x".repeat(UPLOAD_BYTES), SERVED_TIMEOUT))?;
-        ensure_answered(testbed, &client, target).and_then(|()| upload()).with_context(|| way.name.to_owned())?;
+        ensure_answered(testbed, &client, target).and_then(|()| ensure_uploaded(&client, target)).context(way.name)?;
     }
     ensure_answered(testbed, &testbed.tagged_client()?, TAGGED.target()).context(TAGGED.name)?;
     // The NIC itself sends the reset.
@@ -103,7 +102,11 @@ fn ensure_served(testbed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-fn ensure_answered(testbed: &Testbed, client: &Host, target: SocketAddr) -> Result<()> {
+pub(super) fn ensure_uploaded(client: &Host, target: SocketAddr) -> Result<()> {
+    client.run(|| upload(target, &"x".repeat(UPLOAD_BYTES), SERVED_TIMEOUT))?.map(drop)
+}
+
+pub(super) fn ensure_answered(testbed: &Testbed, client: &Host, target: SocketAddr) -> Result<()> {
     let request = |timeout| client.run(|| fetch(target, "/", None, timeout))?.map(drop);
     let deadline = Instant::now() + SERVED_TIMEOUT;
     while let Err(error) = request(RETRY) {
@@ -149,7 +152,7 @@ fn ensure_rejected(testbed: &mut Testbed, before: &str) -> Result<()> {
 }
 
 /// Checks that no program is attached, all offloads are as before, and the kernel has reported no fault.
-fn ensure_clean(testbed: &mut Testbed, before: &str) -> Result<()> {
+pub(super) fn ensure_clean(testbed: &mut Testbed, before: &str) -> Result<()> {
     let links = testbed.run("ip link show")?;
     ensure!(!links.contains("xdp"), "a program is still attached:\n{links}");
     testbed.run("[ ! -e /sys/fs/bpf/redirector ]").context("pins remain")?;
@@ -162,6 +165,6 @@ fn ensure_clean(testbed: &mut Testbed, before: &str) -> Result<()> {
 }
 
 /// Returns all offloads of both NICs.
-fn settings(testbed: &mut Testbed) -> Result<String> {
+pub(super) fn settings(testbed: &mut Testbed) -> Result<String> {
     testbed.run("ethtool -k eth0 && ethtool -k eth1")
 }

@@ -1,6 +1,7 @@
 //! Tests of the product with NICs that qemu emulates: a virtual machine runs it, and real clients and backends
 //! use it from outside.
 
+mod bond;
 mod checks;
 mod testbed;
 
@@ -10,7 +11,7 @@ use std::time::Instant;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, ensure};
-use checks::{Outcome, check_mode};
+use checks::Outcome;
 use testbed::Testbed;
 use xtask::arch::Arch;
 use xtask::step;
@@ -61,8 +62,25 @@ const VMXNET3: Nic =
 const IGB: Nic = Nic { device: "igb", modules: &["igb"], queues: 1, native: Native::ShortFrames, has_jumbo: true };
 const E1000E: Nic = Nic { device: "e1000e", modules: &["e1000e"], queues: 1, native: Native::Missing, has_jumbo: true };
 
+/// How a machine uses its NICs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wiring {
+    /// Each is an interface, in a network of its own.
+    Separate,
+    /// They are the members of a bond, and the interface is a VLAN on it.
+    Bond,
+}
+
 /// The NICs of each machine: `eth0` and `eth1`.
-const MACHINES: [[Nic; 2]; 6] = [[VIRTIO; 2], [VIRTIO_4; 2], [VMXNET3; 2], [IGB; 2], [E1000E; 2], [VIRTIO, IGB]];
+const MACHINES: [([Nic; 2], Wiring); 7] = [
+    ([VIRTIO; 2], Wiring::Separate),
+    ([VIRTIO_4; 2], Wiring::Separate),
+    ([VMXNET3; 2], Wiring::Separate),
+    ([IGB; 2], Wiring::Separate),
+    ([E1000E; 2], Wiring::Separate),
+    ([VIRTIO, IGB], Wiring::Separate),
+    ([IGB; 2], Wiring::Bond),
+];
 
 /// XDP mode, as the product's option `--mode` calls it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,15 +110,16 @@ pub(crate) fn command(skipped_file: &Path) -> Result<()> {
     let mut skipped = Vec::new();
     let mut machines = Vec::new();
     let filter = env::var(FILTER_ENV).unwrap_or_default();
-    for nics in MACHINES.into_iter().filter(|nics| name(nics).contains(&filter)) {
+    for (nics, wiring) in MACHINES.into_iter().filter(|(nics, wiring)| name(nics, *wiring).contains(&filter)) {
         match emulator(&archive, &nics) {
-            Ok(qemu) => machines.push((qemu, nics)),
-            Err(error) => skipped.push(format!("{} was not tested: {error:#}", name(&nics))),
+            Ok(qemu) => machines.push((qemu, nics, wiring)),
+            Err(error) => skipped.push(format!("{} was not tested: {error:#}", name(&nics, wiring))),
         }
     }
     let mut outcomes = Vec::new();
     for some in machines.chunks(step::cpus()) {
-        let by_machine: Vec<_> = step::in_parallel(some, |(qemu, nics)| check_machine(qemu, &kernel, &product, nics));
+        let by_machine: Vec<_> =
+            step::in_parallel(some, |(qemu, nics, wiring)| check_machine(qemu, &kernel, &product, nics, *wiring));
         outcomes.extend(by_machine.into_iter().flatten());
     }
     println!("\nNICs on Linux {}", kernel.release);
@@ -111,17 +130,20 @@ pub(crate) fn command(skipped_file: &Path) -> Result<()> {
 }
 
 /// Tests the modes one after the other in one machine. Stops after a failure, which may leave anything behind.
-fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, nics: &[Nic; 2]) -> Vec<Outcome> {
+fn check_machine(qemu: &Path, kernel: &Kernel, product: &Path, nics: &[Nic; 2], wiring: Wiring) -> Vec<Outcome> {
     let mut testbed = None;
     let mut outcomes = Vec::new();
     for mode in [Mode::Native, Mode::Generic] {
         let started = Instant::now();
         let running = match &mut testbed {
             Some(testbed) => Ok(testbed),
-            none => Testbed::start(qemu, kernel, product, nics).map(|testbed| none.insert(testbed)),
+            none => Testbed::start(qemu, kernel, product, nics, wiring).map(|testbed| none.insert(testbed)),
         };
-        let result = running.and_then(|testbed| check_mode(testbed, nics, mode));
-        let outcome = Outcome { nics: name(nics), mode, result, elapsed: started.elapsed() };
+        let result = running.and_then(|testbed| match wiring {
+            Wiring::Separate => checks::check_mode(testbed, nics, mode),
+            Wiring::Bond => bond::check_mode(testbed, mode),
+        });
+        let outcome = Outcome { nics: name(nics, wiring), mode, result, elapsed: started.elapsed() };
         println!("  {outcome}");
         let has_failed = outcome.result.is_err();
         outcomes.push(outcome);
@@ -149,11 +171,15 @@ fn emulator(archive: &Archive, nics: &[Nic; 2]) -> Result<PathBuf> {
     Ok(newer)
 }
 
-fn name(nics: &[Nic; 2]) -> String {
+fn name(nics: &[Nic; 2], wiring: Wiring) -> String {
     let name = |nic: &Nic| match nic.queues {
         1 => nic.device.to_owned(),
         queues => format!("{}, {queues} queues", nic.device),
     };
     let [first, second] = nics.each_ref().map(name);
-    if first == second { first } else { format!("{first} and {second}") }
+    let both = if first == second { first } else { format!("{first} and {second}") };
+    match wiring {
+        Wiring::Separate => both,
+        Wiring::Bond => format!("VLAN on a bond of {both}"),
+    }
 }

@@ -9,7 +9,7 @@
 //!              eth0    eth1
 //! ```
 //!
-//! `b1` is on both bridges. `b3` is the client of the backend `b2`.
+//! `b1` is on both bridges. `b3` is the client of the backend `b2`. As members of a bond, both NICs are on `br0`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use xtask::arch::Arch;
 
-use super::Nic;
+use super::{Nic, Wiring};
 use crate::testbed::{Between, Host, Lab, Process, Role, Topology, VIPS4, vip4};
 use crate::traffic::HTTP_PORT;
 use crate::vm::{Initramfs, Kernel, Machine, SERVE, Shell, Userspace};
@@ -34,7 +34,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 const BRIDGE_MTU: u32 = 9000;
 /// MTU of the machine's NICs unless a test changes it. It has room for a tunnel and a VLAN tag.
 pub(super) const MTU: u32 = 1600;
-const VLAN: u16 = 12;
+pub(super) const VLAN: u16 = 12;
+pub(super) const BOND_VLAN: &str = "bond0.12";
 
 /// Makes the machine's shell use iproute2 instead of busybox' own command.
 const IP: &str = "ip() { /bin/ip \"$@\"; }\n";
@@ -85,6 +86,7 @@ pub(super) const WAYS: [Way; 3] = [
 ];
 pub(super) const TAGGED: Way =
     Way { name: "VLAN", vip: 4, mode: "l2", backend: 2, path: "interface = \"eth0\"\nvlan = 12" };
+pub(super) const ON_BOND: Way = Way { path: r#"interface = "bond0.12""#, ..TAGGED };
 
 /// A machine that is up. Dropping it ends everything.
 pub(super) struct Testbed {
@@ -95,7 +97,7 @@ pub(super) struct Testbed {
 
 impl Testbed {
     /// Boots a machine with these NICs, and starts the hosts around it.
-    pub(super) fn start(qemu: &Path, kernel: &Kernel, product: &Path, nics: &[Nic; 2]) -> Result<Self> {
+    pub(super) fn start(qemu: &Path, kernel: &Kernel, product: &Path, nics: &[Nic; 2], wiring: Wiring) -> Result<Self> {
         // Several machines run at once.
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let name = format!("nics{}x", STARTED.fetch_add(1, Relaxed));
@@ -104,14 +106,14 @@ impl Testbed {
         lab.serve()?;
         connect_hosts(&lab)?;
         start_decap(&lab, product)?;
-        let archive = initramfs(&lab, kernel, product, nics)?;
+        let archive = initramfs(&lab, kernel, product, nics, wiring)?;
         let socket = lab.directory().join("machine");
         // A driver uses as many queues as there are CPUs.
         let cpus = nics.iter().map(|nic| nic.queues).max().unwrap_or(1);
         let mut devices = vec!["-smp".to_owned(), cpus.to_string()];
         devices.extend(Shell::device(&socket));
         for (number, nic) in nics.iter().enumerate() {
-            devices.extend(nic_device(&lab, number, nic)?);
+            devices.extend(nic_device(&lab, number, nic, wiring)?);
         }
         let mut command = lab.host("bridge")?.command(qemu);
         command.args(Machine { arch: Arch::Amd64, kernel, initramfs: &archive, devices: &devices }.args());
@@ -198,11 +200,12 @@ fn start_decap(lab: &Lab, product: &Path) -> Result<()> {
 }
 
 /// Creates the far end of a NIC, and returns the emulator's arguments for both ends.
-fn nic_device(lab: &Lab, number: usize, nic: &Nic) -> Result<[String; 4]> {
+fn nic_device(lab: &Lab, number: usize, nic: &Nic, wiring: Wiring) -> Result<[String; 4]> {
     let (bridge, mac) = match number {
         0 => ("br0", Role::Node(1).mac_bytes()),
         _ => ("bra", Role::Node(1).mac_on(Between::A)),
     };
+    let bridge = if wiring == Wiring::Bond { "br0" } else { bridge };
     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
     let tap = format!("nic{number}");
     let queues = nic.queues;
@@ -222,20 +225,35 @@ fn nic_device(lab: &Lab, number: usize, nic: &Nic) -> Result<[String; 4]> {
     ])
 }
 
-fn initramfs(lab: &Lab, kernel: &Kernel, product: &Path, nics: &[Nic; 2]) -> Result<std::path::PathBuf> {
+fn initramfs(
+    lab: &Lab,
+    kernel: &Kernel,
+    product: &Path,
+    nics: &[Nic; 2],
+    wiring: Wiring,
+) -> Result<std::path::PathBuf> {
     let initramfs = Initramfs::new(lab.directory().join("root"), Userspace::of_host())?;
     initramfs.program(product, "redirector")?;
     initramfs.installed("ip")?;
     initramfs.installed("ethtool")?;
     // The order decides which NIC is eth0.
-    let modules: Vec<&str> = nics.iter().flat_map(|nic| nic.modules).chain(&["8021q"]).copied().collect();
+    let mut modules: Vec<&str> = nics.iter().flat_map(|nic| nic.modules).chain(&["8021q"]).copied().collect();
+    let setup = match wiring {
+        Wiring::Separate => network() + &write_config(&["eth0", "eth1"], WAYS.iter().chain([&TAGGED]), ""),
+        Wiring::Bond => {
+            modules.push("bonding");
+            // Loading the module creates a bond.
+            let network = "ip link set lo up\nip link delete bond0\n".to_owned();
+            network + &write_config(&[BOND_VLAN], [&ON_BOND], "advertise = \"arp\"")
+        }
+    };
     initramfs.modules(kernel, &modules)?;
     let archive = lab.directory().join("initramfs");
-    initramfs.pack(&[IP, &network(), WORK, SERVE].concat(), &archive)?;
+    initramfs.pack(&[IP, &setup, WORK, SERVE].concat(), &archive)?;
     Ok(archive)
 }
 
-/// Returns the shell commands that configure the machine's network and write the product's configuration.
+/// Returns the shell commands that configure separate NICs.
 fn network() -> String {
     let mut lines = String::from("ip link set lo up\n");
     let addresses = [Role::Node(1).v4().into(), Role::Node(1).addresses_on(Between::A)[0]];
@@ -245,17 +263,19 @@ fn network() -> String {
     }
     // The next hop is resolved there. Without it, the NICs also drop tagged frames.
     let _ = writeln!(lines, "ip link add link eth0 name vlan{VLAN} type vlan id {VLAN} && ip link set vlan{VLAN} up");
-    lines + "busybox mkdir -p /etc/redirector\nbusybox cat >/etc/redirector/node.toml <<'END'\n" + &config() + "END\n"
+    lines
 }
 
-/// Returns the product's configuration.
-fn config() -> String {
+/// Returns the shell commands that write the product's configuration. `vip_keys` are added to each VIP.
+fn write_config<'a>(interfaces: &[&str], ways: impl IntoIterator<Item = &'a Way>, vip_keys: &str) -> String {
     let mut text = String::from(
         "[map_sizes]\nflows4 = 65536\nflows6 = 65536\n\
-         [shedding]\ncount_softirq = false\n\
-         [[interface]]\nname = \"eth0\"\n[[interface]]\nname = \"eth1\"\n",
+         [shedding]\ncount_softirq = false\n",
     );
-    for Way { name, vip, mode, backend, path } in WAYS.iter().chain([&TAGGED]) {
+    for name in interfaces {
+        let _ = writeln!(text, "[[interface]]\nname = \"{name}\"");
+    }
+    for Way { name, vip, mode, backend, path } in ways {
         let name = name.replace(' ', "-");
         let vip = vip4(*vip);
         let address = Role::Backend(*backend).v4();
@@ -265,6 +285,7 @@ fn config() -> String {
 [[vip]]
 address = "{vip}"
 default_action = "reject"
+{vip_keys}
 
 [[service]]
 name = "{name}"
@@ -285,5 +306,5 @@ address = "{address}"
 {path}"#
         );
     }
-    text
+    format!("busybox mkdir -p /etc/redirector\nbusybox cat >/etc/redirector/node.toml <<'END'\n{text}END\n")
 }
