@@ -21,7 +21,7 @@ pub struct Driver {
     pub restart: Restart,
 }
 
-/// The largest MTU with pages of [`SMALL_PAGE`] bytes, and what the driver does beyond it.
+/// The largest MTU with pages of 4 KiB, and what the driver does beyond it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MtuLimit {
     /// It refuses the program.
