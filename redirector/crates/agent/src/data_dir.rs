@@ -53,14 +53,16 @@ pub(super) fn create_private_files() {
 /// Creates the data directory if it is missing. Revokes other users' access to it and to the files in it. A
 /// directory that also holds unrelated files keeps its permissions.
 ///
-/// # Errors
-/// Fails if the permissions cannot be read or changed. A directory that cannot be created is no error: forwarding does
-/// not depend on the disk.
-pub(super) fn prepare(data: &Path) -> io::Result<()> {
+/// A failure is only logged: forwarding does not depend on the disk.
+pub(super) fn prepare(data: &Path) {
     if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(data) {
         tracing::error!(data = %data.display(), %error, "cannot create the data directory");
-        return Ok(());
+    } else if let Err(error) = make_private(data) {
+        tracing::error!(data = %data.display(), %error, "cannot close the data directory to other users");
     }
+}
+
+fn make_private(data: &Path) -> io::Result<()> {
     let mut is_shared = false;
     for file in fs::read_dir(data)? {
         let file = file?;
@@ -105,11 +107,11 @@ mod tests {
     fn only_the_owner_can_read_the_files() {
         let scratch = tempfile::tempdir().unwrap();
         let data = scratch.path().join("data");
-        prepare(&data).unwrap();
+        prepare(&data);
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(&data), 0o700);
         fs::set_permissions(&data, Permissions::from_mode(0o755)).unwrap();
-        prepare(&data).unwrap();
+        prepare(&data);
         assert_eq!(mode(&data), 0o700);
         let old = data.join("committed.json");
         let foreign = data.join("notes.txt");
@@ -117,7 +119,7 @@ mod tests {
             fs::write(file, "").unwrap();
             fs::set_permissions(file, Permissions::from_mode(0o644)).unwrap();
         }
-        prepare(&data).unwrap();
+        prepare(&data);
         assert_eq!((mode(&old), mode(&foreign)), (0o600, 0o644));
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use redirector_base::breaker::Breakers;
 use redirector_base::signals::{ProcessSignal, ProcessSignals};
 use redirector_base::systemd;
@@ -88,7 +88,7 @@ pub async fn run<S>(path: &Path, serve: impl FnOnce(&Config, request::Handle) ->
         );
     };
     let data = &config.node.data_dir;
-    data_dir::prepare(data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
+    data_dir::prepare(data);
     crate::config::store::check_format(data)?;
     let (handle, mut messages) = request::Handle::new(StatusCache::default());
     let _server = serve(&config, handle.clone())?;

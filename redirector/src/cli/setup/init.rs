@@ -117,7 +117,7 @@ impl Init {
         files.create_directory()?;
         if !files.cluster_has("key") && !files.cluster_has("key_file") {
             // The flow hash derives from this key. With another one, open connections would get other backends.
-            let key = store::own_key(&node.data_dir);
+            let key = store::own_key(&node.data_dir, &node.run_dir);
             files.set_cluster_key(key.with_context(|| format!("cannot keep a key in {}", node.data_dir.display()))?)?;
         }
         files.set_identity()?;

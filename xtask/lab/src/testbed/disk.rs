@@ -119,6 +119,16 @@ impl Lab {
         fs::remove_file(&filler).with_context(|| format!("cannot remove {}", filler.display()))
     }
 
+    /// Mounts a node's disk read-only, as after an error of its file system. No file on it may be open for writing.
+    pub fn write_protect(&self, node: &str) -> Result<()> {
+        tool("mount", &["-o", "remount,ro"], &[&self.disk(node)?])
+    }
+
+    /// Ends [`Lab::write_protect`].
+    pub fn allow_writes(&self, node: &str) -> Result<()> {
+        tool("mount", &["-o", "remount,rw"], &[&self.disk(node)?])
+    }
+
     fn data(&self, node: &str) -> Result<PathBuf> {
         self.node(node)?;
         Ok(self.config_file(node).with_file_name("data"))

@@ -274,7 +274,7 @@ impl ActiveConfig {
 fn key_of(config: &Config) -> Result<[u8; 16]> {
     match config.cluster.key {
         Some(key) => Ok(key.0),
-        None => store::own_key(&config.node.data_dir).with_context(|| {
+        None => store::own_key(&config.node.data_dir, &config.node.run_dir).with_context(|| {
             format!("no cluster key is configured and none can be kept in {}", config.node.data_dir.display())
         }),
     }

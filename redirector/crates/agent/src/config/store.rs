@@ -2,7 +2,7 @@
 //! incarnation, and the key of a node whose configuration has none.
 //!
 //! Each file is written under a second name and then renamed, and has a checksum. A damaged file is not used. One of
-//! an unknown format is an error, and stays as it is.
+//! an unknown format is an error, and stays as it is. A start needs no write, since the disk may be full or read-only.
 //!
 //! The configuration takes two files: a small *record* (version, history, keys) and the *content* (text and objects).
 //! So a large content is written once per version, and not each time that the record changes.
@@ -11,8 +11,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
 
 use redirector_base::file::{self, PUBLIC, SECRET, UnknownFormat};
+use redirector_base::worker;
 use redirector_node::heartbeats::incarnation::{Incarnation, IncarnationHistory};
 use redirector_policy::change::SavedConfig;
 use redirector_policy::codec::{self, FrameError};
@@ -141,15 +144,21 @@ pub(crate) fn read(data: &Path, event_log: &EventLog) -> io::Result<Option<Saved
     match decode(data, &bytes)? {
         Some(record) => Ok(Some(record)),
         None => {
-            let aside = path.with_extension("damaged");
-            tracing::error!(file = %path.display(), moved_to = %aside.display(), "the saved configuration is damaged");
+            tracing::error!(file = %path.display(), "the saved configuration is damaged: renaming it to *.damaged");
             event_log.record(Event::SavedConfigDamaged);
-            fs::rename(&path, aside)?;
-            // Move the content too, or the next write of this version would reuse the damaged file.
-            contents(data)?.into_iter().try_for_each(|file| fs::rename(file, path.with_extension("damaged.bin")))?;
+            if let Err(error) = set_damaged_aside(data) {
+                tracing::error!(%error, "cannot rename the damaged configuration");
+            }
             Ok(None)
         }
     }
+}
+
+fn set_damaged_aside(data: &Path) -> io::Result<()> {
+    let path = path(data);
+    fs::rename(&path, path.with_extension("damaged"))?;
+    // Move the content too, or the next write of this version would reuse the damaged file.
+    contents(data)?.into_iter().try_for_each(|file| fs::rename(file, path.with_extension("damaged.bin")))
 }
 
 /// Reads the saved configuration for a command. An agent may run, and the files stay as they are.
@@ -240,52 +249,117 @@ fn contents(data: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files.iter().filter(|file| is_content(file)).map(fs::DirEntry::path).collect())
 }
 
-/// Returns an incarnation greater than all earlier ones of this host, and adds it to the history on disk.
+const INCARNATION_FILE: &str = "incarnation";
+
+/// Time between two attempts to store an incarnation.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns an incarnation greater than all stored ones of this host, and adds it to the history on disk if it can.
+///
+/// # Errors
+/// Another release has written the history.
 pub(crate) fn next_incarnation(data: &Path, event_log: &EventLog) -> io::Result<Incarnation> {
-    let path = data.join("incarnation");
-    let mut history: IncarnationHistory = match fs::read(&path) {
-        Ok(bytes) => match verify_checksum(&bytes) {
-            Some(content) => String::from_utf8_lossy(content)
-                .trim()
-                .parse()
-                .map_err(|_| UnknownFormat::content(FORMAT, "other fields").in_file(&path))?,
-            None => {
-                tracing::error!(file = %path.display(), "{}", Event::IncarnationDamaged);
-                event_log.record(Event::IncarnationDamaged);
-                IncarnationHistory::default()
-            }
-        },
-        Err(error) if error.kind() == io::ErrorKind::NotFound => IncarnationHistory::default(),
-        Err(error) => return Err(error),
-    };
     let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs() as u32);
+    let unstored = |history: IncarnationHistory, error: io::Error| {
+        tracing::error!(data = %data.display(), %error, "cannot store the incarnation, will retry");
+        Ok(history.unstored(clock, getrandom::u32().map_err(io::Error::other)?))
+    };
+    let stored = match read_incarnations(data, event_log) {
+        Ok(stored) => stored,
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => return Err(error),
+        Err(error) => return unstored(IncarnationHistory::default(), error),
+    };
+
+    let mut history = stored;
     let next = history.advance(clock);
-    write_with_checksum(&path, history.to_string().as_bytes(), PUBLIC)?;
-    Ok(next)
+    match write_incarnations(data, &history) {
+        Ok(()) => Ok(next),
+        Err(error) => unstored(stored, error),
+    }
+}
+
+/// Starts a thread that adds the running incarnation to the history, as soon as the disk takes it. From then on the
+/// cluster can commit that number, and the next one must exceed it whatever the clock says.
+pub(crate) fn keep_incarnation(data: &Path, number: u32) -> io::Result<()> {
+    let data = data.to_owned();
+    let store = move || {
+        let mut history = read_incarnations(&data, &EventLog::none())?;
+        if history.include(number) { write_incarnations(&data, &history) } else { Ok(()) }
+    };
+    worker::spawn("incarnation", move || {
+        while store().is_err() {
+            thread::sleep(RETRY_PAUSE);
+        }
+    })
+    .map(drop)
+}
+
+/// Reads the history. It is empty if its file is missing or damaged.
+fn read_incarnations(data: &Path, event_log: &EventLog) -> io::Result<IncarnationHistory> {
+    let path = data.join(INCARNATION_FILE);
+    let bytes = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(IncarnationHistory::default()),
+        result => result?,
+    };
+    let Some(content) = verify_checksum(&bytes) else {
+        tracing::error!(file = %path.display(), "{}", Event::IncarnationDamaged);
+        event_log.record(Event::IncarnationDamaged);
+        return Ok(IncarnationHistory::default());
+    };
+    let history = String::from_utf8_lossy(content).parse();
+    history.map_err(|_| UnknownFormat::content(FORMAT, "other fields").in_file(&path))
+}
+
+fn write_incarnations(data: &Path, history: &IncarnationHistory) -> io::Result<()> {
+    let path = data.join(INCARNATION_FILE);
+    let text = history.to_string();
+    let sum = checksum_line(text.as_bytes());
+    let bytes = (text + &sum).into_bytes();
+    // A full disk has no block for a second file, but most file systems can overwrite the one that the file has.
+    replace(&path, &bytes, PUBLIC).or_else(|error| overwrite(&path, &bytes).map_err(|_| error))
+}
+
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    file.write_all(bytes)?;
+    file.set_len(bytes.len() as u64)?;
+    file.sync_all()
 }
 
 /// Returns the key of a node whose configuration has none. The first call creates it.
-pub fn own_key(data: &Path) -> io::Result<[u8; 16]> {
+///
+/// While the data directory cannot take the key, it is in the run directory: another key would move open connections.
+pub fn own_key(data: &Path, run: &Path) -> io::Result<[u8; 16]> {
     let path = data.join("key");
-    match fs::read(&path) {
-        Ok(bytes) => {
-            let Some(key) = verify_checksum(&bytes) else {
-                let advice = "remove it, and run `redirector unload` before the next start";
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    format!("{} is damaged: {advice}", path.display()),
-                ));
-            };
-            key.try_into().map_err(|_| UnknownFormat::content(FORMAT, "another length").in_file(&path))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let mut key = [0; 16];
-            getrandom::fill(&mut key).map_err(io::Error::other)?;
-            write_with_checksum(&path, &key, SECRET)?;
-            Ok(key)
-        }
-        Err(error) => Err(error),
+    if let Some(key) = read_key(&path)? {
+        return Ok(key);
     }
+
+    let unsaved = run.join("unsaved-key");
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).map_err(io::Error::other)?;
+    let key = read_key(&unsaved)?.unwrap_or(random);
+    match write_with_checksum(&path, &key, SECRET) {
+        // Usually there is no such file.
+        Ok(()) => _ = fs::remove_file(&unsaved),
+        Err(error) => {
+            tracing::error!(file = %path.display(), %error, "cannot save the key of the flow hash");
+            write_with_checksum(&unsaved, &key, SECRET).map_err(|_| error)?;
+        }
+    }
+    Ok(key)
+}
+
+fn read_key(path: &Path) -> io::Result<Option<[u8; 16]>> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result?,
+    };
+    let Some(key) = verify_checksum(&bytes) else {
+        let advice = "remove it, and run `redirector unload` before the next start";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged: {advice}", path.display())));
+    };
+    key.try_into().map(Some).map_err(|_| UnknownFormat::content(FORMAT, "another length").in_file(path))
 }
 
 #[cfg(test)]
@@ -313,6 +387,64 @@ mod tests {
         assert!(next() > first);
         write_with_checksum(&data.join("incarnation"), (u32::MAX - 9).to_string().as_bytes(), PUBLIC).unwrap();
         assert_eq!((next(), next()), (u32::MAX - 8, u32::MAX - 7));
+    }
+
+    /// Makes the replacement of a file fail, also for root. Returns the obstacle.
+    fn block_replacement(data: &Path, name: &str) -> PathBuf {
+        let obstacle = data.join(name).with_extension("next");
+        fs::create_dir(&obstacle).unwrap();
+        obstacle
+    }
+
+    #[test]
+    fn incarnation_is_overwritten_if_it_cannot_be_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write_with_checksum(&data.join(INCARNATION_FILE), b"4000000000", PUBLIC).unwrap();
+        block_replacement(data, INCARNATION_FILE);
+        let next = || next_incarnation(data, &EventLog::none()).unwrap().number;
+        assert_eq!([next(), next()], [4_000_000_001, 4_000_000_002]);
+    }
+
+    #[test]
+    fn incarnation_is_stored_when_the_disk_takes_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let obstacle = block_replacement(data, INCARNATION_FILE);
+        let unstored = next_incarnation(data, &EventLog::none()).unwrap();
+        assert_eq!(unstored.boot_range_rested_for, Some(Duration::ZERO));
+
+        keep_incarnation(data, unstored.number).unwrap();
+        fs::remove_dir(obstacle).unwrap();
+        let is_stored = (0..6000).any(|_| {
+            thread::sleep(Duration::from_millis(10));
+            data.join(INCARNATION_FILE).exists()
+        });
+        assert!(is_stored);
+        assert!(read_incarnations(data, &EventLog::none()).unwrap().advance(0).number > unstored.number);
+    }
+
+    #[test]
+    fn key_stays_the_same_until_the_disk_takes_it() {
+        let [data, run] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let own_key = || own_key(data.path(), run.path()).unwrap();
+        let obstacle = block_replacement(data.path(), "key");
+        let key = own_key();
+        assert_eq!(own_key(), key);
+
+        fs::remove_dir(obstacle).unwrap();
+        assert_eq!(own_key(), key);
+        assert_eq!(fs::read_dir(run.path()).unwrap().count(), 0);
+        assert_eq!(own_key(), key);
+    }
+
+    #[test]
+    fn damaged_configuration_is_ignored_if_it_cannot_be_renamed() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        fs::write(path(data), "damage").unwrap();
+        fs::create_dir(path(data).with_extension("damaged")).unwrap();
+        assert_eq!(read(data, &EventLog::none()).unwrap(), None);
     }
 
     #[test]
@@ -350,7 +482,7 @@ mod tests {
         let data = directory.path();
         let files = ["key", "incarnation"].map(|name| data.join(name));
         files.iter().for_each(|file| write_with_checksum(file, b"other", SECRET).unwrap());
-        for refusal in [own_key(data).map(drop), next_incarnation(data, &EventLog::none()).map(drop)] {
+        for refusal in [own_key(data, data).map(drop), next_incarnation(data, &EventLog::none()).map(drop)] {
             assert!(refusal.unwrap_err().to_string().contains("unknown variant of format 1"));
         }
         assert!(files.iter().all(|file| fs::read(file).unwrap().starts_with(b"other")));
@@ -397,8 +529,8 @@ mod tests {
     fn flipped_bit_in_key_or_incarnation_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
-        let key = own_key(data).unwrap();
-        assert_eq!(own_key(data).unwrap(), key);
+        let key = own_key(data, data).unwrap();
+        assert_eq!(own_key(data, data).unwrap(), key);
         next_incarnation(data, &EventLog::none()).unwrap();
         for file in ["key", "incarnation"] {
             let valid = fs::read(data.join(file)).unwrap();
@@ -409,7 +541,7 @@ mod tests {
         let path = data.join("key");
         let valid = fs::read(data.join("key")).unwrap();
         fs::write(&path, flipped(&valid, 3)).unwrap();
-        assert!(own_key(data).unwrap_err().to_string().contains("is damaged"));
+        assert!(own_key(data, data).unwrap_err().to_string().contains("is damaged"));
         let path = data.join("incarnation");
         fs::write(&path, [b"4294967290".as_slice(), b"\ncrc32c 00000000\n"].concat()).unwrap();
         let next = next_incarnation(data, &EventLog::none()).unwrap().number;

@@ -148,7 +148,7 @@ async fn load(
         bail!("{} is a [[witness]], which has no data plane: start it with `redirector run --witness`", node.name);
     }
     let data = node.data_dir;
-    data_dir::prepare(&data).with_context(|| format!("cannot prepare the data directory {}", data.display()))?;
+    data_dir::prepare(&data);
     let event_log = EventLog::start(&data, breakers.breaker("event log", DISK));
     let on_disk = store::read(&data, &event_log)
         .with_context(|| format!("cannot read what is committed in {}", data.display()))?;

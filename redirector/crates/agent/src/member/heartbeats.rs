@@ -65,6 +65,7 @@ impl Liveness {
         };
         let mut controller = LivenessController::new(config.node.id);
         let plan = controller.configure(&mut liveness.maps, config, keys, desired, host(config, event_log))?;
+        store::keep_incarnation(&config.node.data_dir, plan.heartbeat_config.incarnation)?;
         liveness.sender.set_plan(plan);
         liveness.start_error = liveness.configure_paths(config, desired).err();
         controller.adopt(&liveness.maps);
@@ -138,7 +139,7 @@ fn host(config: &Config, event_log: &EventLog) -> Host<impl FnOnce() -> Result<I
     let next_incarnation = || {
         let data = &config.node.data_dir;
         store::next_incarnation(data, event_log)
-            .with_context(|| format!("cannot store the incarnation in {}", data.display()))
+            .with_context(|| format!("cannot use the incarnation in {}", data.display()))
     };
     Host { boot_id: boot_id(), next_incarnation, time: Time::now() }
 }

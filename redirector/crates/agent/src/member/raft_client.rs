@@ -116,7 +116,6 @@ impl ConsensusClient {
         let peers = messaging.and_then(PeerMessaging::take_consensus_inbox);
         let transport = peers.as_ref().map(|(transport, _)| transport.clone());
         let settings = settings(config, incarnation, running_version, disk)?;
-        std::fs::create_dir_all(&config.node.data_dir)?;
         let handle = driver::start(settings, peers)?;
         let state = handle.state();
         let events = handle.events();

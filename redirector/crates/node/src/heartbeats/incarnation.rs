@@ -1,6 +1,8 @@
 //! Numbers the incarnations of a host. A new one begins whenever the host has lost its BPF maps, as in a reboot.
 //!
 //! The number also selects the *boot range*: the source NAT ports that the node starts with. The ranges rotate.
+//!
+//! Peers drop the heartbeats of a repeated number as replays, and the leader marks a node up only with a greater one.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -8,6 +10,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use redirector_ebpf::tables::snat::{BOOT_RANGES, PortRange};
+
+/// How far a number may leap if neither the disk nor the clock tells two starts apart.
+const RANDOM_LEAP_MAX: u32 = 1 << 16;
 
 /// The incarnation of new maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +44,24 @@ impl IncarnationHistory {
         let rested_for = Duration::from_secs(clock_s.saturating_sub(successor).into());
         Incarnation { number, is_first: last == 0, boot_range_rested_for: (same_range != 0).then_some(rested_for) }
     }
+
+    /// Returns the next incarnation of a host that cannot write this history. Later starts may never learn of it.
+    ///
+    /// So it takes the last boot range again, and waits until that has rested. The next range stays unused, and no number
+    /// of [`Self::advance`] repeats this one.
+    pub fn unstored(&self, clock_s: u32, random: u32) -> Incarnation {
+        let [last, ..] = self.0;
+        let leap = if clock_s > last { clock_s - last } else { 1 + random % RANDOM_LEAP_MAX };
+        let number = last.saturating_add(leap.checked_next_multiple_of(BOOT_RANGES).unwrap_or(leap));
+        Incarnation { number, is_first: false, boot_range_rested_for: Some(Duration::ZERO) }
+    }
+
+    /// Adds a number of [`Self::unstored`], in the place of the last user of its boot range. Returns whether it is new.
+    pub fn include(&mut self, number: u32) -> bool {
+        let is_new = number > self.0[0];
+        self.0[0] = self.0[0].max(number);
+        is_new
+    }
 }
 
 impl fmt::Display for IncarnationHistory {
@@ -69,6 +92,27 @@ mod tests {
             let before = history.parse::<IncarnationHistory>().unwrap().advance(clock_s);
             let after = IncarnationHistory::default().advance(clock_s + 1);
             assert!(after.number > before.number, "at {clock_s}, after `{history}`");
+        }
+    }
+
+    #[test]
+    fn unstored_numbers_differ_and_leave_the_next_boot_range_unused() {
+        let stored: IncarnationHistory = "1001".parse().unwrap();
+        // The second clock starts at the same time with each boot.
+        for clock_s in [[2000, 2010, 2020], [5; 3]] {
+            let first = stored.unstored(clock_s[0], 70);
+            let second = stored.unstored(clock_s[1], 900);
+            assert!(1001 < first.number && first.number < second.number, "{first:?}, {second:?}");
+            assert_eq!([first, second].map(|it| it.boot_range_rested_for), [Some(Duration::ZERO); 2]);
+
+            let mut history = stored;
+            let repaired = history.advance(clock_s[2]);
+            assert_eq!([first, second, repaired].map(|it| it.number % BOOT_RANGES), [1, 1, 2]);
+
+            let mut history = stored;
+            assert!(history.include(second.number) && !history.include(second.number));
+            let next = history.advance(clock_s[2]).number;
+            assert!(next > second.number && next % BOOT_RANGES == 2, "{next}");
         }
     }
 

@@ -119,7 +119,8 @@ pub fn start(
     let ConsensusSettings { machine: config, file, breaker, planner } = settings;
     let me = config.node;
     let cluster = config.cluster;
-    let raft = RaftNode::new(config, BreakerDisk::new(File::new(file), breaker, peers.is_some()))?;
+    let file = if config.peers.is_empty() { File::of_only_member(file) } else { File::new(file) };
+    let raft = RaftNode::new(config, BreakerDisk::new(file, breaker, peers.is_some()))?;
     let (transport, inbox) = peers.unzip();
     let (calls, waiting) = bounded(QUEUE_LENGTH);
     let waker = ThreadWaker::default();

@@ -7,7 +7,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use redb::{Database, ReadableDatabase as _, ReadableTable as _, StorageError, TableDefinition, TableError};
+use redb::backends::InMemoryBackend;
+use redb::{
+    Database, ReadableDatabase as _, ReadableTable as _, StorageBackend as _, StorageError, TableDefinition, TableError,
+};
 use redirector_base::file::UnknownFormat;
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -24,17 +27,30 @@ const CACHE_BYTES: usize = 1 << 20;
 /// Space preallocated beyond the end of the file: enough for more than a thousand changes of standby groups.
 const RESERVE_BYTES: u64 = 2 << 20;
 
+/// The errors of a disk that can still be read.
+const WRITE_REFUSED: [io::ErrorKind; 3] =
+    [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded, io::ErrorKind::ReadOnlyFilesystem];
+
 /// A file of records.
 pub(crate) struct File {
     path: PathBuf,
     /// `None` before the first use and after a failure: `redb` accepts no writes then until the file is opened again.
     database: Option<Database>,
+    /// Whether it can be read on a disk that takes no write.
+    reads_copy: bool,
 }
 
 impl File {
     /// A file at this path. It is created on first use.
     pub(crate) fn new(path: PathBuf) -> Self {
-        Self { path, database: None }
+        Self { path, database: None, reads_copy: false }
+    }
+
+    /// As [`Self::new`], for the only member of a cluster. It has nobody to hand over to, so it needs its committed state
+    /// also on a full or read-only disk. Other members stay out of Raft then: the leader must not commit an incarnation
+    /// that they cannot store.
+    pub(crate) fn of_only_member(path: PathBuf) -> Self {
+        Self { path, database: None, reads_copy: true }
     }
 
     /// Runs `work` on the open database. Closes the database after a failure.
@@ -74,6 +90,31 @@ fn open(path: &PathBuf) -> Result<Database, redb::Error> {
         return Err(redb::Error::Io(io::Error::other(format!("the database was {unknown}"))));
     }
     Ok(database?)
+}
+
+/// Opens a copy in memory, since `redb` writes to a file that it opens, and must repair it after a crash.
+fn open_copy(path: &Path) -> Result<Database, redb::Error> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        read => read.map_err(StorageError::from)?,
+    };
+    let copy = InMemoryBackend::new();
+    copy.set_len(bytes.len() as u64).and_then(|()| copy.write(0, &bytes)).map_err(StorageError::from)?;
+    Ok(Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(copy)?)
+}
+
+fn read_records(database: &Database) -> Result<BTreeMap<Key, Vec<u8>>, redb::Error> {
+    let transaction = database.begin_read()?;
+    let table = match transaction.open_table(RECORDS) {
+        Err(TableError::TableDoesNotExist(_)) => return Ok(BTreeMap::new()),
+        table => table?,
+    };
+    let mut records = BTreeMap::new();
+    for record in table.iter()? {
+        let (key, bytes) = record?;
+        records.insert(key.value(), bytes.value().to_vec());
+    }
+    Ok(records)
 }
 
 /// Returns the format of a file that a newer `redb` has written, since `redb` reports that as corruption. Both commit
@@ -131,19 +172,12 @@ impl Drop for File {
 
 impl Disk for File {
     fn read(&mut self) -> io::Result<BTreeMap<Key, Vec<u8>>> {
-        self.with(|database| {
-            let transaction = database.begin_read()?;
-            let table = match transaction.open_table(RECORDS) {
-                Err(TableError::TableDoesNotExist(_)) => return Ok(BTreeMap::new()),
-                table => table?,
-            };
-            let mut records = BTreeMap::new();
-            for record in table.iter()? {
-                let (key, bytes) = record?;
-                records.insert(key.value(), bytes.value().to_vec());
+        match self.with(read_records) {
+            Err(error) if self.reads_copy && WRITE_REFUSED.contains(&error.kind()) => {
+                catch_panic(|| read_records(&open_copy(&self.path)?)).map_err(|error| self.with_path(error))
             }
-            Ok(records)
-        })
+            read => read,
+        }
     }
 
     fn write(&mut self, batch: &Batch) -> io::Result<()> {

@@ -89,7 +89,10 @@ pub(super) fn quarantine_boot_range(status: &LocalStatus, node: &LocalNode, inca
         return;
     };
     if node.snat_sources.of(node.id).is_some() {
-        tracing::warn!(?remaining, "node restarted too often: it gives no source ports to UDP flows for a while");
+        tracing::warn!(
+            ?remaining,
+            "source ports may be in use from before the restart: UDP flows get none for a while"
+        );
     }
     let until_s = (now + remaining).as_secs() + 1;
     for quarantine_until_s in &status.udp_quarantine_until_s {
