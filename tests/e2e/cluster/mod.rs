@@ -1,6 +1,7 @@
 //! Consensus: members, disks, certificates and recovery.
 
 mod access;
+mod clocks;
 mod consensus;
 mod interface_names;
 mod join;

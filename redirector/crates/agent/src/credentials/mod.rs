@@ -70,7 +70,8 @@ impl Credentials {
         let mut rotation_error = None;
         let mut ca_step = LogIndex::NONE;
         loop {
-            if Time::now() >= renew_at {
+            // A member that is locked out does not wait for its next check.
+            if Time::now() >= renew_at || self.transport.is_found_expired() {
                 renew_at = Time::now() + self.renewal_interval();
                 let renewed = self.renew_if_due().await.context("cannot renew the certificate, will retry");
                 self.log_new_error(renewed, &mut renewal_error);

@@ -2,6 +2,8 @@
 //!
 //! A node with the CA's key signs its own certificate. A witness asks a node, which signs only the name and key proved
 //! by TLS, or the witness's committed next key. Only a CA rotation replaces the private key.
+//!
+//! A node signs only while most members confirm its clock.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,6 +18,7 @@ use redirector_types::node::{NodeId, name};
 use tokio::task::spawn_blocking;
 
 use super::{Credentials, REPLY_TIMEOUT, replace_checked};
+use crate::request::clocks::Clocks;
 use crate::request::peer::{Caller, SigningRequest, call};
 
 /// Checks per certificate lifetime. A renewal gets five attempts before `status` warns, and five more before expiry.
@@ -33,8 +36,8 @@ pub(crate) fn serve_signing_request(
 ) {
     let cluster = cluster.clone();
     let transport = transport.clone();
-    spawn_blocking(move || {
-        let signed = sign(&cluster, &request.0, caller.id, &transport);
+    tokio::spawn(async move {
+        let signed = sign(cluster, request.0.clone(), caller.id, transport).await;
         if signed.is_ok() {
             tracing::info!(peer = name(caller.id), "certificate signed");
         }
@@ -42,8 +45,18 @@ pub(crate) fn serve_signing_request(
     });
 }
 
-/// Returns a new certificate for a key that a member may use. It reads the disk.
-fn sign(cluster: &ClusterConfig, request: &str, node: NodeId, transport: &Transport) -> Result<String> {
+/// Returns a new certificate for a key that a member may use, unless this node's clock may be wrong.
+async fn sign(cluster: ClusterConfig, request: String, node: NodeId, transport: Transport) -> Result<String> {
+    let clocks = Clocks::compare(&transport).await;
+    let is_confirmed = clocks.agreeing > 0 || !transport.has_peers();
+    clocks.check_majority()?;
+    // A node whose certificate is rejected can ask nobody, and has nothing to lose.
+    ensure!(is_confirmed || transport.is_found_expired(), "no other member is connected that could confirm the time");
+    spawn_blocking(move || sign_request(&cluster, &request, node, &transport)).await?
+}
+
+/// Checks the requested key, and signs it. It reads the disk.
+fn sign_request(cluster: &ClusterConfig, request: &str, node: NodeId, transport: &Transport) -> Result<String> {
     let (Some(files), Some(ca_key), Some(lifetime)) =
         (&cluster.identity, &cluster.ca_key, cluster.certificate_lifetime)
     else {
@@ -93,7 +106,8 @@ impl Credentials {
         let request = self.on_disk(move |_| Ok(pki::signing_request(&key)?)).await?;
         if self.cluster.ca_key.is_some() {
             let me = self.transport.own_id();
-            return self.on_disk(move |this| this.install(&sign(&this.cluster, &request, me, &this.transport)?)).await;
+            let certificate = sign(self.cluster.clone(), request, me, self.transport.clone()).await?;
+            return self.on_disk(move |this| this.install(&certificate)).await;
         }
         let mut error = anyhow!("no node is connected. After the certificate's end, run `redirector join` again");
         for peer in self.transport.connected_nodes() {

@@ -36,6 +36,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
+use super::request::clocks::Clocks;
 use super::request::{Configuration, Handle, Operation, Rejection};
 use crate::event_log::EventLog;
 
@@ -233,6 +234,10 @@ impl Server {
             "the token is for a witness: add `--witness`, or use a token for a node"
         );
         ensure!(!self.state().rotates_keys(), "the cluster replaces its keys: wait, and then make a new token");
+        let mut clocks = Clocks::compare(&self.transport).await;
+        // The host agrees too: it has accepted the short-lived certificate of this connection.
+        clocks.agreeing += 1;
+        clocks.check_majority()?;
 
         let (_, shared) = self.configuration().await?;
         let config = redirector_config::merge(NAME, &shared, &self.own)?;

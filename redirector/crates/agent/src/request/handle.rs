@@ -10,6 +10,7 @@ use redirector_transport::quic::Transport;
 use redirector_types::node::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
+use super::clocks::Clocks;
 use super::peer::Caller;
 use super::survey::{PeerResponse, ask_all};
 use super::{
@@ -70,6 +71,13 @@ impl Handle {
 
     /// Carries out an operation in the name of a user, and waits for the result.
     pub async fn execute(&self, operation: Operation, user: String) -> Result<Changed, Rejection> {
+        // In a rotation, each member must get a certificate that all others accept.
+        if matches!(operation, Operation::RotateKeys)
+            && let Some(transport) = self.peers.as_ref().filter(|transport| transport.is_renewed_by_agent())
+        {
+            let checked = Clocks::compare(transport).await.check_all();
+            checked.map_err(|error| Rejection::temporary(format!("nothing was changed: {error}")))?;
+        }
         // If all nodes reload the same edit at once, one commits it. The others find it applied at their next attempt.
         if matches!(operation, Operation::Reload) {
             for _ in 0..RELOAD_RETRIES {

@@ -3,6 +3,7 @@
 //! Each method of [`Handle`] sends one [`Message`], which carries a channel for the type of its response.
 
 pub(crate) mod applied;
+pub(crate) mod clocks;
 pub(crate) mod config;
 pub(crate) mod drill;
 pub mod floating;

@@ -18,7 +18,7 @@ use super::certificate::{Certificate, pem, sha256};
 use super::{Error, NodeName, join_server_name};
 
 /// Certificates are valid from one day before their creation, for nodes whose clocks are slow.
-pub(crate) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(24 * 3600);
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A certificate authority (CA) with its key.
 pub struct Authority {
@@ -63,11 +63,9 @@ impl Authority {
 
     /// Returns a member's certificate for the key in a signing request. It ignores the names and rights that the request
     /// asks for.
+    ///
+    /// The CA's own dates do not matter: TLS ignores those of a trust anchor, and a wrong clock may have made them.
     pub fn sign(&self, request: &str, name: NodeName, lifetime: Duration) -> Result<String, Error> {
-        // A host with a wrong clock would replace a good certificate by one that all peers reject.
-        if !self.certificate.is_valid_at(SystemTime::now()) {
-            return Err(Error::AuthorityNotValid);
-        }
         let key = CertificateSigningRequestParams::from_pem(request)?.public_key;
         Ok(node_params(name, lifetime)?.signed_by(&key, &self.issuer)?.pem())
     }
@@ -179,6 +177,31 @@ mod tests {
         assert_eq!((signed.node, signed.authority), (Some(name), false));
         assert_eq!(signed.key, hash_of(&key));
         assert!(authority.sign("no request", name, HOUR).is_err());
+    }
+
+    #[test]
+    fn ca_from_a_wrong_clock_signs_usable_certificates() {
+        let scratch = tempfile::tempdir().unwrap();
+        let [ca, ca_key, certificate, private_key] =
+            ["ca.crt", "ca.key", "node.crt", "node.key"].map(|name| scratch.path().join(name));
+        create_key(&ca_key).unwrap();
+        create_key(&private_key).unwrap();
+        let files = redirector_config::IdentityFiles { ca, certificate, private_key };
+
+        for year in [1970, 2200] {
+            let mut wanted = params("ca", "ca", HOUR).unwrap();
+            wanted.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            wanted.not_before = rcgen::date_time_ymd(year, 1, 1);
+            wanted.not_after = rcgen::date_time_ymd(year + 10, 1, 1);
+            fs::write(&files.ca, wanted.self_signed(&read_key(&ca_key).unwrap()).unwrap().pem()).unwrap();
+
+            let authority = Authority::read(&files.ca, &ca_key).unwrap();
+            let request = signing_request(&files.private_key).unwrap();
+            let signed = authority.sign(&request, NodeName { node: NodeId(1), cluster: 7 }, HOUR).unwrap();
+            fs::write(&files.certificate, signed).unwrap();
+            // This verifies the chain as a peer does.
+            assert!(!is_renewal_due(crate::quic::Identity::read(&files).unwrap().validity(), HOUR), "{year}");
+        }
     }
 
     #[test]

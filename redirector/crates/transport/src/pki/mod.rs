@@ -25,8 +25,7 @@ mod token;
 use std::io;
 use std::path::PathBuf;
 
-pub(crate) use authority::CLOCK_SKEW_MAX;
-pub use authority::{Authority, create_key, is_renewal_due, requested_key, signing_request};
+pub use authority::{Authority, CLOCK_SKEW_MAX, create_key, is_renewal_due, requested_key, signing_request};
 pub use ca_keys::CaKeys;
 pub use certificate::Certificate;
 pub(crate) use certificate::{pem, sha256};
@@ -58,8 +57,6 @@ pub enum Error {
     File { path: PathBuf, source: io::Error },
     #[error("{}: {what}", .path.display())]
     Content { path: PathBuf, what: String },
-    #[error("the CA is not valid now: check this host's clock, and the CA by `redirector pki show`")]
-    AuthorityNotValid,
     #[error("cannot get random bytes from the kernel: {0}")]
     Random(#[from] getrandom::Error),
     #[error("cannot create the certificate: {0}")]

@@ -9,7 +9,7 @@ use redirector_policy::access::Permission;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::alerts::is_rejection;
+use super::alerts::{is_own_expiry, is_rejection};
 use super::dial::HANDSHAKE_TIMEOUT;
 use super::frame::Kind;
 use super::member_keys::identify;
@@ -77,7 +77,12 @@ impl From<ConnectionError> for AcceptError {
 }
 
 async fn accept_peer(shared: &Shared, incoming: quinn::Incoming) -> Result<(Caller, Connection), AcceptError> {
-    let connection = incoming.accept()?.await?;
+    // The host that dials checks first. So this side learns of it even if the certificates of both have expired.
+    let connection = incoming.accept()?.await.inspect_err(|error| {
+        if is_own_expiry(error) {
+            *shared.found_expired_at.lock() = Some(Time::now());
+        }
+    })?;
     let reject = |why: String| {
         shared.keys.refuse(&connection, &why);
         AcceptError::Rejected(why)

@@ -25,6 +25,11 @@ pub(super) fn is_expiry(error: &ConnectionError) -> bool {
     alert(error) == Some(EXPIRED_ALERT)
 }
 
+/// Returns whether the peer found this node's certificate expired, or not yet valid.
+pub(super) fn is_own_expiry(error: &ConnectionError) -> bool {
+    matches!(error, ConnectionError::ConnectionClosed(_)) && is_expiry(error)
+}
+
 /// Returns whether the two nodes have no version in common.
 pub(super) fn is_version_mismatch(error: &ConnectionError) -> bool {
     alert(error) == Some(NO_PROTOCOL_ALERT)

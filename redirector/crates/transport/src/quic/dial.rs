@@ -11,7 +11,7 @@ use redirector_types::node::name;
 use redirector_types::time::Time;
 use tokio::time::{sleep, timeout};
 
-use super::alerts::{is_expiry, is_rejection, is_version_mismatch};
+use super::alerts::{is_expiry, is_own_expiry, is_rejection, is_version_mismatch};
 use super::frame::{FrameError, Kind};
 use super::peer::Peer;
 use super::shared::Shared;
@@ -137,10 +137,8 @@ fn report_failure(peer: &Peer, error: &DialError) {
     };
     let failure = match error {
         DialError::TimedOut | DialError::Connection(ConnectionError::TimedOut) => DialFailure::NoResponse,
-        DialError::Connection(error @ ConnectionError::TransportError(_)) if is_expiry(error) => {
-            DialFailure::PeerExpired
-        }
-        DialError::Connection(error) if is_expiry(error) => DialFailure::OwnExpired,
+        DialError::Connection(error) if is_own_expiry(error) => DialFailure::OwnExpired,
+        DialError::Connection(error) if is_expiry(error) => DialFailure::PeerExpired,
         DialError::Connection(error) if is_rejection(error) => DialFailure::Untrusted,
         DialError::UnknownKey(_) => DialFailure::Untrusted,
         _ => DialFailure::Other,

@@ -35,6 +35,9 @@ use super::{
 /// How long a node that is not a member stays in [`Counters::unlisted`] after it has tried to connect.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a rejection of this node's certificate counts. Peers dial again sooner.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Time limit for telling the peers that the connections close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -133,6 +136,7 @@ fn create_endpoint(
         port,
         client: RwLock::new(configs.client),
         validity: Mutex::new(identity.validity()),
+        found_expired_at: Mutex::default(),
         lifetime: identity.lifetime,
         peers: RwLock::default(),
         connection_changes: watch::Sender::default(),
@@ -328,6 +332,16 @@ impl Transport {
     /// Returns whether this node's certificate is valid now.
     pub fn certificate_state(&self) -> CertificateState {
         CertificateState::now(self.validity(), self.shared.lifetime)
+    }
+
+    /// Returns whether a peer has just rejected this node's certificate as expired, or not yet valid.
+    pub fn is_found_expired(&self) -> bool {
+        self.shared.found_expired_at.lock().is_some_and(|at| at.elapsed() < REJECTION_TIMEOUT)
+    }
+
+    /// Returns the configured lifetime of this node's certificate, if the agent renews it.
+    pub fn certificate_lifetime(&self) -> Option<Duration> {
+        self.shared.lifetime
     }
 
     /// Returns whether the agent renews this node's certificate automatically.

@@ -35,6 +35,8 @@ pub(super) struct Shared {
     pub(super) client: RwLock<ClientConfig>,
     /// Validity of the certificate that new connections use.
     pub(super) validity: Mutex<Validity>,
+    /// When a peer last rejected that certificate for its dates.
+    pub(super) found_expired_at: Mutex<Option<Time>>,
     /// The configured lifetime of that certificate, if the agent renews it.
     pub(super) lifetime: Option<Duration>,
     pub(super) peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,

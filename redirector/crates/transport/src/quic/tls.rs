@@ -6,11 +6,11 @@ use std::time::Duration;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, IdleTimeout, TransportConfig, VarInt};
 use redirector_policy::version::{ClusterVersion, ProtocolVersion, SupportedVersions};
-use rustls::client::Resumption;
+use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 
-use super::clock::Clock;
+use super::clock::{Clock, OrWallClock};
 use super::{Identity, StartError};
 use crate::crypto::provider;
 
@@ -65,23 +65,27 @@ fn build(
     offered: Vec<Vec<u8>>,
 ) -> Result<Configs, StartError> {
     let certificate = Arc::new(SingleCertAndKey::from(identity.key.clone()));
-    let clock = Arc::new(Clock::new(identity.validity()));
+    let own = identity.validity();
+    let clock = Arc::new(Clock::new(own));
 
     let verifier =
         WebPkiClientVerifier::builder_with_provider(identity.roots.clone(), provider()).build().map_err(tls_error)?;
     let mut server = rustls::ServerConfig::builder_with_details(provider(), clock.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(tls_error)?
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(Arc::new(OrWallClock { verifier, own }))
         .with_cert_resolver(certificate.clone());
     server.alpn_protocols = accepted;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(identity.roots.clone(), provider()).build().map_err(tls_error)?;
     let mut client = rustls::ClientConfig::builder_with_details(provider(), clock)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(tls_error)?
-        .with_root_certificates(identity.roots.clone())
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(OrWallClock { verifier, own }))
         .with_client_cert_resolver(certificate);
     client.alpn_protocols = offered;
     client.resumption = Resumption::disabled();
