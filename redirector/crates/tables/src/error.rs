@@ -13,8 +13,11 @@ pub enum MapsError {
     Open { directory: PathBuf, name: &'static str, source: Box<dyn Error + Send + Sync> },
     #[error("map {name} cannot be {doing}")]
     Use { name: &'static str, doing: &'static str, source: Box<dyn Error + Send + Sync> },
-    #[error("{needed} {what} are configured, but the data plane was loaded for {size}; see `[map_sizes]`")]
+    #[error("{needed} {what} are needed, but the loaded maps hold {size}: stop the agent, and run `redirector unload`")]
     Full { what: &'static str, needed: usize, size: usize },
+    /// No setting makes the map larger.
+    #[error("{needed} {what} are needed, but at most {size} are possible: {remedy}")]
+    Limit { what: &'static str, needed: usize, size: usize, remedy: &'static str },
     /// A flow table has grown too often, or its generations would be too large together.
     #[error(
         "a flow table of {size} flows cannot grow to {flows} any more: drain the node, and run `redirector unload`"

@@ -12,6 +12,9 @@ use super::decode::{Decoder, Scope};
 use crate::cli::output::{Output, Table, bytes, cell, cells};
 use crate::cli::target::Target;
 
+/// About what the kernel adds to each entry of a prefix map.
+const TRIE_NODE_BYTES: u32 = 40;
+
 #[derive(Serialize)]
 struct MapRow {
     name: &'static str,
@@ -57,6 +60,13 @@ impl MapRow {
         let pinned = decoder.pin(map.name)?;
         let info = pinned.info()?;
         let fill = (map.decode)(decoder)?.fill;
+        let own_bytes = match info.map_type() {
+            // Older kernels report a prefix map as if it were full, although only its entries take memory.
+            Ok(MapType::LpmTrie) => {
+                fill.used.map(|used| used as u64 * u64::from(TRIE_NODE_BYTES + info.key_size() + info.value_size()))
+            }
+            _ => memlock(&pinned),
+        };
         Ok(Self {
             name: map.name,
             group,
@@ -66,7 +76,7 @@ impl MapRow {
             value_bytes: info.value_size(),
             used: fill.used,
             max_entries: fill.capacity.unwrap_or(info.max_entries() as usize),
-            memory_bytes: memlock(&pinned).map(|own| own + fill.inner_bytes as u64),
+            memory_bytes: own_bytes.map(|own| own + fill.inner_bytes as u64),
         })
     }
 

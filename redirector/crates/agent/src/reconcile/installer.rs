@@ -90,14 +90,21 @@ struct Checked {
 }
 
 /// Computes the desired tables of a configuration that replaces the one of `before`.
-fn compile(config: &Config, key: [u8; 16], links: &Links, before: &DesiredTables) -> Result<DesiredTables, ApplyError> {
+fn compile(
+    maps: &Maps,
+    config: &Config,
+    key: [u8; 16],
+    links: &Links,
+    before: &DesiredTables,
+) -> Result<DesiredTables, ApplyError> {
     let desired = desired::compile_after(config, key, links, before)?;
-    install::check_map_sizes(&desired)?;
+    install::check_limits(&desired)?;
+    install::check_map_sizes(maps, &desired)?;
     Ok(desired)
 }
 
 /// Returns the interfaces of this host as the desired tables need them.
-fn links(interfaces: Vec<Interface>) -> Links {
+pub(super) fn links(interfaces: Vec<Interface>) -> Links {
     let link = |interface: &Interface| {
         let vlan = interface.below_vlan(&interfaces).zip(interface.vlan);
         let link = HostInterface {
@@ -186,14 +193,14 @@ impl DataPlane {
             stacked::check_bonds(config, &all)?;
             routes::check(&routed.errors)?;
         }
-        let mut desired = compile(&routed.config, key, &links(all.clone()), &present)?;
+        let mut desired = compile(&maps, &routed.config, key, &links(all.clone()), &present)?;
 
         let mut claim = attach::claim(&directory, &nics(config, &all))?;
         // Only a claim shows the mode, and the mode decides where VLANs are served.
         let mut all = all.clone();
         if claim.mode() == Mode::Generic && stacked::separate_vlans(config, &mut all) {
             drop(claim);
-            desired = compile(&routed.config, key, &links(all.clone()), &present)?;
+            desired = compile(&maps, &routed.config, key, &links(all.clone()), &present)?;
             let generic: Vec<_> = nics(config, &all).into_iter().map(|(nic, _)| (nic, XdpMode::Generic)).collect();
             claim = attach::claim(&directory, &generic)?;
         }
@@ -288,7 +295,7 @@ impl DataPlane {
         let checked = self.checked.lock().take();
         let desired = match checked.filter(is_same) {
             Some(checked) => checked.desired,
-            None => compile(&config, key, &links, &self.desired)?,
+            None => compile(&self.maps, &config, key, &links, &self.desired)?,
         };
         Ok(DesiredTables { routes, ..desired })
     }
@@ -300,7 +307,7 @@ impl DataPlane {
         let config = self.routes.complete(config, &interfaces, &self.desired).await?.config.into_owned();
         let links = links(interfaces);
         let registry = self.desired.registry.changes();
-        let desired = compile(&config, key, &links, &self.desired)?;
+        let desired = compile(&self.maps, &config, key, &links, &self.desired)?;
         let programs = self.new_programs(&desired);
         *self.checked.lock() = Some(Checked { config, links, registry, desired });
         Ok(programs)

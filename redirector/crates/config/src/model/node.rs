@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use redirector_ebpf::abi::{BACKENDS_MAX, INTERFACES_MAX, NODES};
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -166,6 +167,32 @@ pub struct MapSizesConfig {
     pub backends: u32,
     pub vips: u32,
     pub pools: u32,
+}
+
+impl MapSizesConfig {
+    /// The largest sizes that a file can set.
+    pub const LARGEST: Self =
+        Self { flows4: 1 << 26, flows6: 1 << 26, services: 1 << 20, backends: 1 << 16, vips: 1 << 20, pools: 1 << 15 };
+
+    /// Returns the bound for the ids of services, which have 16 bits. Ids start at 1, and stay below their bound.
+    pub fn service_ids(&self) -> u32 {
+        self.services.min(1 << 16)
+    }
+
+    /// Returns the bound for the ids of backends.
+    pub fn backend_ids(&self) -> u32 {
+        self.backends.min(BACKENDS_MAX + 1)
+    }
+
+    /// Returns the bound for the ids of paths. Each backend has up to three, and a changed one needs a further id.
+    pub fn path_ids(&self) -> u32 {
+        (self.backends * 4).min(1 << 16)
+    }
+
+    /// Returns the bound for the ids of next hops. Each path and each link to a node may have one of its own.
+    pub fn next_hop_ids(&self) -> u32 {
+        self.path_ids() + (NODES * INTERFACES_MAX) as u32
+    }
 }
 
 impl Default for MapSizesConfig {

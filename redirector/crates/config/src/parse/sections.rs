@@ -100,13 +100,14 @@ fn liveness(r: &mut Reader<'_>) -> LivenessConfig {
 
 fn map_sizes(r: &mut Reader<'_>) -> MapSizesConfig {
     let default = MapSizesConfig::default();
+    let largest = MapSizesConfig::LARGEST;
     MapSizesConfig {
-        flows4: r.size("flows4", 1024..=1 << 26).unwrap_or(default.flows4),
-        flows6: r.size("flows6", 1024..=1 << 26).unwrap_or(default.flows6),
-        services: r.size("services", 16..=1 << 20).unwrap_or(default.services),
+        flows4: r.size("flows4", 1024..=largest.flows4).unwrap_or(default.flows4),
+        flows6: r.size("flows6", 1024..=largest.flows6).unwrap_or(default.flows6),
+        services: r.size("services", 16..=largest.services).unwrap_or(default.services),
         backends: r.size("backends", 16..=BACKENDS_MAX).unwrap_or(default.backends),
-        vips: r.size("vips", 16..=1 << 20).unwrap_or(default.vips),
-        pools: r.size("pools", 16..=1 << 15).unwrap_or(default.pools),
+        vips: r.size("vips", 16..=largest.vips).unwrap_or(default.vips),
+        pools: r.size("pools", 16..=largest.pools).unwrap_or(default.pools),
     }
 }
 

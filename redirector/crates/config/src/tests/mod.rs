@@ -175,19 +175,6 @@ fn ipv6_service_accepts_ipv4_backends() {
 }
 
 #[test]
-fn more_backends_than_map_entries_are_an_error() {
-    let mut text = changed("[[vip]]", "[map_sizes]\nbackends = 16\n[[vip]]");
-    for index in 0..15 {
-        text += &format!(
-            "[[pool.backend]]\nname=\"x{index}\"\naddress=\"10.9.0.{index}\"\npath=[{{interface=\"eth0\"}}]\n"
-        );
-    }
-    let words = "17 backends do not fit into a map of 16; set backends = 17 or more in [map_sizes], and remove \
-                 existing maps by `redirector unload`";
-    assert_eq!(errors(&text), [("map_sizes.backends".to_owned(), words.to_owned())]);
-}
-
-#[test]
 fn four_paths_and_equal_paths_are_errors() {
     let path = |vlan: u8| format!("[[pool.backend.path]]\ninterface = \"eth0\"\nvlan = {vlan}\n");
     let four: String = SOUND.to_owned() + &(1..=3).map(path).collect::<String>();

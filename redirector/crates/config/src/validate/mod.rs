@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 mod canary;
+mod capacity;
 pub(crate) mod detection_time;
 mod floating;
 pub(crate) mod foreign;
@@ -58,7 +59,7 @@ pub(super) fn check(config: &Config, errors: &DiagnosticCollector) {
     snat::check(config, errors);
     group::check(config, errors);
     pools::check(config, errors);
-    check_map_sizes(config, errors);
+    capacity::check(config, errors);
 }
 
 /// Reports values that occur twice, at their second place.
@@ -109,7 +110,7 @@ fn check_interfaces(config: &Config, errors: &DiagnosticCollector) {
 }
 
 /// Visits each interface name in the shared tables, with the path of its field.
-fn for_each_interface_name(config: &Config, visit: impl Fn(fmt::Arguments<'_>, &InterfaceName)) {
+pub(crate) fn for_each_interface_name(config: &Config, visit: impl Fn(fmt::Arguments<'_>, &InterfaceName)) {
     for (i, member) in config.members.iter().enumerate() {
         visit(format_args!("member[{i}].interface"), &member.interface);
         for (n, link) in member.links.iter().enumerate() {
@@ -145,22 +146,5 @@ fn check_advertise(config: &Config, errors: &DiagnosticCollector) {
             let fix = "add advertise = \"arp\", or remove it";
             errors.report(&format!("vip[{index}].interface"), message, fix);
         }
-    }
-}
-
-/// Reports lists that do not fit into the maps.
-fn check_map_sizes(config: &Config, errors: &DiagnosticCollector) {
-    let Config { map_sizes, pools, vips, services, .. } = config;
-    let backends = pools.iter().map(|pool| pool.backends.len()).sum();
-    let all = [
-        ("map_sizes.backends", "backends", backends, map_sizes.backends),
-        ("map_sizes.pools", "pools", pools.len(), map_sizes.pools),
-        ("map_sizes.vips", "vips", vips.len(), map_sizes.vips),
-        ("map_sizes.services", "services", services.len(), map_sizes.services),
-    ];
-    for (field, name, count, size) in all.into_iter().filter(|&(.., count, size)| count > size as usize) {
-        let fix =
-            format!("set {name} = {count} or more in [map_sizes], and remove existing maps by `redirector unload`");
-        errors.report(field, format!("{count} {name} do not fit into a map of {size}"), fix);
     }
 }

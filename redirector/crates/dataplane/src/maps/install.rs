@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap as Table, HashSet};
 use std::sync::Arc;
 
-use aya::maps::MapError;
+use aya::maps::{IterableMap as _, MapError};
 use redirector_base::clock::now;
-use redirector_ebpf::abi::{CLIENT_PREFIXES, INTERFACES_MAX, VLANS_MAX};
+use redirector_ebpf::abi::{INTERFACES_MAX, VLANS_MAX};
 use redirector_ebpf::pipeline::admission::class;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::names::{NameKey, kind};
@@ -143,20 +143,40 @@ fn write_alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError
     maps.alive.set(0, desired.alive, 0).map_err(written("ALIVE_NODES"))
 }
 
-/// Checks the sizes of the maps in which one object may need several entries. The [`Registry`] only counts objects.
-pub fn check_map_sizes(desired: &DesiredTables) -> Result<(), MapsError> {
-    // These sizes are fixed in the BPF program.
+/// Checks the limits that depend on the host, or on the backends from DNS. Validation knows neither.
+pub fn check_limits(desired: &DesiredTables) -> Result<(), MapsError> {
     let limits = [
-        ("prefixes for port ranges", desired.ranges.len(), 65_536),
-        ("VIP prefixes", desired.vips.keys().filter(|vip| !vip.is_single()).count(), 1_024),
-        ("VLAN interfaces", desired.vlans.len(), VLANS_MAX),
-        ("prefixes of clients", desired.clients.len(), CLIENT_PREFIXES),
-        ("ports of backends in mode `nat`", desired.nat_sources.len(), NAT_PORTS),
+        ("VLAN interfaces", desired.vlans.len(), VLANS_MAX, "delete some of them from this host"),
+        ("ports of backends in mode `nat`", desired.nat_sources.len(), NAT_PORTS, "list fewer, or use mode `snat`"),
     ];
-    match limits.into_iter().find(|(_, needed, size)| needed > size) {
-        Some((what, needed, size)) => Err(MapsError::Full { what, needed, size }),
+    match limits.into_iter().find(|(_, needed, size, _)| needed > size) {
+        Some((what, needed, size, remedy)) => Err(MapsError::Limit { what, needed, size, remedy }),
         None => Ok(()),
     }
+}
+
+/// Checks the maps whose entries have no ids; the [`Registry`] counts the others. They may have been loaded for a smaller
+/// `[map_sizes]`, or by an earlier release.
+pub fn check_map_sizes(maps: &Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+    let vips = |is_single: bool, v6: bool| {
+        desired.vips.keys().filter(|vip| vip.is_single() == is_single && vip.address().is_ipv6() == v6).count()
+    };
+    let all = [
+        ("ports of services", desired.services.len(), maps.services.map()),
+        ("prefixes for port ranges", desired.ranges.len(), maps.ranges.map()),
+        ("prefixes of clients", desired.clients.len(), maps.clients.map()),
+        ("IPv4 VIPs", vips(true, false), maps.vips4.map()),
+        ("IPv6 VIPs", vips(true, true), maps.vips6.map()),
+        ("IPv4 VIP prefixes", vips(false, false), maps.prefixes4.map()),
+        ("IPv6 VIP prefixes", vips(false, true), maps.prefixes6.map()),
+    ];
+    for (what, needed, map) in all {
+        let size = map.info().map_err(read(what))?.max_entries() as usize;
+        if needed > size {
+            return Err(MapsError::Full { what, needed, size });
+        }
+    }
+    Ok(())
 }
 
 fn write_names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {

@@ -191,7 +191,15 @@ impl Maps {
 
     /// Reads the registry: all names, and the map entries of backends and paths.
     pub fn registry(&self) -> Result<Registry, MapsError> {
-        read_registry(&self.all_names, &self.all_backends, &self.all_paths)
+        let mut registry = read_registry(&self.all_names, &self.all_backends, &self.all_paths)?;
+        registry.loaded_sizes.extend([
+            (kind::SERVICE, self.pool_overrides.len()),
+            (kind::POOL, self.pools.len()),
+            (kind::BACKEND, self.backends.len()),
+            (kind::PATH, self.paths.len()),
+            (kind::NEIGHBOUR, self.neighbours.len()),
+        ]);
+        Ok(registry)
     }
 
     /// Returns the alive words of all paths, by id.

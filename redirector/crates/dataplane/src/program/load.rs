@@ -12,10 +12,9 @@ use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use redirector_base::bpf::link::Mode;
 use redirector_base::process::has_capabilities;
 use redirector_config::Config;
-use redirector_ebpf::abi::EVERY_INTERFACE;
+use redirector_ebpf::abi::{EVERY_INTERFACE, INTERFACES_MAX, NODES};
 pub use redirector_object::OBJECT;
 use redirector_policy::version::MAP_LAYOUT;
-use redirector_tables::desired::paths_size;
 use rustix::thread::CapabilitySet;
 
 pub use super::error::LoadError;
@@ -150,28 +149,42 @@ pub fn prepare(pins: &Path) -> Result<PathBuf, LoadError> {
     Ok(own)
 }
 
-/// Most names of nodes, interfaces and next hops.
-const OTHER_NAMES: u32 = 8192;
+/// Most names of nodes and interfaces.
+const OTHER_NAMES: u32 = (NODES + INTERFACES_MAX) as u32;
+
+/// The size of each prefix map. Only its entries take memory, and no configuration can have this many.
+const PREFIXES: u32 = 1 << 30;
+
+/// For each key of `[map_sizes]`, a map that has just that size.
+const SIZED_AS_CONFIGURED: [&str; 4] = ["HELD_VIPS4", "OUTAGES", "POOLS", "BACKENDS"];
 
 /// Returns the size of each map whose size is configurable.
 fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
     let tables = &config.map_sizes;
+    let names = tables.vips + tables.services + tables.pools + tables.backends + tables.path_ids() + OTHER_NAMES;
+    // A change writes its new entries before it deletes the old ones, so some hash maps have twice the size.
     vec![
-        ("VIPS4", tables.vips),
-        ("VIPS6", tables.vips),
+        ("VIP_PREFIXES4", PREFIXES),
+        ("VIP_PREFIXES6", PREFIXES),
+        ("PORT_RANGES", PREFIXES),
+        ("CLIENTS", PREFIXES),
+        ("NEIGHBOURS", tables.next_hop_ids()),
+        ("NEIGHBOUR_IDS", tables.next_hop_ids()),
+        ("VIPS4", tables.vips * 2),
+        ("VIPS6", tables.vips * 2),
         ("HELD_VIPS4", tables.vips),
         ("HELD_VIPS6", tables.vips),
-        ("SERVICES", tables.services),
+        ("SERVICES", tables.services * 2),
         ("POOL_OVERRIDES", tables.services),
         ("OUTAGES", tables.services),
         ("POOLS", tables.pools),
         ("MAGLEV_TABLES", tables.pools * 2),
-        ("NAMES", tables.vips + tables.services + tables.pools + tables.backends + paths_size(config) + OTHER_NAMES),
+        ("NAMES", names + tables.next_hop_ids()),
         ("BACKENDS", tables.backends),
-        ("PATHS", paths_size(config)),
-        ("PATH_ALIVE", paths_size(config)),
-        ("TRACKED_PATHS", paths_size(config)),
-        ("PATH_LATCHES", paths_size(config)),
+        ("PATHS", tables.path_ids()),
+        ("PATH_ALIVE", tables.path_ids()),
+        ("TRACKED_PATHS", tables.path_ids()),
+        ("PATH_LATCHES", tables.path_ids()),
         ("BACKEND_LOADS", tables.backends),
         ("POOL_CLOCKS", tables.pools),
         ("PORT_SHARES", tables.services),
@@ -227,15 +240,16 @@ pub fn open(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, Lo
         if path.exists() {
             let info = MapInfo::from_pin(&path);
             let pinned = info.map_err(|source| LoadError::Pinned { path: path.clone(), source })?.max_entries();
-            if pinned != *size {
+            // Releases differ in the sizes that they derive from the same settings.
+            if pinned != *size && SIZED_AS_CONFIGURED.contains(name) {
                 tracing::warn!(
                     map = *name,
                     pinned,
                     configured = *size,
                     "map size changed in the configuration: takes effect after `redirector unload`"
                 );
-                *size = pinned;
             }
+            *size = pinned;
         }
     }
     let configured = |name: &str| sizes.iter().find(|(map, _)| *map == name).map(|(_, size)| *size);
@@ -284,6 +298,7 @@ pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
         .map_max_entries("FLOW_EVENTS", 4096)
         .map_max_entries("UNSENT_REPLIES", 4096)
         .map_max_entries("AYA_LOGS", 4096);
+    loader.map_max_entries("DECAP_SOURCES", PREFIXES).map_max_entries("DECAP_VIPS", PREFIXES);
     for name in PINNED_DECAP {
         loader.map_pin_path(name, directory.join(name));
     }

@@ -25,18 +25,34 @@ pub struct Registry {
     pub backends: Arc<HashMap<u16, Backend>>,
     /// Current map entries of paths, by id.
     pub paths: Arc<HashMap<u16, Path>>,
+    /// The sizes of the loaded maps, by the kind of their index. Maps outlive a change of `[map_sizes]`, and an upgrade.
+    pub loaded_sizes: BTreeMap<u32, u32>,
 }
 
 /// All ids of a kind are in use.
 #[derive(Debug, thiserror::Error)]
-#[error("no id is left for {what} `{name}`: the data plane was loaded for {size}; see `[map_sizes]`")]
+#[error("no room for {} `{name}`: the maps hold {size}. {}", word(*kind), remedy(*kind))]
 pub struct IdsExhausted {
-    /// The kind, in words.
-    pub what: &'static str,
+    pub kind: u32,
     /// The name that needs an id.
     pub name: String,
-    /// The size of the map.
+    /// The number of ids.
     pub size: u32,
+}
+
+/// Returns how to make room for more objects of a kind.
+fn remedy(kind: u32) -> String {
+    let key = match kind {
+        kind::INTERFACE => return "Remove an [[interface]], or use VLANs on fewer NICs".to_owned(),
+        kind::VIP => "vips",
+        kind::SERVICE => "services",
+        kind::POOL => "pools",
+        _ => "backends",
+    };
+    format!(
+        "Removed ones count while they are in use, so make a large change in steps. Or raise `{key}` in [map_sizes], \
+         stop the agent, and run `redirector unload`"
+    )
 }
 
 impl Registry {
@@ -148,12 +164,13 @@ impl Registry {
 
     /// Returns an id that was not used recently: the one after the greatest, or else the lowest free one.
     fn assign_new(&mut self, kind: u32, name: &str, size: u32) -> Result<u32, IdsExhausted> {
+        let size = self.loaded_sizes.get(&kind).map_or(size, |loaded| size.min(*loaded));
         let used = |id: &u32| self.names.contains_key(&(kind, *id));
         let greatest = self.names.range((kind, 0)..=(kind, u32::MAX)).next_back().map_or(0, |(&(_, id), _)| id);
         let id = match greatest + 1 {
             next if next < size => next,
             _ => (1..size).find(|id| !used(id)).ok_or_else(|| IdsExhausted {
-                what: word(kind),
+                kind,
                 name: name.to_owned(),
                 size: size.saturating_sub(1),
             })?,
@@ -207,5 +224,27 @@ pub fn word(kind: u32) -> &'static str {
         kind::NODE => "node",
         kind::INTERFACE => "interface",
         _ => "table",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::desired::compile_text;
+
+    #[test]
+    fn each_backend_may_have_its_own_next_hop() {
+        let backend = |n: u32| format!("{{ name = 'b{n}', address = '10.0.{}.{}' }},", n / 250, n % 250 + 1);
+        let backends: String = (0..5000).map(backend).collect();
+        let text = format!("interface = [{{ name = 'eth0' }}]\n[[pool]]\nname = 'web'\nbackend = [{backends}]");
+        assert_eq!(compile_text(&text).neighbours.len(), 5000);
+    }
+
+    #[test]
+    fn ids_stay_within_a_map_that_was_loaded_with_a_smaller_size() {
+        let mut registry = Registry { loaded_sizes: [(kind::NEIGHBOUR, 2)].into(), ..Registry::default() };
+        assert_eq!(registry.assign(kind::NEIGHBOUR, "first", 16).unwrap(), 1);
+        let error = registry.assign(kind::NEIGHBOUR, "second", 16).unwrap_err().to_string();
+        assert!(error.contains("the maps hold 1") && error.contains("redirector unload"), "{error}");
     }
 }

@@ -112,7 +112,7 @@ impl DesiredTables {
 
     /// Returns the id of a next hop. Registers it if it is new.
     pub(super) fn next_hop_id(&mut self, next_hop: IpAddr, interface: &str) -> Result<u32, CompileError> {
-        Ok(self.registry.assign(name_kind::NEIGHBOUR, &format!("{next_hop}%{interface}"), 4096)?)
+        Ok(self.registry.assign(name_kind::NEIGHBOUR, &format!("{next_hop}%{interface}"), self.next_hop_ids)?)
     }
 
     /// Returns the path to a next hop, without a tunnel. Registers the next hop if it is new. `interface` comes from

@@ -181,6 +181,8 @@ pub struct DesiredTables {
     /// Health checks of the paths.
     pub watched: Arc<BTreeMap<u16, PathChecks>>,
     pub neighbours: BTreeMap<u32, NextHop>,
+    /// The bound for the ids in `neighbours`.
+    pub next_hop_ids: u32,
     /// The preferred path to each other node.
     pub peers: BTreeMap<NodeId, Path>,
     /// The members that were added while this node ran, and have not answered a heartbeat yet.
@@ -225,7 +227,8 @@ pub fn compile_after(
 ) -> Result<DesiredTables, CompileError> {
     let registry = before.registry.clone();
     let maglev_tables = before.maglev_tables.clone();
-    let mut desired = DesiredTables { registry, maglev_tables, ..DesiredTables::default() };
+    let next_hop_ids = config.map_sizes.next_hop_ids();
+    let mut desired = DesiredTables { registry, maglev_tables, next_hop_ids, ..DesiredTables::default() };
     desired.registry.rename(&before.pool_inputs.renames_in(config));
     local_vips::check_local_commands(config)?;
     desired.add_interfaces(config, links)?;
@@ -337,11 +340,6 @@ impl DesiredTables {
             }
         }
     }
-}
-
-/// Returns the size of the path map: all backends' paths, and as many again for changed paths that replace them.
-pub fn paths_size(config: &Config) -> u32 {
-    (config.map_sizes.backends * 4).min(1 << 16)
 }
 
 /// Returns the source address for tunnels over an interface.

@@ -15,7 +15,7 @@ use redirector_policy::backend::BackendId;
 use redirector_types::node::NodeId;
 
 use super::local_clients::XDP_END;
-use super::{CompileError, DesiredTables, paths_size};
+use super::{CompileError, DesiredTables};
 
 /// Returns whether a backend's path ends at the node to which the path `to_peer` leads.
 pub(super) fn ends_at(path: &Path, to_peer: &Path) -> bool {
@@ -66,7 +66,7 @@ impl DesiredTables {
                 continue;
             };
             backend.paths[0] =
-                self.registry.assign_path(&name, &Path { kind: kind::L2, ..path }, paths_size(config))?;
+                self.registry.assign_path(&name, &Path { kind: kind::L2, ..path }, config.map_sizes.path_ids())?;
             Arc::make_mut(&mut self.registry.backends).insert(id, backend);
         }
         Ok(())

@@ -23,7 +23,7 @@ use super::local_clients::{NEXT_HOP, XDP_END};
 use super::path_checks::PoolChecks;
 use super::probe_target::{check_vip_sources, services_by_pool};
 use super::snat::routed_sources;
-use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, paths_size, source};
+use super::{CompileError, DesiredPool, DesiredTables, Links, PathChecks, source};
 use crate::address::address;
 
 /// All flows that are not idle show up within this time after a change.
@@ -136,7 +136,7 @@ impl DesiredTables {
         let renamed = self.registry.clone();
         let mut services = services_by_pool(config);
         for service in &config.services {
-            let id = self.registry.assign(name_kind::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            let id = self.registry.assign(name_kind::SERVICE, &service.name, config.map_sizes.service_ids())? as u16;
             // A pool that the service has left still has its flows, and needs some service for its checks.
             for pool in before.pools_with_flows(id).filter_map(|pool| renamed.name(name_kind::POOL, pool.into())) {
                 services.entry(pool).or_insert_with(|| vec![service]);
@@ -216,7 +216,7 @@ impl DesiredTables {
         let mut ids = Vec::new();
         for backend in &pool.backends {
             let name = format!("{}/{}", pool.name, backend.name);
-            ids.push(self.registry.assign(name_kind::BACKEND, &name, config.map_sizes.backends)? as u16);
+            ids.push(self.registry.assign(name_kind::BACKEND, &name, config.map_sizes.backend_ids())? as u16);
         }
         Ok(ids)
     }
@@ -285,7 +285,7 @@ impl DesiredTables {
                 (self.path(pool, path, backend.port, interface, links)?, (interface, path.next_hop()))
             };
             let name = format!("{}/{}/{}", pool.name, backend.name, rank + 1);
-            paths[rank] = self.registry.assign_path(&name, &path_entry, paths_size(config))?;
+            paths[rank] = self.registry.assign_path(&name, &path_entry, config.map_sizes.path_ids())?;
             put(&mut self.paths, paths[rank], path_entry);
             let checks = self.path_checks(config, input, probe, &path_entry, hop, links);
             put(&mut self.watched, paths[rank], checks);

@@ -3,7 +3,8 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use redirector_config::{
-    Config, DefaultAction, DownAction, Echo, HashBy, Mode, PortRange, Prefix, Protocol, Scheduler, ServiceConfig,
+    Advertise, Config, DefaultAction, DownAction, Echo, HashBy, Mode, PortRange, Prefix, Protocol, Scheduler,
+    ServiceConfig,
 };
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as name_kind;
@@ -56,6 +57,12 @@ impl DesiredTables {
             None => [self.service_pools.get(&service).copied().unwrap_or(0), 0],
         };
         pools.into_iter().filter(|pool| *pool != 0)
+    }
+
+    /// Returns the configured VIPs that are not balanced, since this host has them as its own addresses.
+    pub fn vips_taken_by_host(&self, config: &Config) -> impl Iterator<Item = Prefix> {
+        let balanced = config.vips.iter().filter(|vip| !vip.is_managed && vip.advertise != Advertise::Floating);
+        balanced.map(|vip| vip.address).filter(|vip| self.vips.get(vip).is_some_and(|entry| entry.id == 0))
     }
 
     /// Returns the entries of all services: one for each single port, and one for each prefix of a port range.
@@ -117,11 +124,12 @@ impl DesiredTables {
             else {
                 continue;
             };
-            // The VIP is one of this host's own addresses, whose packets must reach the kernel.
+            // The host has got the VIP as its own address, whose packets must reach the kernel. A new configuration is
+            // refused for that, and `status` reports it for a running one.
             if vip.id == 0 {
                 continue;
             }
-            let id = self.registry.assign(name_kind::SERVICE, &service.name, config.map_sizes.services)? as u16;
+            let id = self.registry.assign(name_kind::SERVICE, &service.name, config.map_sizes.service_ids())? as u16;
             // Idle connections can be reset only if they are tracked, so such a pool makes its TCP services stateful.
             let rules = self.pools.get(&(pool as u16)).map(|pool| pool.rules);
             let needs_resets = rules.is_some_and(|rules| rules.has_one_active || rules.on_down == DownAction::Reset);
