@@ -40,7 +40,7 @@ fn ensure_replaceable(file: &Path, new: &backup::Backup) -> Result<()> {
     }
     let name = file.display();
     let advice = "choose another file, or remove this one";
-    let bytes = fs::read(file).with_context(|| format!("cannot read {name}"))?;
+    let bytes = redirector_config::named_file::read(file).with_context(|| format!("cannot read {name}"))?;
     let old = match backup::Backup::open(&bytes) {
         Ok(old) => old,
         Err(BackupError::Newer(format)) => bail!("{name} is a backup of format {format}, by another release: {advice}"),

@@ -1,5 +1,6 @@
 //! `convert`: writes the files of a cluster from those of keepalived.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::net::IpAddr;
@@ -7,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use redirector_config::CLUSTER_FILE;
+use redirector_config::{CLUSTER_FILE, named_file};
 use redirector_convert::{Converted, Source, node_file, node_name};
 
 use super::output::{self, wrap};
@@ -28,10 +29,12 @@ pub(super) struct Convert {
 impl Convert {
     pub(super) fn run(self) -> Result<()> {
         let sources: Vec<Source> = self.files.iter().map(|path| read(path)).collect::<Result<_>>()?;
+        sources.iter().try_for_each(ensure_of_keepalived)?;
         let mut key = [0; 16];
         getrandom::fill(&mut key).context("cannot get random bytes from the kernel")?;
         let key = format!("{:032x}", u128::from_le_bytes(key));
-        let include = |pattern: &Path| read_matching(pattern).map_err(|error| format!("{error:#}"));
+        let included_bytes = Cell::new(0);
+        let include = |pattern: &Path| read_matching(pattern, &included_bytes).map_err(|error| format!("{error:#}"));
         let converted = redirector_convert::convert(&sources, &include, &self.nodes, &key);
         output::print(&converted.report)?;
         ensure!(converted.has_vips, "nothing is written: no vrrp_instance and no virtual_server can be carried over");
@@ -68,16 +71,50 @@ impl Convert {
 
 /// Reads a file. Comments often have another encoding than UTF-8.
 fn read(path: &Path) -> Result<Source> {
-    let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let bytes = named_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(Source { path: path.to_owned(), text: String::from_utf8_lossy(&bytes).into_owned() })
 }
 
-/// Reads the files of an `include`, in the order of their names.
-fn read_matching(pattern: &Path) -> Result<Vec<Source>> {
+/// Rejects another kind of file, such as a log. The report would list each of its lines.
+fn ensure_of_keepalived(Source { path, text }: &Source) -> Result<()> {
+    const FIRST_LINES: usize = 100;
+    const STARTS: [&str; 12] = [
+        "global_defs",
+        "vrrp_",
+        "virtual_",
+        "real_server",
+        "static_",
+        "bfd_",
+        "track_",
+        "include",
+        "SSL",
+        "$",
+        "@",
+        "~",
+    ];
+
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
+    let mut first = lines.filter(|line| !line.is_empty() && !line.starts_with(['#', '!'])).take(FIRST_LINES).peekable();
+    ensure!(
+        first.peek().is_none() || first.any(|line| STARTS.iter().any(|start| line.starts_with(start))),
+        "nothing is written: {} does not start like a keepalived.conf, with a block such as vrrp_instance or \
+         virtual_server. Check the path, and that the file is saved as UTF-8",
+        path.display()
+    );
+    Ok(())
+}
+
+/// Reads the files of an `include`, in the order of their names. All includes together have the limit of one file, since
+/// a wildcard may match any number of them.
+fn read_matching(pattern: &Path, included_bytes: &Cell<u64>) -> Result<Vec<Source>> {
     let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
     let mut paths: Vec<PathBuf> = glob::glob_with(&pattern.to_string_lossy(), options)?.collect::<Result<_, _>>()?;
     paths.retain(|path| path.is_file());
     ensure!(!paths.is_empty(), "no file on this host matches {}", pattern.display());
+    let sizes = paths.iter().filter_map(|path| path.metadata().ok()).map(|metadata| metadata.len());
+    let total = sizes.fold(included_bytes.get(), u64::saturating_add);
+    named_file::check_length(total).context("too much text is included")?;
+    included_bytes.set(total);
     paths.iter().map(|path| read(path)).collect()
 }
 
@@ -94,7 +131,9 @@ fn next_steps(converted: &Converted, directory: &Path) -> String {
                 .map(|name| format!("    redirector pki issue --dir {directory} --node {name}\n")),
         );
     }
-    text += &format!("- Check the files:\n    redirector check {directory}/node.toml\n");
+    text += &format!(
+        "- Check the files. On a host where keepalived holds a VIP, this reports that VIP:\n    redirector check {directory}/node.toml\n"
+    );
     if is_cluster {
         text += &step(
             "Copy to /etc/redirector/ on each node: its file as node.toml, cluster.toml, ca.crt, and its node-NAME.crt and \
@@ -114,6 +153,20 @@ fn step(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_files_are_refused_before_they_are_converted() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        File::create(path("disk.img")).unwrap().set_len(1 << 40).unwrap();
+        fs::write(path("log"), "Jan  9 22:47:01 lb1 Keepalived_vrrp[7]: vrrp_instance a is up\n".repeat(200)).unwrap();
+        for (name, why) in [("disk.img", "larger than 64 MiB"), ("log", "does not start like a keepalived.conf")] {
+            let error = Convert { files: vec![path(name)], nodes: Vec::new(), dir: path("new") }.run().unwrap_err();
+            assert!(format!("{error:#}").contains(why), "{error:#}");
+        }
+        let error = read_matching(&path("*"), &Cell::new(0)).err().unwrap();
+        assert!(format!("{error:#}").contains("larger than 64 MiB"), "{error:#}");
+    }
 
     #[test]
     fn included_files_are_read_and_no_file_is_overwritten() {

@@ -97,7 +97,8 @@ pub(super) fn edit(node: &NodeArgs, options: ApplyOptions) -> Result<()> {
     // The variable may contain arguments.
     let status = Command::new("sh").args(["-c", &format!("{editor} \"$1\""), "edit"]).arg(&path).status()?;
     ensure!(status.success(), "{editor} failed: {status}; your text is kept in {}", path.display());
-    let edited = fs::read_to_string(&path)?;
+    let edited =
+        redirector_config::named_file::read_text(&path).with_context(|| format!("cannot read {}", path.display()))?;
     if edited == text {
         println!("nothing was changed");
     } else {

@@ -1,7 +1,7 @@
 //! The configuration: parsed from TOML, checked as a whole, and compared with another one.
 //!
 //! This crate owns the file's schema, its defaults and its rules. It uses no map, no socket and no network. It reports
-//! all errors of a file at once, each with its place and its fix.
+//! the errors of a file together, each with its place and its fix.
 //! *Per-node* tables, such as `[node]`, stay on their host. The cluster replicates *shared* ones, such as `[[pool]]`.
 //!
 //! ```text
@@ -28,14 +28,13 @@ pub mod parse;
 mod renames;
 mod resolved;
 mod snat;
+mod stand_in;
 #[cfg(test)]
 mod tests;
 pub mod text;
 mod validate;
 mod version;
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 
 pub use default_probe::probe_advice;
@@ -68,16 +67,13 @@ use parse::diagnostic::DiagnosticCollector;
 pub use parse::diagnostic::{Diagnostic, Diagnostics};
 pub use parse::files::{CLUSTER_FILE, ConfigFiles, NamedText};
 use parse::reader::Reader;
-use parse::sections;
+use parse::{sections, syntax};
 pub use renames::{NamedObjects, Renames};
 pub use resolved::{DnsName, DnsRecord, ResolvedBackends, backends_of_records, configured_name};
-use toml::de::DeTable;
+pub use stand_in::parse_shared;
 pub use validate::detection_time::detection_times;
 pub use validate::warnings::warnings;
 pub use version::ConfigVersion;
-
-/// Largest configuration that is read, in bytes. 32,767 backends with three paths each need half of it.
-const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads and checks the configuration of a node, from its own file and the cluster file beside it.
 pub fn load(path: &Path) -> Result<Config, Diagnostics> {
@@ -184,9 +180,9 @@ fn checked<T>(
     text: &str,
     read: impl FnOnce(Reader<'_>, &DiagnosticCollector, bool) -> T,
 ) -> Result<T, Diagnostics> {
-    let (table, syntax_errors) = DeTable::parse_recoverable(text);
-    let errors = DiagnosticCollector::new(text, table.get_ref(), &syntax_errors);
-    let value = read(Reader::root(table.get_ref(), &errors), &errors, syntax_errors.is_empty());
+    let syntax::Parsed { text, root, errors: syntax_errors } = syntax::parse(text);
+    let errors = DiagnosticCollector::new(text, root.get_ref(), &syntax_errors);
+    let value = read(Reader::root(root.get_ref(), &errors), &errors, syntax_errors.is_empty());
     let diagnostics = errors.into_list();
     if diagnostics.is_empty() { Ok(value) } else { Err(Diagnostics::new(name, text, diagnostics)) }
 }
@@ -200,23 +196,10 @@ fn read_tables<T>(name: &str, text: &str, read: impl FnOnce(&mut Reader<'_>) -> 
     })
 }
 
+/// Reads a file of TOML.
 fn text_of(path: &Path) -> Result<String, Diagnostics> {
-    let name = path.display().to_string();
-    let mut bytes = Vec::new();
-    File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(|error| {
-        Diagnostics::of_whole_file(
-            &name,
-            format!("cannot read the file: {error}"),
-            "check the path and its permissions",
-        )
-    })?;
-    if bytes.len() as u64 > TEXT_BYTES_MAX {
-        let message = format!("the file is larger than {} MiB", TEXT_BYTES_MAX >> 20);
-        return Err(Diagnostics::of_whole_file(&name, message, "give the path of a configuration file"));
-    }
-    String::from_utf8(bytes).map_err(|error| {
-        let place = error.utf8_error().valid_up_to();
-        let line = error.as_bytes()[..place].iter().filter(|&&byte| byte == b'\n').count() + 1;
-        Diagnostics::of_whole_file(&name, format!("line {line} is not UTF-8 text"), "save the file as UTF-8")
+    named_file::read_text(path).map_err(|error| {
+        let name = path.display().to_string();
+        Diagnostics::of_whole_file(&name, format!("cannot read the file: {error}"), "check the path and the file")
     })
 }

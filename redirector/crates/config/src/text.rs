@@ -3,10 +3,10 @@
 //! Only shared tables are committed. So neither keys nor passwords are in the Raft log.
 
 use memchr::{memchr, memchr_iter, memmem};
-use toml::de::DeTable;
 use toml_edit::{DocumentMut, TomlError};
 
 use crate::ConfigVersion;
+use crate::parse::syntax;
 
 /// The tables that belong to one node. Nodes and backends read them from their own files only.
 pub(super) const NODE_TABLES: [&str; 6] = ["node", "cluster", "map_sizes", "interface", "hook", "decap"];
@@ -169,13 +169,14 @@ pub(super) fn tables(text: &str) -> Option<Vec<&str>> {
 pub fn has_table(text: &str, name: &str) -> bool {
     match tables(text) {
         Some(tables) => tables.contains(&name),
-        None => DeTable::parse_recoverable(text).0.get_ref().get(name).is_some(),
+        None => syntax::parse(text).root.get_ref().get(name).is_some(),
     }
 }
 
 /// Returns whether a text has no per-node table.
 pub fn is_shared(text: &str) -> bool {
-    text.parse::<DocumentMut>().is_ok_and(|document| NODE_TABLES.iter().all(|name| !document.contains_key(name)))
+    let syntax::Parsed { root, errors, .. } = syntax::parse(text);
+    errors.is_empty() && NODE_TABLES.iter().all(|name| root.get_ref().get(*name).is_none())
 }
 
 /// Returns whether a text has only per-node tables.
@@ -183,8 +184,8 @@ pub fn is_of_node(text: &str) -> bool {
     if tables(text).is_some_and(|tables| tables.iter().any(|table| !NODE_TABLES.contains(table))) {
         return false;
     }
-    let (tables, errors) = DeTable::parse_recoverable(text);
-    errors.is_empty() && tables.get_ref().iter().all(|(name, _)| NODE_TABLES.contains(&name.get_ref().as_ref()))
+    let syntax::Parsed { root, errors, .. } = syntax::parse(text);
+    errors.is_empty() && root.get_ref().iter().all(|(name, _)| NODE_TABLES.contains(&name.get_ref().as_ref()))
 }
 
 /// Replaces the shared tables in the text of a node's file.

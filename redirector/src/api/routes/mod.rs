@@ -34,7 +34,7 @@ use super::{AGE_HEADER, Problem};
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Longest accepted body of a request.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
+const REQUEST_BYTES_MAX: usize = redirector_config::named_file::BYTES_MAX as usize;
 
 /// Longest error text of axum that is passed on.
 const REJECTION_BYTES_MAX: usize = 4096;

@@ -196,7 +196,7 @@ pub(super) fn hex(key: [u8; 16]) -> String {
 }
 
 fn read_if_any(path: &Path) -> Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match redirector_config::named_file::read_text(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => text.map(Some).with_context(|| format!("cannot read {}: try `sudo`", path.display())),
     }

@@ -63,7 +63,10 @@ enum PriorState {
 impl Join {
     pub(in crate::cli) fn run(self) -> Result<()> {
         let token: Token = match self.token.as_str() {
-            "-" => io::read_to_string(io::stdin()).context("cannot read the token")?.parse()?,
+            "-" => {
+                let bytes = redirector_config::named_file::read_from(io::stdin()).context("cannot read the token")?;
+                String::from_utf8_lossy(&bytes).parse()?
+            }
             text => text.parse()?,
         };
         let server = resolve(&self.server)?;

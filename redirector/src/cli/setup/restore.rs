@@ -2,7 +2,6 @@
 //!
 //! The other members stay listed. So a host that joins gets back its weight, its routers and its VIPs.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -25,7 +24,7 @@ pub(super) struct Host<'a> {
 }
 
 pub(super) fn read(path: &Path) -> Result<Backup> {
-    let bytes = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let bytes = redirector_config::named_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     Backup::open(&bytes).with_context(|| path.display().to_string())
 }
 

@@ -98,7 +98,7 @@ impl UnknownField<'_> {
         let candidates = self.tables_with_name();
         let alternatives = if self.table.ends_with(".probe") && candidates.contains("[pool.probe]") {
             "choose a `kind` that has this field, or ".to_owned()
-        } else if let Some(name) = nearest(self.name, known) {
+        } else if let Some(name) = nearest(&self.name.to_ascii_lowercase(), known) {
             return format!("did you mean {name:?}?");
         } else {
             self.tables_meant(candidates).iter().map(|table| format!("move it to {table}, or ")).collect()
@@ -149,10 +149,8 @@ impl UnknownField<'_> {
 
 /// Returns what to write in place of a text that is none of the valid values.
 pub(super) fn for_value(text: &str, valid: &[String]) -> String {
-    let meant = valid.iter().find(|value| {
-        value.eq_ignore_ascii_case(text)
-            || FOREIGN_VALUES.iter().any(|(own, words)| *own == value.as_str() && has_word(words, text))
-    });
+    let is_foreign = |value: &&String| FOREIGN_VALUES.iter().any(|(own, words)| own == value && has_word(words, text));
+    let meant = valid.iter().find(|value| has_word(value, text)).or_else(|| valid.iter().find(is_foreign));
     let all = valid.iter().map(|value| format!("{value:?}")).collect::<Vec<_>>().join(", ");
     match meant {
         Some(value) => format!("did you mean {value:?}? Valid values: {all}"),
@@ -217,7 +215,8 @@ mod tests {
         for (text, expected) in [
             ("[[pool]]\nmode = 'dr'", "did you mean \"l2\""),
             ("[[pool]]\nmode = 'TUN'", "did you mean \"ipip\""),
-            ("[[pool]]\nmode = 'NAT'", "did you mean \"nat\""),
+            ("[[service]]\nscheduler = 'round_robin'", "did you mean \"round-robin\""),
+            ("\n[[VIP]]", "did you mean \"vip\""),
             ("[[interface]]\nmode = 'skb'", "did you mean \"generic\""),
             ("[[interface]]\nmode = 'dr'", "write one of"),
             ("[[vip]]\nadvertise = 'bgp'", "did you mean \"route\""),

@@ -12,8 +12,16 @@ use annotate_snippets::{AnnotationKind, Level, Renderer, Snippet};
 use serde::Serialize;
 use toml::de::DeTable;
 
-/// Most errors to print. The others are only counted, since printing each one scans the whole text.
-const PRINTED_MAX: usize = 50;
+use super::syntax;
+
+/// Most errors to print: about a screenful.
+const PRINTED_MAX: usize = 10;
+
+/// Most errors to collect. A wrong file may have millions.
+const ERRORS_MAX: usize = 100;
+
+/// Longest message or fix. They quote the text, in which a value may have any length.
+const MESSAGE_BYTES_MAX: usize = 1000;
 
 /// One error in a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -78,15 +86,16 @@ impl Diagnostics {
         }
     }
 
-    /// Formats all errors for a terminal, with the lines that they are in.
+    /// Formats the first errors for a terminal, with the lines that they are in.
     pub fn render(&self, colour: bool) -> String {
         let renderer = if colour { Renderer::styled() } else { Renderer::plain() };
         let mut rendered: Vec<String> =
             self.list.iter().take(PRINTED_MAX).map(|diagnostic| self.render_one(diagnostic, &renderer)).collect();
-        rendered.push(match (self.list.len(), self.list.len().saturating_sub(PRINTED_MAX)) {
-            (1, _) => format!("1 error in {}", self.file),
-            (all, 0) => format!("{all} errors in {}", self.file),
-            (all, more) => format!("{all} errors in {}, the last {more} not shown", self.file),
+        rendered.push(match self.list.len() {
+            1 => format!("1 error in {}", self.file),
+            all @ ..=PRINTED_MAX => format!("{all} errors in {}", self.file),
+            ERRORS_MAX.. => format!("{ERRORS_MAX} or more errors in {}, the first {PRINTED_MAX} shown", self.file),
+            all => format!("{all} errors in {}, the first {PRINTED_MAX} shown", self.file),
         });
         rendered.join("\n\n")
     }
@@ -109,29 +118,31 @@ pub(crate) struct DiagnosticCollector<'a> {
     root: &'a DeTable<'a>,
     /// Byte offsets at which lines start.
     lines: Vec<usize>,
-    text: String,
+    text: &'a str,
     by_field: RefCell<HashMap<String, Diagnostic>>,
     syntax: Vec<Diagnostic>,
 }
 
 impl<'a> DiagnosticCollector<'a> {
-    pub(crate) fn new(text: &str, root: &'a DeTable<'a>, errors: &[toml::de::Error]) -> Self {
+    pub(crate) fn new(text: &'a str, root: &'a DeTable<'a>, errors: &[toml::de::Error]) -> Self {
         let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        let text = text.to_owned();
-        let by_field = RefCell::default();
-        let mut collector = Self { root, lines, text, by_field, syntax: Vec::new() };
-        collector.syntax = errors.iter().map(|error| collector.syntax_error(error)).collect();
+        let mut collector = Self { root, lines, text, by_field: RefCell::default(), syntax: Vec::new() };
+
+        // Further errors in a line mostly follow from its first one.
+        let start = |error: &toml::de::Error| error.span().unwrap_or(0..0).start;
+        let mut errors: Vec<_> = errors.iter().collect();
+        errors.sort_by_key(|error| start(error));
+        errors.dedup_by_key(|error| collector.line_at(start(error)));
+        collector.syntax = errors.iter().take(ERRORS_MAX).map(|error| collector.syntax_error(error)).collect();
         collector
     }
 
     fn syntax_error(&self, error: &toml::de::Error) -> Diagnostic {
-        let message = error.message().lines().collect::<Vec<_>>().join(", ");
-        let fix = match message.as_str() {
-            m if m.contains("duplicate key") => "keep one of the two; a list of tables is written [[name]]",
-            m if m.contains("string") || m.contains("quote") => "put text between double quotes, on one line",
-            _ => "correct the TOML syntax here: key = value, [table] or [[list of tables]]",
-        };
-        self.diagnostic(error.span().unwrap_or(0..0), "", message, fix)
+        let span = error.span().unwrap_or(0..0);
+        let start = self.lines[self.line_at(span.start) - 1];
+        let line = self.text[start..].lines().next().unwrap_or_default();
+        let (message, fix) = syntax::explain(error, line, span.start - start);
+        self.diagnostic(span, "", message, fix)
     }
 
     fn diagnostic(
@@ -142,11 +153,15 @@ impl<'a> DiagnosticCollector<'a> {
         fix: impl Into<String>,
     ) -> Diagnostic {
         let (line, column) = self.line_and_column(span.start);
-        Diagnostic { span, line, column, field: field.to_owned(), message: message.into(), fix: fix.into() }
+        Diagnostic { span, line, column, field: shortened(field), message: shortened(message), fix: shortened(fix) }
+    }
+
+    fn line_at(&self, at: usize) -> usize {
+        self.lines.partition_point(|&start| start <= at)
     }
 
     fn line_and_column(&self, at: usize) -> (usize, usize) {
-        let line = self.lines.partition_point(|&start| start <= at);
+        let line = self.line_at(at);
         let start = self.lines[line - 1];
         let column = self.text.get(start..at).map_or(1, |before| before.chars().count() + 1);
         (line, column)
@@ -171,12 +186,17 @@ impl<'a> DiagnosticCollector<'a> {
 
     /// Returns the line of a field, for messages that refer to a second place.
     pub(crate) fn line(&self, field: &str) -> usize {
-        self.line_and_column(self.place(field).start).0
+        self.line_at(self.place(field).start)
     }
 
     /// Returns whether any field has an error.
     pub(crate) fn has_any(&self) -> bool {
         !self.by_field.borrow().is_empty()
+    }
+
+    /// Returns whether further errors are ignored.
+    pub(super) fn is_full(&self) -> bool {
+        self.syntax.len() + self.by_field.borrow().len() >= ERRORS_MAX
     }
 
     /// Returns whether a field, or a table around it, has an error.
@@ -199,7 +219,7 @@ impl<'a> DiagnosticCollector<'a> {
         message: impl Into<String>,
         fix: impl Into<String>,
     ) {
-        if !self.has_error_at(field) {
+        if !self.is_full() && !self.has_error_at(field) {
             let diagnostic = self.diagnostic(span, field, message, fix);
             self.by_field.borrow_mut().insert(field.to_owned(), diagnostic);
         }
@@ -223,4 +243,12 @@ impl<'a> DiagnosticCollector<'a> {
         }));
         list
     }
+}
+
+fn shortened(text: impl Into<String>) -> String {
+    let text = text.into();
+    if text.len() <= MESSAGE_BYTES_MAX {
+        return text;
+    }
+    format!("{}…", &text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)])
 }

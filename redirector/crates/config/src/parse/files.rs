@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use crate::{Config, Diagnostics, merge, parse, text, text_of};
+use super::syntax;
+use crate::{Config, Diagnostics, checked, merge, parse, text, text_of};
 
 /// Name of the cluster file, which lies beside the node file.
 pub const CLUSTER_FILE: &str = "cluster.toml";
@@ -26,7 +27,13 @@ pub struct NamedText {
 
 impl NamedText {
     fn read(path: &Path) -> Result<Self, Diagnostics> {
-        Ok(Self { name: path.display().to_string(), text: text_of(path)? })
+        let name = path.display().to_string();
+        let text = text_of(path)?;
+        // Report a wrong file, such as a log, before it is copied, compared or sent to the agent.
+        if syntax::broken_start(&text).is_some() {
+            checked(&name, &text, |_, _, _| ())?;
+        }
+        Ok(Self { name, text })
     }
 }
 
@@ -74,6 +81,11 @@ impl ConfigFiles {
     /// Returns whether there is no cluster file, although the node file has no shared tables.
     pub fn lacks_cluster_file(&self) -> bool {
         self.cluster.is_none() && text::is_of_node(&self.node.text)
+    }
+
+    /// Returns whether the named file has no table of a node, as a file for `apply` may.
+    pub fn lacks_node_tables(&self) -> bool {
+        text::is_shared(&self.node.text)
     }
 
     /// Returns the file with the tables that all nodes share.

@@ -14,5 +14,6 @@ pub(crate) mod reader;
 pub(crate) mod recorder;
 pub(crate) mod sections;
 mod services;
+pub(crate) mod syntax;
 pub mod values;
 mod vips;

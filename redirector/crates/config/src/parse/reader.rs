@@ -17,6 +17,7 @@ use super::advice::{self, UnknownField};
 use super::diagnostic::DiagnosticCollector;
 #[cfg(test)]
 use super::recorder::{self, ValueKind};
+use super::syntax::literal;
 use super::values::{self, InvalidValue};
 
 /// Converts a string of the file.
@@ -43,6 +44,8 @@ pub(crate) struct Item<'a> {
     name: &'static str,
     /// Its index, if it is an element of a list.
     index: Option<usize>,
+    /// Whether its field takes a list.
+    takes_list: bool,
     errors: &'a DiagnosticCollector<'a>,
 }
 
@@ -90,7 +93,7 @@ impl<'a> Reader<'a> {
         self.record(name, None);
         self.known.push(name);
         let value = self.get(name)?;
-        Some(Item { value, table: self.path.clone(), name, index: None, errors: self.errors })
+        Some(Item { value, table: self.path.clone(), name, index: None, takes_list: false, errors: self.errors })
     }
 
     /// Reads a table, if it exists, and reports the fields that `read` has not asked for.
@@ -152,8 +155,7 @@ impl<'a> Reader<'a> {
     pub(crate) fn flag(&mut self, name: &'static str) -> Option<bool> {
         #[cfg(test)]
         self.record(name, Some(ValueKind::Plain("boolean".to_owned())));
-        let item = self.item(name)?;
-        item.value.as_bool().or_else(|| item.report_type("true or false", "write true or false, without quotes"))
+        self.item(name)?.flag()
     }
 
     pub(crate) fn duration(&mut self, name: &'static str, range: RangeInclusive<Duration>) -> Option<Duration> {
@@ -202,6 +204,10 @@ impl<'a> Reader<'a> {
     pub(crate) fn finish(self) {
         let Some(table) = self.table else { return };
         for (key, value) in table.iter().filter(|(key, _)| !self.known.contains(&key.get_ref().as_ref())) {
+            // Finding advice is slow.
+            if self.errors.is_full() {
+                return;
+            }
             let path = self.path(key.get_ref());
             let has_tables = value.get_ref().is_table() || value.get_ref().is_array();
             let field = UnknownField { name: key.get_ref(), table: &header(&self.path), has_tables };
@@ -231,7 +237,7 @@ impl<'a> Item<'a> {
     }
 
     fn element(&self, index: usize, value: &'a Spanned<DeValue<'a>>) -> Self {
-        Self { value: value.get_ref(), table: self.table.clone(), index: Some(index), ..*self }
+        Self { value: value.get_ref(), table: self.table.clone(), index: Some(index), takes_list: true, ..*self }
     }
 
     pub(super) fn report<T>(&self, invalid: InvalidValue) -> Option<T> {
@@ -261,18 +267,80 @@ impl<'a> Item<'a> {
         self.value.is_array()
     }
 
-    pub(crate) fn parsed<T>(&self, read: impl Fn(&str) -> Result<T, InvalidValue>) -> Option<T> {
-        let Some(text) = self.value.as_str() else {
-            return self.report_type("text", "write text between double quotes");
+    /// Returns the value as a text without quotes, whatever its type is. A list of one stands for its element.
+    fn spelling(&self) -> Option<String> {
+        let value = match self.value.as_array().map(|array| &array[..]) {
+            Some([only]) => only.get_ref(),
+            _ => self.value,
         };
-        read(text).map_or_else(|invalid| self.report(invalid), Some)
+        match value {
+            DeValue::String(text) => Some(text.trim().to_owned()),
+            DeValue::Integer(number) => Some(number.to_string()),
+            DeValue::Float(number) => Some(number.as_str().trim_end_matches(".0").to_owned()),
+            DeValue::Boolean(flag) => Some(flag.to_string()),
+            _ => None,
+        }
+    }
+
+    /// Returns the advice to write `value` in its place.
+    fn write(&self, value: impl Display) -> String {
+        if self.index.is_some() { format!("write {value}") } else { format!("write {} = {value}", self.name) }
+    }
+
+    /// Returns the advice for a value that differs from a valid text only in its notation.
+    fn clean_form(&self, is_valid: impl Fn(&str) -> bool) -> Option<String> {
+        let typed = self.spelling()?;
+        let as_switch = if typed == "false" { "off" } else { &typed };
+        let forms = [as_switch, &typed, &typed.to_ascii_lowercase(), &format!("{typed}s")];
+        let forms = &forms[..if typed.parse::<f64>().is_ok() { 4 } else { 3 }];
+        if let Some(form) = forms.iter().find(|form| is_valid(form)) {
+            return Some(self.write(format_args!("{form:?}")));
+        }
+
+        let words = typed.split([',', ';', ' ']).filter(|word| !word.is_empty());
+        if !self.takes_list || words.clone().count() < 2 || !words.clone().all(is_valid) {
+            return None;
+        }
+        Some(format!("write {} = [{}]", self.name, words.map(literal).collect::<Vec<_>>().join(", ")))
+    }
+
+    pub(crate) fn parsed<T>(&self, read: impl Fn(&str) -> Result<T, InvalidValue>) -> Option<T> {
+        let clean_form = || self.clean_form(|text| read(text).is_ok());
+        match self.value.as_str().map(&read) {
+            Some(Ok(value)) => Some(value),
+            Some(Err(invalid)) => self.report(InvalidValue { fix: clean_form().unwrap_or(invalid.fix), ..invalid }),
+            None => {
+                let of_text = || Some(read(&self.spelling()?).err()?.fix);
+                let fix = clean_form().or_else(of_text);
+                self.report_type("text", fix.as_deref().unwrap_or("write one text between double quotes"))
+            }
+        }
+    }
+
+    fn flag(&self) -> Option<bool> {
+        if let Some(flag) = self.value.as_bool() {
+            return Some(flag);
+        }
+        let fix = match self.spelling().unwrap_or_default().to_ascii_lowercase().as_str() {
+            "true" | "yes" | "on" | "1" => self.write(true),
+            "false" | "no" | "off" | "0" => self.write(false),
+            _ => "write true or false, without quotes".to_owned(),
+        };
+        self.report_type("true or false", &fix)
     }
 
     pub(crate) fn number<T>(&self, range: RangeInclusive<T>) -> Option<T>
     where
         T: TryFrom<i128> + PartialOrd + Display,
     {
-        let Some(integer) = self.value.as_integer() else { return self.report_type("a number", &number_fix(&range)) };
+        let Some(integer) = self.value.as_integer() else {
+            let meant = self.spelling().and_then(|typed| T::try_from(typed.parse::<i128>().ok()?).ok());
+            let fix = match meant.filter(|number| range.contains(number)) {
+                Some(number) => self.write(number),
+                None => number_fix(&range),
+            };
+            return self.report_type("a number", &fix);
+        };
         let number =
             i128::from_str_radix(integer.as_str(), integer.radix()).ok().and_then(|wide| T::try_from(wide).ok());
         match number.filter(|number| range.contains(number)) {
@@ -286,7 +354,7 @@ impl<'a> Item<'a> {
 
     pub(crate) fn choice<T: ValueEnum>(&self) -> Option<T> {
         self.parsed(|text| {
-            T::from_str(text, false).map_err(|_| {
+            T::from_str(text, true).map_err(|_| {
                 let choices = T::value_variants().iter().filter_map(T::to_possible_value);
                 let names: Vec<String> = choices.map(|choice| choice.get_name().to_owned()).collect();
                 InvalidValue::new(format!("{text:?} is not a valid value"), advice::for_value(text, &names))
@@ -311,7 +379,10 @@ impl<'a> Item<'a> {
 
     /// As [`Item::list`], and accepts a single value as a list of one.
     pub(crate) fn one_or_list<T>(&self, fix: &str, read: impl Fn(&Self) -> Option<T>) -> Option<Vec<T>> {
-        if self.is_list() { self.list(fix, read) } else { Some(vec![read(self)?]) }
+        if self.is_list() {
+            return self.list(fix, read);
+        }
+        Some(vec![read(&Self { table: self.table.clone(), takes_list: true, ..*self })?])
     }
 
     fn table<T>(&self, fix: impl Fn() -> String, read: impl FnOnce(&mut Reader<'a>) -> T) -> Option<T> {

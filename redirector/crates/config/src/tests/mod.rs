@@ -5,6 +5,7 @@ mod liveness;
 mod members;
 mod reference;
 mod snat;
+mod typing;
 
 use std::fs;
 
