@@ -1,6 +1,7 @@
 //! `check`, `apply`: check a configuration file, and apply it.
 
 use std::io::{self, IsTerminal as _};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::ArgGroup;
 use redirector_base::netlink;
 use redirector_base::worker::runtime;
-use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText};
+use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText, Prefix};
 use redirector_dataplane::host_addresses;
 use redirector_health::backend::probe::{account_advice, files};
 use redirector_health::doctor::latency_check;
@@ -19,6 +20,15 @@ use super::output::{self, Output, counted};
 use super::set;
 use super::target::NodeArgs;
 use crate::api::{Confirmation, time_within};
+
+/// What `check` says of shared tables on a host that is no node.
+const WITHOUT_NODE: &str = "not checked, since this host is no node: interfaces, addresses and routes, [map_sizes], the \
+    files and commands of probes, and the running members. Run `redirector check` on a node for these.";
+
+/// What `check` says of another host's file.
+const ON_OTHER_HOST: &str = "not checked, since the file has the addresses of another host: interfaces, addresses and \
+    routes, certificates, and the files and commands of probes. Run `redirector check FILE --config FILE` on its host \
+    for these.";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Check {
@@ -48,8 +58,17 @@ impl Check {
             });
         }
         let Some(file) = &self.file else { bail!("no file given: write `redirector check FILE`") };
-        match self.load(file)? {
-            Ok(config) => self.report(file, &config),
+        // A user who may not read the node's file gets the checks that need no node.
+        let running = if self.node.is_unreadable() { Ok(None) } else { self.node.config_if_any() };
+        let files = ConfigFiles::read(file);
+        let lacks_node = files.as_ref().is_ok_and(ConfigFiles::lacks_node_tables);
+        // A whole file does not need the node's, and may be meant to replace a broken one.
+        let running = if lacks_node { running? } else { running.unwrap_or_default() };
+        let parsed =
+            files.and_then(|files| if lacks_node { parse_shared(&files, running.as_ref()) } else { files.parse() });
+        match parsed {
+            Ok(config) if lacks_node && running.is_none() => self.report(file, &config, &[], Some(WITHOUT_NODE)),
+            Ok(config) => self.check_host(file, &config, running.as_ref()),
             Err(errors) if !self.output.is_table() => {
                 self.output.print(errors.list())?;
                 bail!("{} errors in {}", errors.list().len(), file.display())
@@ -61,23 +80,41 @@ impl Check {
         }
     }
 
-    /// Checks that a valid file also fits this host, and prints what it configures.
-    fn report(&self, file: &Path, config: &Config) -> Result<()> {
+    /// Checks that a valid file also fits this host, unless it is for another one.
+    fn check_host(&self, file: &Path, config: &Config, running: Option<&Config>) -> Result<()> {
         let name = file.display().to_string();
+        let runtime = runtime()?;
+        let interfaces = runtime.block_on(netlink::interfaces())?;
+        let reachable = interfaces.into_iter().filter(host_addresses::is_reachable);
+        let addresses: Vec<_> = reachable.flat_map(|interface| interface.addresses).collect();
+        let is_own_file = running.is_some_and(|running| running.node == config.node);
+        if !is_own_file && !is_for_host(config, &addresses) {
+            return self.report(file, config, &[], Some(ON_OTHER_HOST));
+        }
+
         if let Err(error) = latency_check::evaluate(config) {
             let fix = latency_check::fix(config, &name);
             eprintln!("{name}: `redirector run` does not accept it on this host: {error}; {fix}");
         }
         Identity::load(&config.cluster).with_context(|| format!("{name} is not valid"))?;
         files::check(config).with_context(|| format!("{name} is not valid"))?;
-        let interfaces = runtime()?.block_on(netlink::interfaces())?;
         if !config.is_witness() {
-            host_addresses::check_interfaces(config, &interfaces)
+            let running_vips = running.map_or(&[][..], |running| &running.vips);
+            runtime
+                .block_on(redirector_agent::check_host(&name, config, running_vips))
                 .with_context(|| format!("{name} does not fit this host"))?;
         }
-        let addresses: Vec<_> = interfaces.into_iter().flat_map(|interface| interface.addresses).collect();
-        for warning in redirector_config::warnings(config, &addresses) {
+        self.report(file, config, &addresses, None)
+    }
+
+    /// Prints what a valid file configures, and what was not checked.
+    fn report(&self, file: &Path, config: &Config, addresses: &[(IpAddr, u8)], unchecked: Option<&str>) -> Result<()> {
+        let name = file.display();
+        for warning in redirector_config::warnings(config, addresses) {
             eprintln!("{name}: warning: {warning}");
+        }
+        if let Some(unchecked) = unchecked {
+            eprint!("{}", output::wrap("", "  ", &format!("{name}: {unchecked}")));
         }
         if !self.output.is_table() {
             // In JSON and YAML, the result is the list of errors, which is empty here.
@@ -96,18 +133,30 @@ impl Check {
         }
         Ok(())
     }
+}
 
-    /// Reads the file. If it lacks per-node tables such as `[node]`, they are taken from this node's own file.
-    fn load(&self, file: &Path) -> Result<Result<Config, Diagnostics>> {
-        let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-        if redirector_config::text::is_shared(&text)
-            && let Some(own) = self.node.config_if_any()?
-        {
-            let text = redirector_config::keep_unlisted(&text, &own).text;
-            return Ok(redirector_config::merge(&file.display().to_string(), &text, &own));
-        }
-        Ok(redirector_config::load(file))
+/// Parses a file without per-node tables. They come from this node, if the host is one.
+fn parse_shared(files: &ConfigFiles, running: Option<&Config>) -> Result<Config, Diagnostics> {
+    files.check_not_empty()?;
+    let NamedText { name, text } = files.shared();
+    match running {
+        Some(own) => redirector_config::merge(name, &redirector_config::keep_unlisted(text, own).text, own),
+        None => redirector_config::parse_shared(name, text),
     }
+}
+
+/// Returns whether a node's file is meant for the host with these addresses: the host has the address of the node's
+/// member. A file without members names no host, so there it is enough to share a subnet with a VIP or a backend.
+fn is_for_host(config: &Config, addresses: &[(IpAddr, u8)]) -> bool {
+    if let Some((_, own)) = config.voters().find(|(id, _)| *id == config.node.id) {
+        return addresses.iter().any(|(address, _)| *address == own);
+    }
+    addresses.iter().any(|&(address, length)| {
+        let subnet = Prefix::around(address, length);
+        let mut backends = config.pools.iter().flat_map(|pool| &pool.backends);
+        config.vips.iter().any(|vip| subnet.contains(vip.address.address()) || vip.address.contains(address))
+            || backends.any(|backend| subnet.contains(backend.address))
+    })
 }
 
 #[derive(Debug, clap::Args)]

@@ -83,6 +83,23 @@ fn convert_needs_a_vip_takes_addresses_and_keeps_the_key_private() -> Result<()>
     Ok(())
 }
 
+#[test]
+fn file_for_apply_is_checked_on_any_host() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let directory = scratch.path();
+    let site = "[[vip]]\naddress = '203.0.113.10'\n";
+    for (text, status, words) in [
+        (site.to_owned(), 0, "not checked, since this host is no node"),
+        (format!("{site}[[interface]]\nname = 'elsewhere0'"), 0, "not checked, since the file has the addresses of"),
+        (site.repeat(2), 1, "is already used in line 2"),
+        (String::new(), 1, "is empty"),
+    ] {
+        fs::write(directory.join("site.toml"), text)?;
+        run(directory, "check site.toml", status, words)?;
+    }
+    Ok(())
+}
+
 /// The reader closes the pipe early, as `head` does.
 #[test]
 fn closed_pipe_does_not_change_the_exit_status() -> Result<()> {

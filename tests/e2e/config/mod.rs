@@ -1,5 +1,6 @@
 //! Changes of the configuration.
 
+mod accepted;
 mod files;
 mod from_nothing;
 mod lagging;

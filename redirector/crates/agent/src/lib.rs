@@ -33,6 +33,7 @@ mod vip;
 pub mod witness;
 
 pub use daemon::{Loaded, load_alone, run};
+pub use reconcile::host_check::check_host;
 pub use redirector_health::backend::checker::status::PathStatus;
 pub use redirector_health::backend::status::BackendStatus;
 pub use redirector_health::shedding::shedder::LoadStatus;

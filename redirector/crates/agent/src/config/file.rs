@@ -185,7 +185,7 @@ impl ActiveConfig {
             ),
             // The whole error would quote the file, which may have keys.
             ApplyError::Mistakes(mistakes) => {
-                // A mistake without a line number may be an empty file, which `redirector check` accepts.
+                // A mistake without a line number is a file that is missing, empty or unreadable.
                 let has_line = mistakes.list().iter().any(|mistake| mistake.line > 0);
                 let command = if has_line { "redirector check" } else { "ls -l" };
                 let cause = format!("{}, so it is not applied", mistakes.place());

@@ -59,8 +59,21 @@ impl Agent {
             problems.extend(self.vips.iter().flat_map(vip::Vips::conflicts));
         }
         problems.extend(managed_vip_conflicts(me, &self.data_plane.desired));
+        problems.extend(self.own_address_problems());
         keep_first(problems);
         snapshot
+    }
+
+    /// Names the VIPs that this host has got as its own addresses after they were committed.
+    fn own_address_problems(&self) -> impl Iterator<Item = ClusterProblem> {
+        let me = &self.config.running.node.name;
+        self.data_plane.desired.vips_taken_by_host(&self.config.running).map(move |vip| {
+            let cause = format!(
+                "it is an address of the node {me}, which therefore does not balance it: use another VIP, or remove the \
+                 address there"
+            );
+            ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip address   # on {me}"))
+        })
     }
 
     /// Names the files of probes that this node cannot read.

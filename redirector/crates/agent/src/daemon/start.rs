@@ -38,6 +38,7 @@ use crate::event_log::counters::CounterWatch;
 use crate::history::{HistoryRecorder, record_off_time};
 use crate::host::HostHealth;
 use crate::member::{Cluster, connections};
+use crate::reconcile::host_check;
 use crate::reconcile::host_repair::HostRepair;
 use crate::reconcile::installer::DataPlane;
 use crate::request::{Handle, StatusCache};
@@ -163,8 +164,10 @@ async fn load(
         connections::wait_for_member_address(&config.running).await?;
     } else {
         // A host that starts with another node's file would impersonate that node in the cluster.
-        host_addresses::check_member(&config.running, &netlink::interfaces().await?)
+        let interfaces = netlink::interfaces().await?;
+        host_addresses::check_member(&config.running, &interfaces)
             .with_context(|| format!("{name} is not the file of this host"))?;
+        host_check::check_own_addresses(&config.running, &interfaces)?;
         ensure_services_stay(&name, &config.running, on_disk.as_ref())?;
     }
     latency_check::evaluate(&config.running)

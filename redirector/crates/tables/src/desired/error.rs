@@ -29,8 +29,9 @@ pub enum CompileError {
     )]
     NotHere { node: String, address: IpAddr },
     #[error(
-        "VIP {vip} covers the host's own address {address} on {interface}, which would become unreachable: choose \
-         another VIP, or move the address to `lo`"
+        "VIP {vip} would take the packets for this host's own address {address} on {interface}: choose an unused \
+         address as the VIP. If the host has that address only as a VIP, stop the program that has added it, such as \
+         keepalived, or remove it from {interface}"
     )]
     OwnAddress { vip: Prefix, address: IpAddr, interface: String },
     #[error(

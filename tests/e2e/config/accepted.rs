@@ -1,0 +1,69 @@
+//! `check` accepts what a host can run, and refuses the rest as the other commands do.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use lab::testbed::{Config, Role, Topology, vip4};
+use redirector::api::view::ProblemKind;
+use redirector_config::text;
+
+use super::next_file;
+use crate::harness::views::problems;
+use crate::harness::{Cluster, wait_until};
+
+fn site(vip: impl std::fmt::Display) -> String {
+    format!(
+        "[[vip]]\naddress = '{vip}'\n\
+         [[service]]\nname = 'web'\nvip = '{vip}'\nprotocol = 'tcp'\nports = 80\npool = 'web'\n\
+         [[pool]]\nname = 'web'\n[[pool.backend]]\nname = 'b1'\naddress = '{}'\n",
+        Role::Backend(1).v4()
+    )
+}
+
+/// Starts a single node without agent. Its file has these shared tables.
+fn node_with(name: &str, shared: &str) -> Result<(Cluster, String)> {
+    let topology = Topology { nodes: 1, backends: 1, ..Topology::for_test(name) };
+    let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
+    let file = cluster.lab.config_file("n1");
+    fs::write(&file, text::with_shared(&fs::read_to_string(&file)?, shared)?)?;
+    Ok((cluster, file.display().to_string()))
+}
+
+#[test]
+fn own_address_is_refused_as_a_vip() -> Result<()> {
+    let own = Role::Node(1).v4();
+    let refusal = format!("own address {own} on eth0: choose an unused address");
+    let (cluster, file) = node_with("own", &site(own))?;
+    for command in [&["check", &file][..], &["load"], &["run"]] {
+        cluster.ensure_fails("n1", command, &refusal)?;
+    }
+
+    fs::write(&file, fs::read_to_string(&file)?.replace(&own.to_string(), &vip4(1).to_string()))?;
+    cluster.run_ok("n1", &["check", &file])?;
+    cluster.lab.start_agents()?;
+    let next = next_file(&cluster, &site(own))?;
+    for command in [&["check", &next][..], &["apply", &next, "--force"]] {
+        cluster.ensure_fails("n1", command, &refusal)?;
+    }
+
+    // The address may also come after the VIP.
+    cluster.lab.host("n1")?.ip(&[format!("address add {}/32 dev eth0", vip4(1))])?;
+    wait_until("status names the VIP", || Ok(!problems(&cluster, "n1", ProblemKind::VipConflict)?.is_empty()))
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn large_site_that_passes_the_check_loads() -> Result<()> {
+        let backend =
+            |n| format!("[[pool.backend]]\nname = 'x{n}'\naddress = '10.77.{}.{}'\n", 200 + n / 250, 1 + n % 250);
+        let prefix = |n| format!("[[vip]]\naddress = '198.18.{}.{}/30'\nadvertise = 'none'\n", n / 64, n % 64 * 4);
+        let tables: String = (0..5000).map(backend).chain((0..1100).map(prefix)).collect();
+        let (cluster, file) = node_with("large", &(site(vip4(1)) + &tables))?;
+        cluster.run_ok("n1", &["check", &file])?;
+        let loaded = cluster.run_ok("n1", &["load"])?;
+        ensure!(loaded.contains("5001 backends") || loaded.contains("5,001 backends"), "{loaded}");
+        Ok(())
+    }
+}
