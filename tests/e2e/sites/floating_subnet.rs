@@ -78,6 +78,8 @@ fn addresses_are_restored(lab: &Lab) -> Result<()> {
 fn dead_agent_yields_only_to_a_healthy_node(cluster: &Cluster) -> Result<()> {
     let lab = &cluster.lab;
     lab.kill_agent("n1")?;
+    // The watcher must find the VIP also if the kernel has no `IFA_PROTO` to mark it.
+    shell(lab, "n1", "ip address change 2001:db8::10/64 dev eth0 nodad")?;
     std::thread::sleep(Duration::from_secs(7));
     shell(lab, "c1", "ip neighbour flush dev eth0")?;
     wait_until_served_by(lab, "n1")?;

@@ -1,15 +1,22 @@
-//! Builds and reads netlink messages about addresses.
+//! Adds, removes and lists addresses, each with the protocol number of the program that added it.
 
 use std::net::IpAddr;
 
-use netlink_packet_core::Parseable as _;
+use netlink_packet_core::{DefaultNla, Parseable as _};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressMessage};
+use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage};
 
+use super::Error;
+use super::address_record::AddressRecord;
+use super::connection::{delete_if_present, execute_blocking, query_blocking};
 use super::wire::{self, Message, Request};
 
-/// The attribute with an address's protocol number, since Linux 5.18.
-pub(super) const IFA_PROTO: u16 = 11;
+/// The index of an interface, an address of it, and the prefix length.
+pub(super) type InterfaceAddress = (u32, IpAddr, u8);
+
+/// The attribute by which release 0.1.0 marks its addresses, instead of the [`AddressRecord`]. An upgrade inherits such
+/// addresses, and its rollback must recognise the new ones. Kernels without the attribute ignore it.
+const IFA_PROTO: u16 = 11;
 
 /// Protocol number of the floating VIPs that [`subnet`](super::subnet) puts on interfaces.
 pub(super) const SUBNET_PROTOCOL: u8 = 205;
@@ -35,7 +42,7 @@ pub(super) fn full_length(address: IpAddr) -> u8 {
 }
 
 /// Returns the index of the interface, the address and its prefix length.
-pub(super) fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
+pub(super) fn address(message: Message<'_>) -> Option<InterfaceAddress> {
     let (header, attributes) = message.split(AddressHeader::parse)?;
     let mut address = None;
     for attribute in attributes {
@@ -49,8 +56,40 @@ pub(super) fn address(message: Message<'_>) -> Option<(u32, IpAddr, u8)> {
     Some((header.index, address?, header.prefix_len))
 }
 
-/// Returns the protocol number in the message of an address.
+/// Returns the protocol number of the address in a message.
 pub(super) fn protocol(message: Message<'_>) -> Option<u8> {
     let (_, mut attributes) = message.split(AddressHeader::parse)?;
-    attributes.find(|attribute| attribute.kind() == IFA_PROTO)?.value().first().copied()
+    match attributes.find(|attribute| attribute.kind() == IFA_PROTO) {
+        Some(mark) => mark.value().first().copied(),
+        None => AddressRecord::new().protocol(address(message)?),
+    }
+}
+
+/// Returns all addresses with their protocol numbers.
+pub(super) fn list() -> Result<Vec<(InterfaceAddress, Option<u8>)>, Error> {
+    let parse = |message: Message<'_>| Some((address(message)?, protocol(message)));
+    AddressRecord::new().prune(|| query_blocking(&list_addresses(), parse))
+}
+
+/// Adds an address without duplicate address detection. `adjust` may set further fields of the request.
+pub(super) fn add(
+    what: &'static str,
+    new: InterfaceAddress,
+    protocol: u8,
+    adjust: impl FnOnce(&mut AddressMessage),
+) -> Result<(), Error> {
+    let (index, address, length) = new;
+    let mut message = address_message(index, address, length);
+    message.header.flags = AddressHeaderFlags::Nodad;
+    message.attributes.push(AddressAttribute::Other(DefaultNla::new(IFA_PROTO, vec![protocol])));
+    adjust(&mut message);
+    let request = Request::put(what, RouteNetlinkMessage::NewAddress(message));
+    AddressRecord::new().add(new, protocol, || execute_blocking(&request))
+}
+
+/// Removes an address, if it is there.
+pub(super) fn remove(what: &'static str, old: InterfaceAddress) -> Result<(), Error> {
+    let (index, address, length) = old;
+    let request = Request::new(what, RouteNetlinkMessage::DelAddress(address_message(index, address, length)));
+    AddressRecord::new().remove(old, || delete_if_present(&request))
 }

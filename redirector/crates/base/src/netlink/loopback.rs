@@ -1,17 +1,16 @@
 //! Makes prefixes local to this host: by an address on `lo`, or by a local route.
 //!
-//! Each entry carries a protocol number, so the kernel remembers who added it. These functions block, but not for long:
-//! the kernel handles a request while it is sent.
+//! Each entry has a protocol number, which says who added it. These functions block, but not for long: the kernel
+//! handles a request while it is sent.
 
 use std::net::IpAddr;
 
-use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope, CacheInfo};
+use netlink_packet_route::address::{AddressAttribute, AddressScope, CacheInfo};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType};
 
 use super::Error;
-use super::address::{IFA_PROTO, address, address_message, full_length, list_addresses, protocol};
+use super::address::{self, InterfaceAddress, full_length};
 use super::connection::{delete_if_present, execute_blocking, query_blocking};
 use super::route::{destination, list_table, or_empty};
 use super::wire::{self, Message, Request};
@@ -40,12 +39,11 @@ impl LocalPrefix {
 
     /// Adds the address or route.
     pub fn add(&self) -> Result<(), Error> {
-        let request = if self.is_route {
-            Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route()))
+        if self.is_route {
+            execute_blocking(&Request::put("add a local route", RouteNetlinkMessage::NewRoute(self.as_route())))
         } else {
-            Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(self.as_address()))
-        };
-        execute_blocking(&request)
+            address::add("add an address to lo", self.as_address(), self.protocol, |_| {})
+        }
     }
 
     /// Adds an address that other hosts have too, in such a way that the kernel never chooses it as a source address.
@@ -53,30 +51,25 @@ impl LocalPrefix {
     /// By default the kernel would choose it on an interface without an address, such as a pod's. For IPv4, the scope
     /// `host` prevents that. An IPv6 address must be deprecated.
     pub fn add_shared(&self) -> Result<(), Error> {
-        let mut address = self.as_address();
-        address.header.scope = AddressScope::Host;
-        if self.address.is_ipv6() {
-            address.attributes.push(deprecated());
-        }
-        let request = Request::put("add an address to lo", RouteNetlinkMessage::NewAddress(address));
-        execute_blocking(&request)
+        address::add("add an address to lo", self.as_address(), self.protocol, |message| {
+            message.header.scope = AddressScope::Host;
+            if self.address.is_ipv6() {
+                message.attributes.push(deprecated());
+            }
+        })
     }
 
     /// Removes the address or route.
     pub fn remove(&self) -> Result<(), Error> {
-        let request = if self.is_route {
-            Request::new("remove a local route", RouteNetlinkMessage::DelRoute(self.as_route()))
+        if self.is_route {
+            delete_if_present(&Request::new("remove a local route", RouteNetlinkMessage::DelRoute(self.as_route())))
         } else {
-            Request::new("remove an address from lo", RouteNetlinkMessage::DelAddress(self.as_address()))
-        };
-        delete_if_present(&request)
+            address::remove("remove an address from lo", self.as_address())
+        }
     }
 
-    pub(super) fn as_address(&self) -> AddressMessage {
-        let mut message = address_message(LOOPBACK, self.address, self.length);
-        message.header.flags = AddressHeaderFlags::Nodad;
-        message.attributes.push(AddressAttribute::Other(DefaultNla::new(IFA_PROTO, vec![self.protocol])));
-        message
+    fn as_address(&self) -> InterfaceAddress {
+        (LOOPBACK, self.address, self.length)
     }
 
     fn as_route(&self) -> RouteMessage {
@@ -108,11 +101,14 @@ pub(super) fn deprecated() -> AddressAttribute {
 
 /// Returns the addresses on `lo`, each as a single address.
 pub fn addresses() -> Result<Vec<LocalPrefix>, Error> {
-    query_blocking(&list_addresses(), |message| {
-        let (_, address, _) = address(message).filter(|(index, ..)| *index == LOOPBACK)?;
-        let protocol = protocol(message).unwrap_or(0);
-        Some(LocalPrefix { address, length: full_length(address), protocol, is_route: false })
-    })
+    let on_loopback = address::list()?.into_iter().filter(|((index, ..), _)| *index == LOOPBACK);
+    let prefixes = on_loopback.map(|((_, address, _), protocol)| LocalPrefix {
+        address,
+        length: full_length(address),
+        protocol: protocol.unwrap_or(0),
+        is_route: false,
+    });
+    Ok(prefixes.collect())
 }
 
 /// Returns the local routes, except those that the kernel adds for each of its own addresses.

@@ -20,6 +20,7 @@
 //! events without limit. Here the kernel's socket buffer is the limit, and [`Event::Missed`] reports its overflow.
 
 mod address;
+mod address_record;
 mod connection;
 mod features;
 pub mod interface;
@@ -83,6 +84,13 @@ pub enum Error {
         /// The request, as an infinitive.
         &'static str,
     ),
+    /// An address was not added, since nothing would remove it again.
+    #[error("cannot record a new address in {directory}: make that directory writable")]
+    Record {
+        directory: &'static str,
+        #[source]
+        source: io::Error,
+    },
     /// The interface does not exist.
     #[error("there is no interface `{name}`{}", alternatives(near, others))]
     NoInterface {

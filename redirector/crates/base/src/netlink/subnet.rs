@@ -5,14 +5,8 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::AddressMessage;
-
-use super::Error;
-use super::address::{SUBNET_PROTOCOL, address, list_addresses, protocol};
-use super::connection::{delete_if_present, execute_blocking, query_blocking};
-use super::loopback::{self, LocalPrefix};
-use super::wire::Request;
+use super::address::{self, SUBNET_PROTOCOL};
+use super::{Error, loopback};
 
 /// An address of an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,27 +22,23 @@ pub struct SubnetAddress {
 impl SubnetAddress {
     /// Adds the address to its interface, with the protocol number that marks it as a floating VIP.
     pub fn add(&self) -> Result<(), Error> {
-        let mut message = self.message();
-        // The kernel prefers the newest IPv6 address as a source, unless it is deprecated. The host's own connections
-        // would then break when the VIP moves.
-        if self.length == 128 {
-            message.attributes.push(loopback::deprecated());
-        }
-        let request = Request::put("add a VIP to its interface", RouteNetlinkMessage::NewAddress(message));
-        execute_blocking(&request)
+        address::add(
+            "add a VIP to its interface",
+            (self.index, self.address, self.length),
+            SUBNET_PROTOCOL,
+            |message| {
+                // The kernel prefers the newest IPv6 address as a source, unless it is deprecated. The host's own
+                // connections would then break when the VIP moves.
+                if self.length == 128 {
+                    message.attributes.push(loopback::deprecated());
+                }
+            },
+        )
     }
 
     /// Removes the address from its interface, if it is there.
     pub fn remove(&self) -> Result<(), Error> {
-        let message = RouteNetlinkMessage::DelAddress(self.message());
-        delete_if_present(&Request::new("remove a VIP from its interface", message))
-    }
-
-    fn message(&self) -> AddressMessage {
-        let Self { index, address, length } = *self;
-        let mut message = LocalPrefix { address, length, protocol: SUBNET_PROTOCOL, is_route: false }.as_address();
-        message.header.index = index;
-        message
+        address::remove("remove a VIP from its interface", (self.index, self.address, self.length))
     }
 }
 
@@ -63,9 +53,8 @@ pub struct Addresses {
 
 /// Returns the addresses of all interfaces.
 pub fn addresses() -> Result<Addresses, Error> {
-    let all = query_blocking(&list_addresses(), |message| Some((address(message)?, protocol(message))))?;
     let mut addresses = Addresses::default();
-    for ((index, address, length), protocol) in all {
+    for ((index, address, length), protocol) in address::list()? {
         let list = if protocol == Some(SUBNET_PROTOCOL) { &mut addresses.vips } else { &mut addresses.others };
         list.push(SubnetAddress { index, address, length });
     }

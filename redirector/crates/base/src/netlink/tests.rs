@@ -397,3 +397,41 @@ fn shared_address_is_not_chosen_as_a_source() {
         }
     });
 }
+
+/// Adds an address again, as a kernel without `IFA_PROTO` would have stored it.
+fn drop_mark(address: IpAddr, length: u8, interface: &str) {
+    ip(&format!("address del {address}/{length} dev {interface}"));
+    ip(&format!("address add {address}/{length} dev {interface}"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn own_addresses_are_known_without_a_mark_of_the_kernel() {
+    with_veth(async |_| {
+        let index = interface("near").await.unwrap().index;
+        let vips = || subnet::addresses().unwrap().vips;
+        for (address, length) in [(address("192.0.2.1"), 32), (address("2001:db8::1"), 128)] {
+            let vip = subnet::SubnetAddress { index, address, length };
+            vip.add().unwrap();
+            drop_mark(address, length, "near");
+            assert_eq!(vips(), [vip]);
+            assert!(!interface("near").await.unwrap().addresses.contains(&(address, length)));
+
+            // After the VIP has gone in either way, the same address is the operator's.
+            vip.remove().unwrap();
+            ip(&format!("address add {address}/{length} dev near"));
+            assert_eq!(vips(), []);
+            vip.add().unwrap();
+            ip(&format!("address del {address}/{length} dev near"));
+            assert_eq!(vips(), []);
+            ip(&format!("address add {address}/{length} dev near"));
+            assert_eq!(vips(), []);
+
+            let shared = loopback::LocalPrefix { address, length, protocol: 202, is_route: false };
+            shared.add_shared().unwrap();
+            drop_mark(address, length, "lo");
+            assert!(loopback::addresses().unwrap().contains(&shared));
+            shared.remove().unwrap();
+        }
+    });
+}

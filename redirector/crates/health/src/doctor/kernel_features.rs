@@ -1,13 +1,10 @@
 //! Probes the kernel for the features that a node needs. Its version is no evidence: distributions backport them.
 
-use std::net::Ipv4Addr;
-use std::{io, thread};
+use std::io;
 
 use aya::programs::ProgramType;
 use aya::sys::{BpfHelper, is_helper_supported};
 use redirector_base::bpf::link::{load_program, passing_program};
-use redirector_base::namespace;
-use redirector_base::netlink::loopback::{self, LocalPrefix};
 use serde::Serialize;
 
 /// A feature that a node needs.
@@ -29,7 +26,6 @@ pub(super) fn probe() -> Vec<KernelFeature> {
         KernelFeature { name: "atomic operations in BPF", is_present: has_atomics },
         KernelFeature { name: "timers in BPF", is_present: has_helper(BpfHelper::BPF_FUNC_timer_init) },
         KernelFeature { name: "bpf_loop", is_present: has_helper(BpfHelper::BPF_FUNC_loop) },
-        KernelFeature { name: "IFA_PROTO (to find the agent's own addresses)", is_present: has_address_protocol() },
     ]
 }
 
@@ -54,16 +50,4 @@ fn has_compare_and_swap() -> Option<bool> {
         0x0000_0000_0000_0095, // exit
     ];
     is_accepted(load_program(*b"redirector_test\0", &PROGRAM))
-}
-
-/// A kernel without this attribute ignores it, so the address must be read back. Its namespace ends with the thread.
-fn has_address_protocol() -> Option<bool> {
-    let probe = thread::spawn(|| {
-        namespace::create_network().ok()?;
-        let marked =
-            LocalPrefix { address: Ipv4Addr::new(192, 0, 2, 1).into(), length: 32, protocol: 99, is_route: false };
-        marked.add().ok()?;
-        Some(loopback::addresses().ok()?.contains(&marked))
-    });
-    probe.join().ok()?
 }
