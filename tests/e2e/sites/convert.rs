@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Lab, Role, Topology, binary, vip4};
 use lab::traffic::HTTP_PORT;
 
@@ -17,7 +17,7 @@ use crate::harness::{output_text, wait_until};
 const FLOATING: u8 = 1;
 const BALANCED: u8 = 2;
 
-/// Returns the keepalived.conf of a node. Its notify script leaves a file in `directory`.
+/// Returns the keepalived.conf of a node. Its notify script writes each state to a file in `directory`.
 fn keepalived_file(id: u8, directory: &Path) -> String {
     let (state, priority, peer) = if id == 2 { ("MASTER", 150, 1) } else { ("BACKUP", 100, 2) };
     let floating = vip4(FLOATING);
@@ -40,7 +40,7 @@ fn keepalived_file(id: u8, directory: &Path) -> String {
             unicast_peer {{ {peer} }}
             virtual_ipaddress {{ {floating} }}
             track_script {{ nginx }}
-            notify_master "/bin/sh -c 'touch {}/master-$REDIRECTOR_NODE'"
+            notify "/bin/sh -c 'echo $3 >>{}/states-$REDIRECTOR_NODE' sh"
         }}
         vrrp_instance web {{
             interface eth0
@@ -94,16 +94,23 @@ fn serve_and_fail_over(lab: &Lab, directory: &Path) -> Result<()> {
     kill_nginx(lab, "n2")?;
     kill_nginx(lab, "b1")?;
     wait_for_responses(lab, FLOATING, &["n1"])?;
-    wait_until("notify_master has run on n1", || Ok(directory.join("master-n1").exists()))?;
+    wait_for_states(directory, "n1", "BACKUP\nMASTER\n")?;
     wait_for_responses(lab, BALANCED, &["b2"])?;
 
     // keepalived preempts by default.
     start_nginx(lab, "n2", HTTP_PORT)?;
     wait_for_responses(lab, FLOATING, &["n2"])?;
+    wait_for_states(directory, "n2", "BACKUP\nMASTER\nFAULT\nBACKUP\nMASTER\n")?;
 
     lab.kill("n2")?;
     wait_for_responses(lab, FLOATING, &["n1"])?;
     wait_for_responses(lab, BALANCED, &["b2"])
+}
+
+/// Waits until these are the last states that the notify script of a node has got.
+fn wait_for_states(directory: &Path, node: &str, last: &str) -> Result<()> {
+    let states = || fs::read_to_string(directory.join(format!("states-{node}"))).unwrap_or_default();
+    wait_until(&format!("notify on {node} has got {last:?}"), || Ok(states().ends_with(last))).with_context(states)
 }
 
 fn wait_for_responses(lab: &Lab, vip: u8, hosts: &[&str]) -> Result<()> {

@@ -3,12 +3,15 @@
 use super::instances::Group;
 use super::mail::MailAlerts;
 use super::scripts::{self, shell_line, shell_word};
-use super::site::{DEFAULT_INTERFACE, EventPair, Hook, LocalCheck, Probe, ProbeRequest, Role, Site, Vip};
+use super::site::{Hook, Role, Site};
 use super::statement::Statement;
 
-const SERVICE_EVENTS: EventPair = EventPair { up: "service-up", down: "service-down" };
-const BACKEND_EVENTS: EventPair = EventPair { up: "backend-up", down: "backend-down" };
-const VIP_EVENTS: EventPair = EventPair { up: "vip-acquired", down: "vip-released" };
+const SERVICE_EVENTS: [&str; 2] = ["service-up", "service-down"];
+const BACKEND_EVENTS: [&str; 2] = ["backend-up", "backend-down"];
+const VIP_EVENTS: [&str; 3] = ["vip-active", "vip-standby", "vip-fault"];
+/// For each of the [`VIP_EVENTS`], the keyword of keepalived's script, and its name for the state.
+const VRRP_STATES: [(&str, &str); 3] =
+    [("notify_master", "MASTER"), ("notify_backup", "BACKUP"), ("notify_fault", "FAULT")];
 
 /// Collects the hooks of one node.
 pub(super) struct Hooks<'a> {
@@ -24,43 +27,35 @@ impl<'a> Hooks<'a> {
 
     /// Adds the scripts and mail alerts of a `virtual_server`.
     pub(super) fn add_virtual_server(&mut self, block: &'a Statement, service: &str) {
-        let on_up = self.script(block, "quorum_up", &[]);
-        let on_down = self.script(block, "quorum_down", &[]);
-        self.add_hook(SERVICE_EVENTS, service, on_up.as_slice(), on_down.as_slice());
+        let scripts = ["quorum_up", "quorum_down"].map(|keyword| self.script(block, keyword, &[]));
+        self.add_hook(SERVICE_EVENTS, service, scripts.map(Vec::from_iter));
 
         let is_on_by_default = self.mail.global_switch("smtp_alert_checker").unwrap_or(false);
-        self.mail.add(block, SERVICE_EVENTS, is_on_by_default);
+        self.mail.add(block, &SERVICE_EVENTS, is_on_by_default);
     }
 
     /// Adds the scripts and mail alerts of a `real_server`.
     pub(super) fn add_real_server(&mut self, block: &'a Statement, backend: &str) {
-        let on_up = self.script(block, "notify_up", &[]);
-        let on_down = self.script(block, "notify_down", &[]);
-        self.add_hook(BACKEND_EVENTS, backend, on_up.as_slice(), on_down.as_slice());
+        let scripts = ["notify_up", "notify_down"].map(|keyword| self.script(block, keyword, &[]));
+        self.add_hook(BACKEND_EVENTS, backend, scripts.map(Vec::from_iter));
 
         // Only for real servers does keepalived send mail without any `smtp_alert`.
         let is_on_by_default = self.mail.global_switch("smtp_alert_checker").unwrap_or(true);
-        self.mail.add(block, BACKEND_EVENTS, is_on_by_default);
+        self.mail.add(block, &BACKEND_EVENTS, is_on_by_default);
     }
 
     /// Adds the scripts and mail alerts of a VRRP group. They follow its floating VIP, or else its first one.
     pub(super) fn add_group(&mut self, site: &Site, group: &Group<'a>) {
         let vips = group.addresses.iter().filter_map(|own| site.vip(own.address));
         let Some(vip) = vips.min_by_key(|vip| !matches!(vip.role, Role::Floating { .. })) else { return };
-        let health_test = health_test(site, vip, group.id);
         let is_on_by_default = self.mail.global_switch("smtp_alert_vrrp").unwrap_or(false);
 
         for block in group.blocks() {
-            let mut on_acquired = Vec::new();
-            on_acquired.extend(self.script(block, "notify_master", &[]));
-            on_acquired.extend(self.notify_script(block, group, "MASTER"));
-
-            let mut on_released = Vec::new();
-            on_released.extend(self.release_script(block, &health_test));
-            on_released.extend(self.notify_script(block, group, "BACKUP"));
-
-            self.add_hook(VIP_EVENTS, &vip.address.to_string(), &on_acquired, &on_released);
-            self.mail.add(block, VIP_EVENTS, is_on_by_default);
+            let scripts = VRRP_STATES.map(|(keyword, state)| {
+                self.script(block, keyword, &[]).into_iter().chain(self.notify_script(block, group, state)).collect()
+            });
+            self.add_hook(VIP_EVENTS, &vip.address.to_string(), scripts);
+            self.mail.add(block, &VIP_EVENTS, is_on_by_default);
         }
     }
 
@@ -72,17 +67,12 @@ impl<'a> Hooks<'a> {
 
     /// Returns the generic `notify` script, with the arguments that keepalived passes on a transition to `state`.
     fn notify_script(&self, block: &Statement, group: &Group<'_>, state: &str) -> Option<String> {
-        let (kind, priority) =
-            if block.word(0) == "vrrp_instance" { ("INSTANCE", group.priority()) } else { ("GROUP", 0) };
-        self.script(block, "notify", &[kind, block.word(1), state, &priority.to_string()])
-    }
-
-    /// Returns the command for a released VIP. keepalived has one script for BACKUP and one for FAULT, but there is
-    /// only one event, so the command runs `health_test` to choose between them.
-    fn release_script(&self, block: &Statement, health_test: &str) -> Option<String> {
-        let backup = self.script(block, "notify_backup", &[]);
-        let Some(fault) = self.script(block, "notify_fault", &[]) else { return backup };
-        Some(format!("if {health_test}; then {}; else {fault}; fi", backup.as_deref().unwrap_or(":")))
+        let (kind, priority) = match (block.word(0), block.all("priority").last()) {
+            ("vrrp_instance", Some(own)) => ("INSTANCE", own.word(1).to_owned()),
+            ("vrrp_instance", None) => ("INSTANCE", group.priority().to_string()),
+            _ => ("GROUP", "0".to_owned()),
+        };
+        self.script(block, "notify", &[kind, block.word(1), state, &priority])
     }
 
     /// Returns the script of a keyword as a shell command. keepalived uses the first of several.
@@ -92,9 +82,6 @@ impl<'a> Hooks<'a> {
         duplicates.iter().for_each(|line| line.mark_unneeded("keepalived runs only the first one"));
         let mut command = scripts::script(line)?;
         command.extend(arguments.iter().map(|argument| (*argument).to_owned()));
-        if !arguments.is_empty() {
-            line.mark_changed("it gets the state BACKUP also after a fault");
-        }
         line.mark_changed("it runs in a [[hook]], which ends the processes that it leaves behind");
         let user = line.words.get(2).cloned().or_else(|| scripts::default_user(self.node));
         if user.is_none() {
@@ -103,35 +90,21 @@ impl<'a> Hooks<'a> {
         Some(as_user(user.as_deref(), line.words.get(3), &command))
     }
 
-    /// Adds one hook for both events of a subject, so that their scripts run in the order of the events.
-    fn add_hook(&mut self, pair: EventPair, subject: &str, on_up: &[String], on_down: &[String]) {
+    /// Adds one hook for all events of a subject, so that their scripts run in the order of the events.
+    fn add_hook<const N: usize>(&mut self, all: [&'static str; N], subject: &str, scripts: [Vec<String>; N]) {
         let mut events = Vec::new();
         let mut cases = String::new();
-        for (event, commands) in [(pair.up, on_up), (pair.down, on_down)] {
+        for (event, commands) in all.into_iter().zip(scripts) {
             if !commands.is_empty() {
                 events.push(event);
                 cases += &format!("{event}@{subject}) {};; ", commands.join("; "));
             }
         }
         if !events.is_empty() {
-            let script = format!("case $REDIRECTOR_EVENT@$REDIRECTOR_SUBJECT in {cases}esac </dev/null");
+            // keepalived ignores the exit status. A hook that fails would run again and again.
+            let script = format!("case $REDIRECTOR_EVENT@$REDIRECTOR_SUBJECT in {cases}esac </dev/null; true");
             self.hooks.push(Hook { name: "notify", events, script });
         }
-    }
-}
-
-/// Returns a shell command that fails if keepalived would be in the state FAULT.
-fn health_test(site: &Site, vip: &Vip, node: usize) -> String {
-    let interface = site.local_name(node, vip.interface.as_deref().unwrap_or(DEFAULT_INTERFACE));
-    let carrier = shell_line(&scripts::carrier_test(interface));
-    match &vip.role {
-        Role::Floating {
-            check: Some(LocalCheck { probe: Probe { request: ProbeRequest::Command(command), .. }, is_weighted: false }),
-            ..
-        } => {
-            format!("{carrier} && {}", as_user(site.check_user.as_deref(), None, command))
-        }
-        _ => carrier,
     }
 }
 

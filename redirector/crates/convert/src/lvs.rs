@@ -204,10 +204,8 @@ fn services<'a>(
     };
     let protocol = match block.value::<String>("protocol").map(|name| name.to_uppercase()).as_deref() {
         None => {
-            block.mark_changed(
-                "without `protocol`, keepalived balances UDP, but the service has TCP: check its `protocol`",
-            );
-            "tcp"
+            block.mark_changed("without `protocol`, it balances UDP, as in keepalived: for TCP, add `protocol TCP`");
+            "udp"
         }
         Some("TCP") => "tcp",
         Some("UDP") => "udp",

@@ -1,7 +1,7 @@
 //! Converts keepalived's mail alerts to a hook that sends the mail with curl.
 
 use super::scripts::shell_word;
-use super::site::{EventPair, Hook};
+use super::site::Hook;
 use super::statement::Statement;
 
 /// The keywords of `global_defs` that say how mail is sent.
@@ -30,12 +30,12 @@ impl<'a> MailAlerts<'a> {
         self.global(keyword).or_else(|| self.global("smtp_alert")).map(Statement::is_on)
     }
 
-    /// Subscribes to a pair of events if alerts are on for this block. Its own `smtp_alert` overrides the default.
-    pub(super) fn add(&mut self, block: &'a Statement, pair: EventPair, is_on_by_default: bool) {
+    /// Subscribes to the events of a subject if alerts are on for this block. Its own `smtp_alert` overrides the default.
+    pub(super) fn add(&mut self, block: &'a Statement, events: &[&'static str], is_on_by_default: bool) {
         let switches = block.all("smtp_alert");
         let is_on = switches.last().copied().map_or(is_on_by_default, Statement::is_on);
-        if is_on && !self.events.contains(&pair.up) {
-            self.events.extend([pair.up, pair.down]);
+        if is_on && !self.events.contains(&events[0]) {
+            self.events.extend(events);
         }
         self.switches.extend(switches);
     }

@@ -23,6 +23,9 @@ pub(super) fn script(statement: &Statement) -> Option<Vec<String>> {
     let Some(mut words) = syntax::script_words(statement.word(1)).filter(|words| !words.is_empty()) else {
         return statement.lose("keepalived runs no script that is empty, or has an open quote");
     };
+    if words.iter().any(|word| word.contains(char::REPLACEMENT_CHARACTER)) {
+        statement.mark_changed("the new files cannot hold its bytes that are not UTF-8: check its name and arguments");
+    }
     if statement.has_backslash {
         statement.mark_changed("backslashes are read twice, as by keepalived before 2.3.2: check the arguments");
     }

@@ -146,13 +146,6 @@ pub(super) struct Hook {
     pub(super) script: String,
 }
 
-/// The two hook events of one kind of subject.
-#[derive(Clone, Copy)]
-pub(super) struct EventPair {
-    pub(super) up: &'static str,
-    pub(super) down: &'static str,
-}
-
 impl Site {
     pub(super) fn new(files: usize, members: Vec<Option<IpAddr>>) -> Self {
         Self { files, members, ..Self::default() }

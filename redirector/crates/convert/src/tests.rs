@@ -66,6 +66,7 @@ const BALANCED: &str = r#"vrrp_instance front {
     }
 }
 virtual_server 192.0.2.10 80{
+    protocol TCP
     lb_algo wrr
     lb_kind NAT
     delay_loop 6
@@ -161,9 +162,9 @@ fn vrrp_becomes_floating_vips() {
         &site.nodes[1],
         &[
             "name = \"lb2\"\ncheck_commands = [[\"/usr/local/bin/check\", \"web\"]]\ncheck_user = \"www-data\"",
-            "vip-acquired@192.0.2.10) /usr/local/bin/up;;",
-            r#"setpriv --reuid www-data --regid \"$(id -g www-data)\" --clear-groups /usr/local/bin/check web; then"#,
-            "else /usr/local/bin/fault; fi",
+            "on = [\"vip-active\", \"vip-standby\", \"vip-fault\"]",
+            "vip-active@192.0.2.10) /usr/local/bin/up;;",
+            "vip-standby@192.0.2.10) /usr/local/bin/down 'a b';; vip-fault@192.0.2.10) /usr/local/bin/fault;;",
             "smtp://192.0.2.25:25 --mail-from root@$(uname -n) --mail-rcpt admin@example.org",
         ],
     );
@@ -335,7 +336,8 @@ fn schedulers_limits_and_checks_of_single_servers_are_carried_over() {
 
 #[test]
 fn losses_are_named_with_their_lines() {
-    let second_vip = "}\nvirtual_server 192.0.2.11 80 { real_server 198.51.100.11 8080 }\nvirtual_server_group";
+    let second_vip =
+        "}\nvirtual_server 192.0.2.11 80 { protocol TCP\nreal_server 198.51.100.11 8080 }\nvirtual_server_group";
     for (text, from, to, loss) in [
         (FLOATING, "interval 2", "interval soon", "n1:9: `interval soon`: the value is not valid"),
         (FLOATING, "fall 3", "weight 5 reverse", "n1:38: `web`: a probe cannot be reversed"),
@@ -344,9 +346,9 @@ fn losses_are_named_with_their_lines() {
         (FLOATING, "$NET=", "}\n$NET=", "n1:6: `}`: this brace closes no block"),
         (FLOATING, "$NET=", "~SEQ(i, 2) x\n$NET=", "n1:6: `~SEQ(i, 2) x`: loops are not expanded"),
         (FLOATING, "$NET=", "auth x auth_pass y\n$NET=", "n1:6: `auth`: the converter does not know"),
-        (BALANCED, "192.0.2.10 80", "fwmark 1", "n1:8-34: `virtual_server fwmark 1`: XDP runs before"),
-        (BALANCED, "}\nvirtual_server_group", second_vip, "n1:35: `virtual_server 192.0.2.11 80`: in mode \"nat\""),
-        (BALANCED, "lvs_method TUN", "lvs_method NAT", "n1:36: `203.0.113.1-2 53`: in mode \"nat\""),
+        (BALANCED, "192.0.2.10 80", "fwmark 1", "n1:8-35: `virtual_server fwmark 1`: XDP runs before"),
+        (BALANCED, "}\nvirtual_server_group", second_vip, "n1:36-37: `virtual_server 192.0.2.11 80`: in mode \"nat\""),
+        (BALANCED, "lvs_method TUN", "lvs_method NAT", "n1:37: `203.0.113.1-2 53`: in mode \"nat\""),
     ] {
         assert_has(losses(&valid(&[&text.replacen(from, to, 1)])), &[loss]);
     }
@@ -356,7 +358,22 @@ fn losses_are_named_with_their_lines() {
 fn second_file_is_named_where_it_differs() {
     assert_eq!(losses(&valid(&[BALANCED, BALANCED])), "");
     let site = valid(&[BALANCED, &BALANCED.replace("weight 3", "weight 4")]);
-    assert_has(losses(&site), &["n2:8-34: `virtual_server 192.0.2.10 80`: an earlier virtual_server differs"]);
+    assert_has(losses(&site), &["n2:8-35: `virtual_server 192.0.2.10 80`: an earlier virtual_server differs"]);
+}
+
+#[test]
+fn way_of_saving_changes_nothing_or_is_named() {
+    let original = valid(&[FLOATING]);
+    for text in [
+        format!("\u{feff}{}", FLOATING.replace('\n', "\r\n")),
+        FLOATING.replace('\n', " \n").replace("    ", "\t"),
+        FLOATING.replace("    ", "\u{a0}").trim_end().to_owned(),
+        FLOATING.replace("a comment", "Latin-1: caf\u{fffd}"),
+    ] {
+        let site = valid(&[&text]);
+        assert_eq!((&site.nodes, &site.cluster), (&original.nodes, &original.cluster), "{text}");
+    }
+    assert_has(&valid(&[&FLOATING.replace("check web", "check caf\u{fffd}")]).report, &["bytes that are not UTF-8"]);
 }
 
 #[test]
@@ -375,7 +392,8 @@ fn every_line_is_used_or_named() {
         (site.nodes, site.cluster.lines().filter(|line| !line.starts_with('#')).collect::<String>())
     };
     // The samples must not spell out defaults.
-    let balanced = BALANCED.replace("lb_kind NAT", "").replace("interface eth0", "interface eth3");
+    let balanced =
+        BALANCED.replace("lb_kind NAT", "").replace("protocol UDP", "").replace("interface eth0", "interface eth3");
     for text in [&FLOATING.replace("priority 100", "priority 200"), &balanced.replace("retry 2", "")] {
         let lines: Vec<&str> = text.lines().collect();
         for (index, line) in lines.iter().enumerate() {

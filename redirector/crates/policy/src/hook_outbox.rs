@@ -44,6 +44,7 @@ fn object(notice: &Notice) -> Object {
     use HookEvent::*;
     let good = match notice.event {
         VipAcquired | VipReleased => VipAcquired,
+        VipActive | VipStandby | VipFault => VipActive,
         NodeUp | NodeDown => NodeUp,
         BackendUp | BackendDown => BackendUp,
         ServiceUp | ServiceDown => ServiceUp,

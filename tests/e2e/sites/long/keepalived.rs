@@ -90,7 +90,9 @@ fn keepalived_file(id: u8) -> String {
     }
     for vip in balanced_vips() {
         let server = address(Role::Backend(1), vip);
-        text += &format!("virtual_server {vip} {BALANCED_PORT} {{\n lb_kind DR\n real_server {server} {{\n }}\n}}\n");
+        text += &format!(
+            "virtual_server {vip} {BALANCED_PORT} {{\n protocol TCP\n lb_kind DR\n real_server {server} {{\n }}\n}}\n"
+        );
     }
     text
 }

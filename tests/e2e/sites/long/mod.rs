@@ -3,3 +3,4 @@
 mod containers;
 mod floating_interface;
 mod keepalived;
+mod notify;

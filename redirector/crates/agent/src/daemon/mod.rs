@@ -193,10 +193,10 @@ impl Agent {
     }
 
     fn update_history(&mut self) {
-        self.history.update(&self.config, &self.cluster.node, &self.data_plane.maps);
-        for change in self.vips.iter().flat_map(vip::Vips::changes) {
-            self.history.handle_holder_change(change, &self.config.running, &self.cluster);
+        if let Some(vips) = &self.vips {
+            self.history.update_vips(vips, &self.config.running, &self.cluster);
         }
+        self.history.update(&self.config, &self.cluster.node, &self.data_plane.maps);
     }
 
     /// Returns which version this node uses, and why it could not use a newer one.

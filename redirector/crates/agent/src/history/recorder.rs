@@ -28,7 +28,7 @@ use crate::hooks::Hooks;
 use crate::member::Cluster;
 use crate::moment;
 use crate::request::StatusReply;
-use crate::vip::HolderChange;
+use crate::vip::Vips;
 
 /// A longer gap between two updates means that the agent was stalled. The gap counts as unobserved.
 const PAUSE_MS: u64 = 2000;
@@ -121,12 +121,17 @@ impl HistoryRecorder {
         self.event_log.record(event);
     }
 
-    /// Handles a VIP that this node has acquired or released.
-    pub(crate) fn handle_holder_change(&mut self, change: HolderChange, config: &Config, cluster: &Cluster) {
-        // The VIP thread has logged it, with the exact time.
-        self.hooks.handle(&change.event());
-        if let Some(event) = self.takeovers.observe(change, moment::now(), config, cluster, &mut self.failover_times) {
-            self.publish(event);
+    /// Handles the VIPs that this node has acquired or released, and its roles for them.
+    pub(crate) fn update_vips(&mut self, vips: &Vips, config: &Config, cluster: &Cluster) {
+        let changes: Vec<_> = vips.changes().collect();
+        self.hooks.update_vip_roles(vips, &changes);
+        for change in changes {
+            // The VIP thread has logged it, with the exact time.
+            self.hooks.handle(&change.event());
+            let now = moment::now();
+            if let Some(event) = self.takeovers.observe(change, now, config, cluster, &mut self.failover_times) {
+                self.publish(event);
+            }
         }
     }
 

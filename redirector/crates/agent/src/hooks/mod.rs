@@ -9,6 +9,7 @@
 //! agent starts, after a failed delivery, and after its outbox has overflowed.
 
 mod deliver;
+mod vip_roles;
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +27,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+pub(crate) use self::vip_roles::Eligibilities;
+use self::vip_roles::VipRoles;
 use crate::event_log::EventLog;
+use crate::vip::{HolderChange, Vips};
 
 /// Pause before the first retry. It doubles with each further one, up to 16 s.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -40,6 +44,8 @@ pub(super) struct Hooks {
     hooks: Vec<Arc<Hook>>,
     /// Whether [`Self::set_present`] was called. Earlier changes are dropped, since the first state includes them.
     has_state: bool,
+    /// `None` until the VIPs have started.
+    vip_roles: Option<VipRoles>,
 }
 
 /// One hook. The agent fills its outbox, and its task empties it.
@@ -68,7 +74,7 @@ impl Hooks {
                 hooks.into_iter().map(Hook::run).collect::<JoinSet<()>>().join_all().await;
             })?;
         }
-        Ok(Self { node: config.node.name.clone(), hooks, has_state: false })
+        Ok(Self { node: config.node.name.clone(), hooks, has_state: false, vip_roles: None })
     }
 
     /// Passes on an event, if hooks can subscribe to it.
@@ -89,18 +95,45 @@ impl Hooks {
         }
     }
 
+    /// Passes on the changes of this node's roles for its VIPs. `changes` are those of `vips` since the last call.
+    ///
+    /// Roles are reliable from the start, and their order matters, so they do not wait for the first state.
+    pub(super) fn update_vip_roles(&mut self, vips: &Vips, changes: &[HolderChange]) {
+        if self.hooks.is_empty() {
+            return;
+        }
+        let roles = self.vip_roles.get_or_insert_with(|| VipRoles::new(vips.held_at_start()));
+        let eligibilities = vips.eligibilities();
+        let mut events = Vec::new();
+        for &HolderChange { vip, is_held, .. } in changes.iter().filter(|change| !change.is_source) {
+            if is_held {
+                events.extend(roles.acquire(vip).iter().map(|role| (*role, vip)));
+            } else {
+                events.extend(roles.release(vip, &eligibilities).map(|role| (role, vip)));
+            }
+        }
+        events.extend(roles.update(&eligibilities));
+        for (role, vip) in events {
+            self.push(role, vip.to_string());
+        }
+    }
+
     /// Passes on changes of the same kind.
     fn notify(&self, event: HookEvent, subjects: impl IntoIterator<Item = String>) {
         for subject in subjects.into_iter().filter(|_| self.has_state) {
-            let notice = self.notice(event, subject);
-            for hook in &self.hooks {
-                if hook.config.on.contains(&event) {
-                    hook.outbox.lock().push(notice.clone());
-                    hook.has_news.notify_one();
-                } else {
-                    // A hook that subscribes only to "down" must not get it as a repeat after the object is up again.
-                    hook.outbox.lock().forget(&notice);
-                }
+            self.push(event, subject);
+        }
+    }
+
+    fn push(&self, event: HookEvent, subject: String) {
+        let notice = self.notice(event, subject);
+        for hook in &self.hooks {
+            if hook.config.on.contains(&event) {
+                hook.outbox.lock().push(notice.clone());
+                hook.has_news.notify_one();
+            } else {
+                // A hook that subscribes only to "down" must not get it as a repeat after the object is up again.
+                hook.outbox.lock().forget(&notice);
             }
         }
     }
@@ -108,7 +141,9 @@ impl Hooks {
     /// Sets the objects that exist, with their states. Hooks get the states that they have not had yet.
     pub(super) fn set_present(&mut self, state: Vec<(HookEvent, String)>) {
         self.has_state = true;
-        let notices: Vec<Notice> = state.into_iter().map(|(event, subject)| self.notice(event, subject)).collect();
+        let roles = self.vip_roles.iter().flat_map(VipRoles::present).map(|(role, vip)| (role, vip.to_string()));
+        let notices: Vec<Notice> =
+            state.into_iter().chain(roles).map(|(event, subject)| self.notice(event, subject)).collect();
         for hook in &self.hooks {
             let subscribed = notices.iter().filter(|notice| hook.config.on.contains(&notice.event)).cloned();
             hook.outbox.lock().set_present(subscribed);

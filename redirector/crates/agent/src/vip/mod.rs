@@ -47,6 +47,7 @@ use redirector_dataplane::network::vip_routes;
 use redirector_dataplane::program::host_setup;
 use redirector_health::backend::probe::Prober;
 use redirector_health::host::interfaces::InterfaceStates;
+use redirector_node::addresses::floating::HostEligibility;
 use redirector_node::addresses::liveness::{ClusterLiveness, Eligibility};
 use redirector_policy::event::Event;
 use redirector_policy::state::ClusterState;
@@ -54,6 +55,7 @@ use redirector_status::problem::ClusterProblem;
 use redirector_tables::desired;
 
 use crate::event_log::EventLog;
+use crate::hooks::Eligibilities;
 pub(crate) use thread::{HolderChange, VipHandle, VipInput, VipSettings};
 
 /// Circuit breaker for the kernel's routing table. It is checked every few seconds, and when the alive nodes change.
@@ -68,6 +70,9 @@ const ROUTING: Policy = Policy {
 pub(crate) struct Vips {
     handle: VipHandle,
     changes: Receiver<HolderChange>,
+    held_at_start: BTreeSet<IpAddr>,
+    /// Whether the interface of each VIP with a holder has a carrier. `None` until the interfaces are read.
+    carriers: BTreeMap<IpAddr, Option<bool>>,
     routed: BTreeSet<Prefix>,
     /// The routed VIPs that have no route, since their services are down.
     withdrawn: BTreeSet<Prefix>,
@@ -93,7 +98,8 @@ impl Vips {
         let settings = VipSettings::of(config, &BTreeMap::new());
         let mut local_checks = LocalChecks::new(&settings.pins);
         let floating = local_checks.configure(config, &[]);
-        let handle =
+        let carriers = carriers(&settings, None);
+        let (handle, held_at_start) =
             thread::start(settings, FloatingSettings { groups: floating.clone(), moves: None }, event_log, changed)
                 .context("cannot start the VIP thread")?;
         let routing = breakers.breaker("routing", ROUTING);
@@ -101,6 +107,8 @@ impl Vips {
         Ok(Self {
             handle,
             changes,
+            held_at_start,
+            carriers,
             routed,
             withdrawn: BTreeSet::new(),
             unserved: BTreeSet::new(),
@@ -130,6 +138,30 @@ impl Vips {
     /// Returns the VIPs that this node has acquired or released since the last call, in order.
     pub(crate) fn changes(&self) -> impl Iterator<Item = HolderChange> {
         self.changes.try_iter()
+    }
+
+    /// Returns the VIPs that this node held before the first of the [changes](Self::changes).
+    pub(crate) fn held_at_start(&self) -> &BTreeSet<IpAddr> {
+        &self.held_at_start
+    }
+
+    /// Returns whether this host could hold each VIP, by its carriers and local checks.
+    pub(crate) fn eligibilities(&self) -> Eligibilities {
+        let by_carrier = |carrier: &Option<bool>| match carrier {
+            Some(true) => HostEligibility::Eligible,
+            Some(false) => HostEligibility::Ineligible,
+            None => HostEligibility::Pending,
+        };
+        let mut all: Eligibilities = self.carriers.iter().map(|(vip, carrier)| (*vip, by_carrier(carrier))).collect();
+        for local in &self.floating {
+            let of_group = local.eligibility_as_standby();
+            for vip in &local.group.vips {
+                if all.get(vip) == Some(&HostEligibility::Eligible) {
+                    all.insert(*vip, of_group);
+                }
+            }
+        }
+        all
     }
 
     /// Names the VIPs for which a host outside the cluster answers.
@@ -206,6 +238,7 @@ impl Vips {
         let no_plan = BTreeMap::new();
         let moves = committed.map(|state| state.vip_moves.clone());
         let settings = VipSettings::of(config, committed.map_or(&no_plan, |state| &state.vips));
+        self.carriers = carriers(&settings, links);
         self.join_groups(&settings);
         self.handle.send(VipInput::Settings(settings, FloatingSettings { groups: self.floating.clone(), moves }));
         self.routed = vip_routes::announced(config);
@@ -297,4 +330,10 @@ impl Vips {
         }
         self.announces = !wanted.is_empty();
     }
+}
+
+/// Returns whether the interface of each VIP has a carrier, if that is known.
+fn carriers(settings: &VipSettings, links: Option<&InterfaceStates>) -> BTreeMap<IpAddr, Option<bool>> {
+    let vips = settings.interfaces.iter().filter(|(vip, _)| !settings.sources.contains(vip));
+    vips.map(|(vip, interface)| (*vip, links.map(|links| !links.without_carrier.contains(interface)))).collect()
 }

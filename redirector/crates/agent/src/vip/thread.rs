@@ -61,7 +61,7 @@ pub(crate) struct VipSettings {
     /// The VIPs of a controller.
     pub(crate) managed: BTreeSet<IpAddr>,
     /// The source addresses of all members.
-    sources: BTreeSet<IpAddr>,
+    pub(super) sources: BTreeSet<IpAddr>,
     /// Interfaces that forward IPv6.
     pub(crate) routers: BTreeSet<String>,
 }
@@ -173,23 +173,29 @@ impl Drop for Inner {
 }
 
 /// Starts the thread in the caller's network namespace. VIPs that are held stay held until the first view comes.
+/// Returns those too, without the source addresses.
 pub(super) fn start(
     settings: VipSettings,
     floating: FloatingSettings,
     event_log: EventLog,
     changes: Sender<HolderChange>,
-) -> anyhow::Result<VipHandle> {
+) -> anyhow::Result<(VipHandle, BTreeSet<IpAddr>)> {
     let maps = Maps::open(&settings.pins)?;
     let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     // The receiver of `std::sync::mpsc` spins while a sender is in the middle of a send. At real-time priority, it
     // would starve that sender. The receiver of tokio sleeps.
     let (sender, inputs) = unbounded_channel();
     let mut vip_thread = VipThread::new(settings, maps, event_log, changes)?;
+    // The release of one of these is reported as a change, so they are read before any input.
+    let VipSettings { interfaces, sources, .. } = &vip_thread.settings;
+    let held = vip_thread.holder.held().into_iter();
+    let held = held.filter(|vip| interfaces.contains_key(vip) && !sources.contains(vip)).collect();
     vip_thread.configure_floating(floating);
     let woken = wake.clone();
     let other_holders = vip_thread.other_holders.clone();
     let thread = worker::spawn("vip", move || vip_thread.run(inputs, &woken))?;
-    Ok(VipHandle { inner: Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) }), other_holders })
+    let inner = Arc::new(Inner { inputs: Some(sender), wake, thread: Some(thread) });
+    Ok((VipHandle { inner, other_holders }, held))
 }
 
 struct VipThread {

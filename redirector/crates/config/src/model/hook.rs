@@ -56,6 +56,9 @@ pub enum HookAction {
 pub enum HookEvent {
     VipAcquired,
     VipReleased,
+    VipActive,
+    VipStandby,
+    VipFault,
     ServiceDown,
     ServiceUp,
     QuorumLost,
@@ -69,13 +72,20 @@ pub enum HookEvent {
     BackendUp,
 }
 
+impl HookEvent {
+    /// Returns whether a hook without `on` gets it. With a VIP's roles, such a hook would learn of each move twice.
+    fn is_default(&self) -> bool {
+        !matches!(self, Self::VipActive | Self::VipStandby | Self::VipFault)
+    }
+}
+
 pub(crate) fn hook(r: &mut Reader<'_>) -> HookConfig {
     let name = r.required("name", values::name, "add a name, as in name = \"pager\"").unwrap_or_default();
     let fix = "write a list of events, as in [\"service-down\", \"service-up\"]";
     let on = r.item("on").and_then(|item| item.list(fix, |event| event.choice()));
     HookConfig {
         name,
-        on: on.unwrap_or_else(|| HookEvent::value_variants().to_vec()),
+        on: on.unwrap_or_else(|| HookEvent::value_variants().iter().copied().filter(HookEvent::is_default).collect()),
         action: action(r),
         timeout: r
             .duration("timeout", Duration::from_millis(100)..=Duration::from_secs(300))

@@ -6,7 +6,8 @@ use super::{assert_has, valid};
 fn virtual_server_has_the_defaults_of_keepalived() {
     for (port, settings, server, expected) in [
         ("80", "", "", "scheduler = \"least-connections\""),
-        ("80", "", "", "without `protocol`, keepalived balances UDP"),
+        ("80", "", "", "protocol = \"udp\""),
+        ("80", "", "", "for TCP, add `protocol TCP`"),
         ("", "lb_algo rr", "", "hash = \"client\""),
         ("80", "weight 7", "", "weight = 7"),
         ("80", "", "SMTP_CHECK", "HELO smtpchecker.keepalived.org"),

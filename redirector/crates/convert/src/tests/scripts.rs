@@ -62,7 +62,7 @@ impl Scratch {
             self.command(&words[0]).args(&words[1..]).envs(variables).status().unwrap().success()
         };
         for Hook { script, .. } in &hooks[0] {
-            passes(&in_shell(script));
+            assert!(passes(&in_shell(script)), "a hook that fails would run again");
         }
         site.check_commands().into_iter().map(passes).collect()
     }
@@ -92,10 +92,20 @@ fn pgrep_finds_no_process_that_runs_it() {
         "virtual_server 192.0.2.10 80 {{ real_server 192.0.2.21 {{ MISC_CHECK {{ misc_path \"{pgrep} -d 192.0.2.21\""
     );
     assert_eq!(scratch.run(&misc, ""), [false]);
+}
 
-    let hooks = instance("track_script { s }\nnotify_backup \"record backup\"\nnotify_fault \"record fault\"");
-    scratch.run(&(scripts + &hooks), "vip-released");
-    assert!(scratch.log().ends_with("[fault]\n"), "{}", scratch.log());
+#[test]
+fn each_role_runs_its_own_script_and_then_the_generic_one() {
+    let scratch = Scratch::new("roles");
+    let scripts = ["master", "backup", "fault"].map(|state| format!("notify_{state} \"record {state}\"\n"));
+    let text = instance(&(scripts.concat() + "notify \"sh -c 'record $*; exit 1' sh\""));
+    for event in ["vip-standby", "vip-active", "vip-released", "vip-fault"] {
+        scratch.run(&text, event);
+    }
+    let log = scratch.log();
+    let calls: Vec<&str> = log.lines().filter_map(|line| line.rsplit(' ').next()).collect();
+    let generic = |state| format!("[INSTANCE][v][{state}][100]");
+    assert_eq!(calls, ["[backup]", &generic("BACKUP"), "[master]", &generic("MASTER"), "[fault]", &generic("FAULT")]);
 }
 
 #[test]
@@ -160,7 +170,7 @@ fn scripts_get_the_same_arguments_and_users_as_under_keepalived() {
         let log = scratch.log();
         log.lines().filter(|line| !line.contains("[BACKUP]") && !line.contains("[FAULT]")).map(str::to_owned).collect()
     };
-    scratch.run(&text, "vip-acquired");
+    scratch.run(&text, "vip-active");
     let ours = calls();
     let file = scratch.write("keepalived.conf", &text, 0o644);
     scratch.write("log", "", 0o666);

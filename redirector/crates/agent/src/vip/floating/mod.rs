@@ -107,6 +107,16 @@ impl LocalGroup {
         }
     }
 
+    /// Returns whether this host could hold the group if no other one could. With `last_resort`, a failed check only
+    /// lowers its priority, like a weighted script of keepalived.
+    pub(super) fn eligibility_as_standby(&self) -> HostEligibility {
+        let is_last_resort = self.as_last_resort.is_some() && self.without_carrier.is_none();
+        match self.own_eligibility() {
+            HostEligibility::Ineligible if is_last_resort => HostEligibility::Eligible,
+            own => own,
+        }
+    }
+
     /// See [`FloatingStatus::passes_checks`].
     fn passes_checks(&self) -> Option<bool> {
         let own = self.own_eligibility();
