@@ -1,4 +1,7 @@
 //! Resolves a name by `/etc/hosts`, then DNS, then the C library. SRV names and pools with a `resolver` use DNS only.
+//!
+//! Consul cuts its UDP answers without setting the TC bit. So a name that UDP has found is asked for again by TCP. UDP
+//! comes first because some name servers serve no TCP, and the search must not wait for each of their timeouts.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
@@ -6,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select, try_join_all};
 use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
+use hickory_resolver::config::{NameServerConfig, ProtocolConfig, ResolveHosts, ResolverConfig, ResolverOpts};
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::SRV;
@@ -27,6 +30,9 @@ const TARGETS_AT_ONCE: usize = 8;
 /// Time limit for all queries of one name. The default timeouts of `resolv.conf` allow a second attempt within it.
 const TIMEOUT: Duration = Duration::from_secs(12);
 
+/// Time limit for repeating the queries of a name by TCP. A firewall may drop the connection.
+const TCP_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// How much longer than the A query the AAAA query may take. Some name servers and firewalls drop it.
 const AAAA_GRACE: Duration = Duration::from_secs(1);
 
@@ -43,6 +49,27 @@ pub(super) struct DnsAnswer {
     pub(super) records: Vec<DnsRecord>,
     /// The shortest TTL of its records.
     pub(super) ttl: Duration,
+    pub(super) source: Source,
+}
+
+/// Where the hosts of an answer are from. That says whether they are all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// This host, without DNS.
+    Local,
+    /// An answer by UDP, since TCP has failed.
+    Udp,
+    /// An answer by TCP.
+    Tcp {
+        /// Whether the answer by UDP had fewer hosts.
+        is_cut_by_udp: bool,
+    },
+}
+
+/// The hosts that one source has for a name.
+struct Found {
+    hosts: Hosts,
+    source: Source,
 }
 
 /// Why a name has no answer.
@@ -56,6 +83,8 @@ pub(super) enum LookupError {
     Timeout,
     #[error("one of its A and AAAA queries has failed: {0}")]
     Incomplete(NetError),
+    #[error("its name server does not answer by TCP, and leaves hosts out of its answers by UDP")]
+    Cut,
     #[error("it has no address")]
     Empty,
     #[error("it has more than {HOSTS_MAX} hosts")]
@@ -76,17 +105,18 @@ pub(super) async fn look_up(
     server: Option<SocketAddr>,
     in_use: &[IpAddr],
 ) -> Result<DnsAnswer, LookupError> {
-    let hosts = timeout(TIMEOUT, find_hosts(name, server, in_use)).await.map_err(|_| LookupError::Timeout)??;
+    let Found { hosts, source } =
+        timeout(TIMEOUT, find_hosts(name, server, in_use)).await.map_err(|_| LookupError::Timeout)??;
     if hosts.len() > HOSTS_MAX {
         return Err(LookupError::TooLarge);
     }
     let ttl = hosts.iter().map(|(_, ttl)| *ttl).min().ok_or(LookupError::Empty)?;
     let mut records: Vec<DnsRecord> = hosts.into_iter().map(|(record, _)| record).collect();
     records.sort();
-    Ok(DnsAnswer { records, ttl: Duration::from_secs(ttl.into()) })
+    Ok(DnsAnswer { records, ttl: Duration::from_secs(ttl.into()), source })
 }
 
-async fn find_hosts(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -> Result<Hosts, LookupError> {
+async fn find_hosts(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -> Result<Found, LookupError> {
     if server.is_some() || is_srv(name) {
         return search(name, server, in_use).await;
     }
@@ -102,36 +132,35 @@ async fn find_hosts(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -
 }
 
 /// Asks a source on this host. Another thread does it, since the disk must not delay the agent's loop.
-async fn ask_host(name: &str, source: fn(&str) -> Vec<IpAddr>) -> Result<Hosts, LookupError> {
+async fn ask_host(name: &str, source: fn(&str) -> Vec<IpAddr>) -> Result<Found, LookupError> {
     let name = name.to_owned();
     let addresses = spawn_blocking(move || source(&name)).await?;
     if addresses.is_empty() {
         return Err(LookupError::Empty);
     }
-    Ok(addresses.into_iter().map(|address| (DnsRecord { address, port: None, weight: 1 }, LOCAL_TTL)).collect())
+    let hosts = addresses.into_iter().map(|address| (DnsRecord { address, port: None, weight: 1 }, LOCAL_TTL));
+    Ok(Found { hosts: hosts.collect(), source: Source::Local })
 }
 
 /// Returns the hosts from the first search domain that has any. The resolver's own search could take the A and the AAAA
 /// records from different domains.
-async fn search(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -> Result<Hosts, LookupError> {
+async fn search(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -> Result<Found, LookupError> {
     // A new resolver has no cache, and follows changes of its file.
     let (config, mut options) = spawn_blocking(move || settings(server)).await?.map_err(LookupError::Settings)?;
     let candidates = candidates(Name::from_ascii(name).map_err(NetError::from)?, &config, options.ndots);
     options.use_hosts_file = ResolveHosts::Never;
-    let resolver = TokioResolver::builder_with_config(config, Default::default()).with_options(options).build()?;
+    let by_tcp = resolver_with(only_tcp(config.clone()), options.clone())?;
+    let by_udp = resolver_with(config, options)?;
+    let ask = if is_srv(name) { Ask::Targets } else { Ask::Addresses };
 
     let mut failure = LookupError::Empty;
     let mut has_earlier_failure = false;
     for candidate in &candidates {
-        let found = if is_srv(name) {
-            targets(&resolver, candidate, in_use).await
-        } else {
-            addresses(&resolver, candidate, None, in_use).await
-        };
-        match found {
+        match ask.hosts(&by_udp, candidate, in_use).await {
             Ok(hosts) if hosts.is_empty() => {}
             // If an earlier search domain failed, the same name in a later domain must not replace the backends.
             Ok(hosts) if has_earlier_failure && hosts.iter().all(|(host, _)| !in_use.contains(&host.address)) => break,
+            Ok(hosts) => return complete(hosts, ask.hosts(&by_tcp, candidate, in_use)).await,
             Err(LookupError::Query(error)) => {
                 // A name server may refuse the domains that are not its own.
                 let is_refused = matches!(error, NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)));
@@ -140,10 +169,52 @@ async fn search(name: &str, server: Option<SocketAddr>, in_use: &[IpAddr]) -> Re
                     failure = error.into();
                 }
             }
-            result => return result,
+            Err(error) => return Err(error),
         }
     }
     Err(failure)
+}
+
+/// Replaces the hosts of an answer by UDP with those by TCP, if the name server gives any.
+async fn complete(
+    by_udp: Hosts,
+    by_tcp: impl Future<Output = Result<Hosts, LookupError>>,
+) -> Result<Found, LookupError> {
+    match timeout(TCP_TIMEOUT, by_tcp).await {
+        Ok(Ok(hosts)) if !hosts.is_empty() => {
+            let source = Source::Tcp { is_cut_by_udp: by_udp.len() < hosts.len() };
+            Ok(Found { hosts, source })
+        }
+        Ok(Err(LookupError::TooLarge)) => Err(LookupError::TooLarge),
+        _ => Ok(Found { hosts: by_udp, source: Source::Udp }),
+    }
+}
+
+/// The records that lead to the hosts of a name.
+#[derive(Clone, Copy)]
+enum Ask {
+    Addresses,
+    Targets,
+}
+
+impl Ask {
+    async fn hosts(self, resolver: &TokioResolver, name: &Name, in_use: &[IpAddr]) -> Result<Hosts, LookupError> {
+        match self {
+            Self::Addresses => addresses(resolver, name, None, in_use).await,
+            Self::Targets => targets(resolver, name, in_use).await,
+        }
+    }
+}
+
+fn resolver_with(config: ResolverConfig, options: ResolverOpts) -> Result<TokioResolver, NetError> {
+    TokioResolver::builder_with_config(config, Default::default()).with_options(options).build()
+}
+
+fn only_tcp(mut config: ResolverConfig) -> ResolverConfig {
+    for server in &mut config.name_servers {
+        server.connections.retain(|connection| matches!(connection.protocol, ProtocolConfig::Tcp));
+    }
+    config
 }
 
 fn settings(server: Option<SocketAddr>) -> Result<(ResolverConfig, ResolverOpts), NetError> {

@@ -8,12 +8,14 @@
 mod host;
 mod lookup;
 pub(crate) mod review;
+#[cfg(test)]
+mod test_server;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lookup::{DnsAnswer, LookupError};
+use lookup::{DnsAnswer, LookupError, Source};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::error::with_causes;
 use redirector_config::{BackendConfig, Config, ConfigVersion, DnsName, DnsRecord, PoolConfig, ResolvedBackends};
@@ -57,9 +59,25 @@ struct WatchedName {
     failure: Option<String>,
     /// The last answer, if all its addresses were usable, with its backends. Most answers repeat it, and need no check.
     usable: Option<(Vec<DnsRecord>, Vec<BackendConfig>)>,
+    /// Whether its last answer by TCP had more hosts than that by UDP.
+    needs_tcp: bool,
 }
 
 impl WatchedName {
+    fn new(pool: Arc<PoolConfig>, now: Time) -> Self {
+        Self { pool, due: Some(now), failure: None, usable: None, needs_tcp: false }
+    }
+
+    /// Rejects an answer that is known to be cut. One failed connection must not remove backends.
+    fn accept(&mut self, answer: DnsAnswer) -> Result<DnsAnswer, LookupError> {
+        match answer.source {
+            Source::Udp if self.needs_tcp => return Err(LookupError::Cut),
+            Source::Tcp { is_cut_by_udp } => self.needs_tcp = is_cut_by_udp,
+            Source::Udp | Source::Local => {}
+        }
+        Ok(answer)
+    }
+
     fn problem(&self, key: &DnsName, config: &ActiveConfig) -> Option<ClusterProblem> {
         let failure = self.failure.as_ref()?;
         let DnsName { pool, name, .. } = key;
@@ -93,7 +111,7 @@ impl DnsWatch {
         let mut known = std::mem::take(&mut self.names);
         for pool in pools {
             for key in DnsName::all_of(pool) {
-                let new = || WatchedName { pool: pool.clone(), due: Some(now), failure: None, usable: None };
+                let new = || WatchedName::new(pool.clone(), now);
                 let name = known.remove(&key).filter(|name| name.pool == *pool).unwrap_or_else(new);
                 self.names.insert(key, name);
             }
@@ -176,8 +194,9 @@ impl DnsUpdate<'_> {
                 self.dns.names.remove(&key);
                 continue;
             }
-            let result = match answer {
-                Ok(DnsAnswer { records, ttl }) => {
+            let Some(name) = self.dns.names.get_mut(&key) else { continue };
+            let result = match answer.and_then(|answer| name.accept(answer)) {
+                Ok(DnsAnswer { records, ttl, .. }) => {
                     self.usable_backends(&key, &pool, records).await.map(|found| (found, ttl))
                 }
                 Err(error) => Err(error.to_string()),
@@ -274,18 +293,51 @@ impl DnsUpdate<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::test_server::{self, HOSTS, HOSTS_BY_UDP, Tcp};
     use super::*;
 
-    #[test]
-    fn next_lookup_follows_the_ttl_within_limits() {
+    const NAMES: [&str; 2] = ["web.service.consul", "_web._tcp.service.consul"];
+
+    fn pool() -> Arc<PoolConfig> {
         let text = "node = { name = 'n1' }
             interface = [{ name = 'eth0' }]
             member = [{ name = 'n1', address = '192.0.2.1', interface = 'eth0' }]
             pool = [{ name = 'web', dns = 'web.example.org' }]";
-        let pool = redirector_config::parse("test", text).unwrap().pools[0].clone();
+        redirector_config::parse("test", text).unwrap().pools[0].clone()
+    }
+
+    /// Returns how many hosts a name gets from a new name server.
+    async fn count_hosts(watched: &mut WatchedName, name: &str, tcp: Tcp) -> Result<usize, LookupError> {
+        let answer = lookup::look_up(name, Some(test_server::start(tcp).await), &[]).await?;
+        Ok(watched.accept(answer)?.records.len())
+    }
+
+    #[tokio::test]
+    async fn name_server_that_cuts_its_udp_answers_gives_all_hosts_or_none() {
+        for name in NAMES {
+            let mut watched = WatchedName::new(pool(), Time::now());
+            assert_eq!(count_hosts(&mut watched, name, Tcp::Served).await.unwrap(), HOSTS, "{name}");
+            let without_tcp = count_hosts(&mut watched, name, Tcp::Refused).await;
+            assert!(matches!(without_tcp, Err(LookupError::Cut)), "{name}: {without_tcp:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn name_server_without_tcp_works() {
+        let cases = NAMES.into_iter().flat_map(|name| [(name, Tcp::Refused), (name, Tcp::Silent)]);
+        let lookups = cases.map(async |(name, tcp)| {
+            let count = count_hosts(&mut WatchedName::new(pool(), Time::now()), name, tcp).await;
+            assert_eq!(count.unwrap(), HOSTS_BY_UDP, "{name}, {tcp:?}");
+        });
+        futures_util::future::join_all(lookups).await;
+    }
+
+    #[test]
+    fn next_lookup_follows_the_ttl_within_limits() {
+        let pool = pool();
         let key = DnsName::all_of(&pool).next().unwrap();
         let mut watch = DnsWatch::default();
-        watch.names.insert(key.clone(), WatchedName { pool, due: None, failure: None, usable: None });
+        watch.names.insert(key.clone(), WatchedName::new(pool, Time::now()));
         for (ttl, expected) in [(0, 2), (60, 60), (86_400, 300)] {
             let wait = Duration::from_secs(expected);
             let earliest = Time::now() + wait;
