@@ -4,7 +4,7 @@ use redirector_config::Protocol;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_status::problem::ProblemKind;
 use redirector_status::verdict::Verdict;
-use simulation::sites::{Habit, Health, Kind, Outcome, Segment};
+use simulation::sites::{Habit, Health, Kind, Layout, Outcome, Segment, Site};
 
 use crate::scenarios::{HOUR, Result, end_node_faults_with, finish, servers_of, start, stateful_tier, tier};
 
@@ -235,9 +235,32 @@ fn backend_with_another_role_gets_no_client_and_is_no_problem() -> Result {
     site.await_problem(ProblemKind::BackendDown)
 }
 
+const SLOW_PROBE: &str = "health.probe_selects_role = true\nprobe = { kind = 'tcp', port = 81, interval = '3s' }";
+
+#[test]
+fn new_cluster_uses_no_backend_before_its_role_is_known() -> Result {
+    for nodes in [1, 3] {
+        let mut layout = Layout::new(Kind::Tier, nodes, 2);
+        layout.pools[0].settings = SLOW_PROBE;
+        let mut site = Site::boot(layout, 1);
+        site.set_health(1, Health::FailsProbe);
+        for step in 0..120 {
+            if step == 3 {
+                site.create_cluster();
+            }
+            for node in (1..=nodes).cycle().take(12) {
+                let flow = site.new_flow(0);
+                assert_ne!(site.send_by(node, flow, Segment::Syn), Outcome::Reached(1), "n{node} in step {step}");
+            }
+            site.step()?;
+        }
+        assert_eq!(servers_of(&mut site, 0), [2]);
+    }
+    Ok(())
+}
+
 #[test]
 fn new_backend_gets_no_client_before_its_role_is_known() -> Result {
-    const SLOW_PROBE: &str = "health.probe_selects_role = true\nprobe = { kind = 'tcp', port = 81, interval = '3s' }";
     let mut site = tier(3, 1)?;
     (11..=13).for_each(|server| site.set_health(server, Health::FailsProbe));
     // A new pool, a further backend, and the replacement of all.

@@ -112,7 +112,19 @@ pub struct Site {
 }
 
 impl Site {
+    /// Starts the hosts, and waits until they have formed a cluster.
     pub fn start(layout: Layout, seed: u64) -> Result<Self, Failure> {
+        let mut site = Self::boot(layout, seed);
+        site.advance(3 * STEP)?;
+        site.create_cluster();
+        site.advance_until("the cluster is formed", |site| {
+            site.world.reports_recovery() && site.world.now >= SETTLING_TIME
+        })?;
+        Ok(site)
+    }
+
+    /// Starts the hosts from their files, without a cluster.
+    pub fn boot(layout: Layout, seed: u64) -> Self {
         let mut random = Random::new(seed);
         let drift = layout.timing.drift_ppm_max;
         let hosts = NodeId::up_to(layout.nodes).map(|id| Host::new(id, layout.text(id), drift, &mut random)).collect();
@@ -144,12 +156,12 @@ impl Site {
         site.world.vip = site.layout.vip();
         site.world.witness = site.layout.has_witness.then(|| Witness::new(site.layout.text(WITNESS)));
         site.world.heal();
-        site.advance(3 * STEP)?;
-        site.world.bootstrap();
-        site.advance_until("the cluster is formed", |site| {
-            site.world.reports_recovery() && site.world.now >= SETTLING_TIME
-        })?;
-        Ok(site)
+        site
+    }
+
+    /// Creates the cluster on the first node.
+    pub fn create_cluster(&mut self) {
+        self.world.bootstrap();
     }
 
     pub fn run_for(&mut self, seconds: u64) -> Result<(), Failure> {

@@ -141,13 +141,18 @@ impl Decision {
     /// a different version. A guess could use a dead backend, or fence the active one.
     fn keep_pool(&mut self, id: PoolId, pool: &PoolSpec, input: &PolicyInput<'_>, findings: &Findings) {
         for (id, backend) in input.catalog.backends_of(id) {
-            let rotation = match input.installed.state(id) {
+            let installed = input.installed.state(id);
+            let rotation = match installed {
                 _ if pool.rules.has_one_active && findings.trust == Trust::Lost => Rotation::Paused,
-                installed if pool.rules.has_one_active => installed_role(installed),
+                _ if pool.rules.has_one_active => installed_role(installed),
                 BackendState::Active | BackendState::Draining => Rotation::In,
                 _ => Rotation::Out,
             };
-            let record = BackendRecord { rotation, ..record_in(pool, id, backend, findings) };
+            // A backend that is merely out still gets the new flows for which the Maglev table names it.
+            let is_rejecting =
+                !pool.rules.has_one_active && matches!(installed, BackendState::Closed | BackendState::Fenced);
+            let pool_mode = if is_rejecting { PoolMode::Rejecting } else { PoolMode::Normal };
+            let record = BackendRecord { rotation, pool_mode, ..record_in(pool, id, backend, findings) };
             self.records.insert(id, record);
         }
     }

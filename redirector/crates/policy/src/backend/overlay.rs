@@ -100,6 +100,11 @@ impl Overlay {
                 overlay.states.insert(backend, BackendState::Fenced);
             }
         }
+        // Likewise, only the committed state knows which backends have shown the role that a probe selects.
+        let with_roles = next.pools.values().filter(|pool| pool.rules.probe_selects_role);
+        for &backend in with_roles.flat_map(|pool| &pool.backends).filter(|id| !before.backends.contains_key(id)) {
+            overlay.states.entry(backend).or_insert(BackendState::Closed);
+        }
         overlay
     }
 }

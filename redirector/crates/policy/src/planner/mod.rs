@@ -306,6 +306,10 @@ impl Planner {
             self.absent_since.clear();
             return Vec::new();
         }
+        // `SetPanicMode` names all pools. An entry before it in the log may add a pool that must await its roles.
+        let unapplied = input.status.last.0.saturating_sub(input.status.applied.0);
+        let knows_all_pools = unapplied <= self.in_progress.len() as u64;
+
         let mut plans = Vec::new();
         for kind in ProposalKind::ALL {
             if self.in_progress.contains(&kind) {
@@ -317,7 +321,9 @@ impl Planner {
                 ProposalKind::Forwarding => self.previous_owners(input.state, input.times.new_flows, now),
                 ProposalKind::Draining => self.draining(input.state, now),
                 ProposalKind::Vips => self.vips(input, now),
-                ProposalKind::Backends => self.backends(input, now),
+                ProposalKind::Backends => self
+                    .backends(input, now)
+                    .filter(|next| knows_all_pools || !matches!(next, Command::SetPanicMode(_))),
                 ProposalKind::Joining => self.joining(input.state, now),
                 ProposalKind::OneActive => self.active_backends(input.state, now),
                 ProposalKind::PreviousPools => self.previous_pools(input, now),

@@ -189,6 +189,9 @@ impl ClusterState {
             ..Self::default()
         };
         apply_pools::follow_one_active(&mut state, LogIndex::FIRST);
+        // No backend has shown its role yet.
+        let with_roles = apply_pools::pools_with_roles(&state.config.content.objects);
+        state.pools_in_panic = with_roles.map(|name| (name.clone(), 0)).collect();
         state
     }
 

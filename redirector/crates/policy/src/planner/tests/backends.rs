@@ -340,6 +340,17 @@ fn share_is_0_exactly_while_all_backends_are_down() {
     assert_eq!(share(&world), Some(50));
 }
 
+/// That entry may add a pool with `probe_selects_role`, whose wait the new list of pools would end.
+#[test]
+fn panic_mode_waits_for_the_entry_of_another_proposer() {
+    let mut world = with_slow_start(3, &["one"], 1, 0);
+    for (unapplied, pools_in_panic) in [(1, 0), (0, 1)] {
+        world.unapplied = unapplied;
+        find(&mut world, 1, &[(ALL, "one")]);
+        assert_eq!(world.state.pools_in_panic.len(), pools_in_panic);
+    }
+}
+
 #[test]
 fn second_failure_starts_panic_mode_at_once() {
     let mut world = with_slow_start(3, &["one", "two"], 1, 0);

@@ -28,6 +28,8 @@ struct World {
     times: PoolTimers,
     /// Members that the configuration does not list any more.
     removed: BTreeSet<NodeId>,
+    /// Entries of other proposers that are in the log, but not applied.
+    unapplied: u64,
     now: Time,
 }
 
@@ -47,6 +49,7 @@ impl World {
             vips: DesiredHolders::default(),
             times: PoolTimers::default(),
             removed: BTreeSet::new(),
+            unapplied: 0,
             now: Time::ZERO,
         }
     }
@@ -90,7 +93,7 @@ impl World {
             leader: Some(NodeId(1)),
             commit: index,
             applied: index,
-            last: index,
+            last: LogIndex(index.0 + self.unapplied),
             has_quorum: true,
             ..RaftStatus::default()
         }
