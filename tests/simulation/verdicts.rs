@@ -169,9 +169,12 @@ fn short_outage_resets_nothing_on_a_node_that_has_long_had_no_path() -> Result {
 #[test]
 fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
     let mut site = tier(1, 1)?;
-    for (health, expected) in
-        [(Health::FailsProbe, "failing open:"), (Health::Filtered, "failing open:"), (Health::Refusing, "down:")]
-    {
+    for (health, expected) in [
+        (Health::FailsProbe, "failing open:"),
+        (Health::Filtered, "failing open:"),
+        (Health::Refusing, "down:"),
+        (Health::RefusesProbe, "failing open:"),
+    ] {
         site.set_health(1, health);
         site.settle()?;
         let headline = Verdict::of("n1", true, None, &site.problems()).headline;

@@ -37,7 +37,7 @@ impl Site {
         let is_database = self.layout.kind == Kind::Database;
         let outage = match health {
             _ if is_database => outage::SWITCHOVER,
-            Health::Up | Health::Busy | Health::FailsProbe | Health::Filtered => Duration::ZERO,
+            Health::Up | Health::Busy | Health::FailsProbe | Health::RefusesProbe | Health::Filtered => Duration::ZERO,
             Health::Closed(_) | Health::Refusing => outage::CLOSED_PORT,
             Health::Dead => outage::BACKEND_FAILURE,
         };

@@ -127,7 +127,7 @@ impl Responders for SiteFrom<'_> {
             Health::Up | Health::Closed(_) => Ok(()),
             Health::Busy => Err(BackendVerdict::Busy),
             Health::FailsProbe => Err(BackendVerdict::NotReady(ServerState::Unhealthy)),
-            Health::Refusing => Err(BackendVerdict::NotReady(ServerState::Refusing)),
+            Health::Refusing | Health::RefusesProbe => Err(BackendVerdict::NotReady(ServerState::Refusing)),
             Health::Filtered | Health::Dead => Err(BackendVerdict::Down),
         }
     }

@@ -13,6 +13,8 @@ pub enum Health {
     Busy,
     /// It serves, but fails its probe.
     FailsProbe,
+    /// It serves, but the port of its probe is closed.
+    RefusesProbe,
     /// It serves, but its firewall drops all checks.
     Filtered,
     /// It refuses the service with this index, and serves the others.
@@ -27,7 +29,7 @@ impl Health {
     /// Returns whether clients of a service get responses.
     pub(super) fn serves(self, service: usize) -> bool {
         match self {
-            Self::Up | Self::Busy | Self::FailsProbe | Self::Filtered => true,
+            Self::Up | Self::Busy | Self::FailsProbe | Self::RefusesProbe | Self::Filtered => true,
             Self::Closed(closed) => closed != service,
             Self::Refusing | Self::Dead => false,
         }
@@ -35,7 +37,7 @@ impl Health {
 
     /// Returns whether the checks for a service succeed.
     pub(super) fn passes(self, service: usize) -> bool {
-        !matches!(self, Self::FailsProbe | Self::Filtered) && self.serves(service)
+        !matches!(self, Self::FailsProbe | Self::RefusesProbe | Self::Filtered) && self.serves(service)
     }
 }
 

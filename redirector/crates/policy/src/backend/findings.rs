@@ -47,6 +47,8 @@ pub struct CheckResults {
     pub failed: BTreeMap<BackendId, BackendVerdict>,
     /// The backends in `failed` whose probe has failed.
     pub failed_probes: BTreeSet<BackendId>,
+    /// The backends in `failed` whose L4 checks have failed.
+    pub failed_l4_checks: BTreeSet<BackendId>,
     /// The backends whose probe finds them at their limit, and since when.
     pub busy: BTreeMap<BackendId, Time>,
     /// The [awaited](super::BackendPolicy::awaited) backends that have passed all their checks.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redirector_node::path_health::backends::Backends;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_policy::backend::verdict::BackendVerdict;
 
@@ -44,11 +45,18 @@ impl NodeFacts<'_> {
     /// Returns whether a service's pool is in panic mode, and has a backend that may serve although it fails its checks.
     fn fails_open(&self, name: &str) -> bool {
         let catalog = &self.desired.catalog;
-        let Some(service) = catalog.services.values().find(|service| service.name == name) else { return false };
-        let records = self.node.backends().policy.records();
-        let backends = catalog.backends_of(service.pool).filter_map(|(id, _)| records.get(&id));
-        let mut used = backends.filter(|record| record.phase() == BackendPhase::Panic);
-        used.any(|record| !record.verdict().is_refusal() && record.verdict() != BackendVerdict::Down)
+        let Some((&service, spec)) = catalog.services.iter().find(|(_, spec)| spec.name == name) else { return false };
+        let Backends { policy, checks, .. } = self.node.backends();
+        // A probe may go to another port, so only an L4 check shows that clients are refused.
+        let refuses_clients =
+            |id| checks.failed_l4_checks.contains(&id) || checks.closed_on_failed.contains(&(id, service));
+
+        let backends = catalog.backends_of(spec.pool).filter_map(|(id, _)| Some((id, policy.records().get(&id)?)));
+        let mut used = backends.filter(|(_, record)| record.phase() == BackendPhase::Panic);
+        used.any(|(id, record)| match record.verdict() {
+            BackendVerdict::Down => false,
+            verdict => !verdict.is_refusal() || !refuses_clients(id),
+        })
     }
 
     /// Returns whether this node stops a service to avoid a split brain. Its backends may all be healthy.

@@ -265,7 +265,9 @@ impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
             {
                 results.failed.insert(path.backend, verdict);
                 results.closed_on_failed.extend(closed.clone().map(|service| (path.backend, service)));
-                results.failed_probes.extend((path.probe_result() == CheckResult::Unhealthy).then_some(path.backend));
+                let [l4_checks, probe] = path.results();
+                results.failed_l4_checks.extend((l4_checks == CheckResult::Unhealthy).then_some(path.backend));
+                results.failed_probes.extend((probe == CheckResult::Unhealthy).then_some(path.backend));
             }
             if path.health.admitted
                 && let Some(since) = path.busy_since()
