@@ -184,6 +184,21 @@ fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
 }
 
 #[test]
+fn committed_probe_that_exposes_its_password_keeps_its_pool_up_and_is_a_problem() -> Result {
+    const PROBE: &str = "probe = { kind = 'https', port = 9, password_file = '/etc/redirector/passwords/web' }";
+    let mut layout = Layout::new(Kind::Tier, 1, 2);
+    layout.pools[0].settings = PROBE;
+    let mut site = Site::boot(layout, 1);
+    site.run_for(1)?;
+    site.create_cluster();
+    site.run_for(8)?;
+    assert_eq!(servers_of(&mut site, 0), [1, 2]);
+    let kinds: Vec<_> = site.problems().iter().map(|problem| problem.kind).collect();
+    assert_eq!(kinds, [ProblemKind::PasswordExposed]);
+    Ok(())
+}
+
+#[test]
 fn flapping_backend_stays_a_problem_between_its_outages_unless_it_was_drained() -> Result {
     for (kind, fault, is_drained) in [
         (Kind::Tier, Health::Dead, false),

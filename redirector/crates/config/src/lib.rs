@@ -23,6 +23,7 @@ mod managed;
 mod member_text;
 mod model;
 pub mod named_file;
+mod new_probes;
 mod objects;
 pub mod parse;
 mod renames;
@@ -62,6 +63,7 @@ pub use model::probe::{
     Bytes, ProbeConfig, ProbeKind, ProbeLogin, ProbeTarget, QueryType, ResponseCode, StatusRange, Statuses, TcpStep,
 };
 pub use model::service::*;
+pub use new_probes::check_new_probes;
 pub use objects::{ObjectChanges, Objects};
 use parse::diagnostic::DiagnosticCollector;
 pub use parse::diagnostic::{Diagnostic, Diagnostics};

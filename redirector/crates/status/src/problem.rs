@@ -95,6 +95,7 @@ kinds! {
     SnatExhausted "snat-exhausted" Clients "A node rejects new flows in mode `snat`, for lack of source ports or flow entries.";
     BackendsFull "backends-full" Clients "New flows wait or are rejected, since all backends of a pool have their `max_connections`.";
     VipExposed "vip-exposed" Other "A node's kernel accepts packets to a VIP that the configuration forbids.";
+    PasswordExposed "password-exposed" Other "A probe sends its password over TLS without verifying the server.";
     CertificateExpiring "certificate-expiring" Other "A certificate expires within 30 days.";
     NotRedundant "not-redundant" Other "The failure of one more node may break connections.";
 }

@@ -22,6 +22,10 @@ pub struct NodeSnapshot {
     /// The nodes that have given their traffic up because of their links, and itself if its link loses frames.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub faulty_links: BTreeSet<String>,
+    /// The pools whose probes send a password to an unverified server. They are not among the `problems`, since a node
+    /// that is not upgraded yet could not read that kind.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub exposing_pools: BTreeSet<String>,
     /// The problem to report instead of its `link-faulty`, if all nodes have the same fault.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shared_fault: Option<ClusterProblem>,

@@ -115,7 +115,16 @@ impl ActiveConfig {
 
     /// Parses a configuration. If the text has only shared tables, the own tables come from the running configuration.
     pub(crate) fn parse(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
-        self.read(name, text, || redirector_config::parse_any(name, text, &self.running))
+        let next = self.read(name, text, || redirector_config::parse_any(name, text, &self.running))?;
+        match redirector_config::check_new_probes(name, text, &next, Some(self.configured.named())) {
+            Err(mistakes) if !self.is_in_history(text) => Err(mistakes),
+            _ => Ok(next),
+        }
+    }
+
+    /// Returns whether an earlier version has this text. A rollback to it is no new input.
+    fn is_in_history(&self, text: &str) -> bool {
+        std::iter::successors(self.saved.before(), SavedConfig::before).any(|version| *version.content.text == *text)
     }
 
     /// Reads the shared tables of a configuration. The others come from the running configuration.

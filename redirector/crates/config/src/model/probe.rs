@@ -76,7 +76,7 @@ impl ProbeConfig {
 pub struct ProbeLogin {
     /// Whether it uses TLS.
     pub tls: bool,
-    /// The file with the CA of the server's certificate. Without it, any certificate is accepted.
+    /// The file with the CA of the server's certificate, or [`Self::NO_CA`]. Read it by [`Self::ca_file`].
     pub ca: Option<PathBuf>,
     /// The server's name, for TLS and HTTP.
     pub host: Option<String>,
@@ -89,6 +89,19 @@ pub struct ProbeLogin {
 impl ProbeLogin {
     /// The only directory with passwords. If a configuration could name any file, it could send a node's keys to a backend.
     pub const PASSWORD_DIRECTORY: &str = "/etc/redirector/passwords";
+
+    /// The value of `ca` by which an operator accepts any certificate.
+    pub const NO_CA: &str = "none";
+
+    /// Returns the file with the CA of the server's certificate. Without one, any certificate is accepted.
+    pub fn ca_file(&self) -> Option<&Path> {
+        self.ca.as_deref().filter(|ca| *ca != Path::new(Self::NO_CA))
+    }
+
+    /// Returns whether it sends a password over TLS to any server, although no operator has asked for that.
+    pub fn exposes_password(&self) -> bool {
+        self.tls && self.password_file.is_some() && self.ca.is_none()
+    }
 
     /// Returns whether a probe may send the content of this file.
     pub fn is_password_file(file: &Path) -> bool {

@@ -89,7 +89,7 @@ fn login(r: &mut Reader<'_>, kind: Kind) -> ProbeLogin {
         return ProbeLogin::default();
     }
     let tls = r.flag("tls").unwrap_or(kind == Kind::Https);
-    let ca = r.parsed("ca", absolute);
+    let ca = r.parsed("ca", ca);
     let host = r.parsed("host", domain);
     if ca.is_some() && !tls {
         r.report("ca", "the probe does not use TLS", "add tls = true");
@@ -107,6 +107,10 @@ fn login(r: &mut Reader<'_>, kind: Kind) -> ProbeLogin {
         r.require("user", "add the DN to bind as, as in user = \"cn=probe,dc=example,dc=org\"");
     }
     ProbeLogin { tls, ca, host, user, password_file }
+}
+
+fn ca(text: &str) -> Result<PathBuf, InvalidValue> {
+    if text == ProbeLogin::NO_CA { Ok(text.into()) } else { absolute(text) }
 }
 
 fn password_file(text: &str) -> Result<PathBuf, InvalidValue> {

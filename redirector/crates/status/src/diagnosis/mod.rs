@@ -55,6 +55,7 @@ pub fn diagnose(mut survey: Survey<'_>) -> Diagnosis {
 
     let mut effects = unheld_vips(&survey.vips, &holders);
     effects.extend(groups.iter().filter_map(|group| groups::problem(group, &snapshots)));
+    effects.extend(backends::exposed_passwords(&snapshots[&survey.me]));
     // This needs all snapshots: a node that does not respond may be the gateway that sees the replies.
     if unanswered.is_empty() {
         effects.extend(backends::bypassing_backends(&survey.backends, &snapshots));

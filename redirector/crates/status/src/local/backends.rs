@@ -1,7 +1,7 @@
 //! The backend problems that one node reports. It distinguishes setup mistakes that all look like a timeout, such as a
 //! missing VIP or a wrong address, and finds those that fail no health check.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use redirector_node::path_health::passive_check::Milestone;
 use redirector_policy::backend::BackendId;
 
 use super::NodeFacts;
-use crate::problem::{ClusterProblem, ProblemKind};
+use crate::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind};
 
 /// No path waits longer for the end of its hold-down.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(60);
@@ -69,6 +69,13 @@ impl NodeFacts<'_> {
         problems.extend(with_mtu_faults.filter_map(|host| self.large_frame_problem(host)));
         problems.extend(paths.failing_connections.iter().filter_map(|failing| self.connection_problem(failing)));
         problems
+    }
+
+    /// Returns the pools whose probes send a password to an unverified server.
+    pub(super) fn exposing_pools(&self) -> BTreeSet<String> {
+        let exposing =
+            self.config.pools.iter().filter(|pool| pool.probes().any(|probe| probe.login.exposes_password()));
+        exposing.take(PROBLEMS_PER_KIND).map(|pool| pool.name.clone()).collect()
     }
 
     /// Names a backend on which the connections of clients fail, or its pool if no other backend does better.

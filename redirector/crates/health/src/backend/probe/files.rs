@@ -35,7 +35,7 @@ pub struct ProbeFiles {
 impl ProbeFiles {
     pub fn read(login: &ProbeLogin) -> Result<Self, ProbeFileError> {
         Ok(Self {
-            authorities: read_optional("ca", login.ca.as_deref(), read_authorities)?.map(Arc::new),
+            authorities: read_optional("ca", login.ca_file(), read_authorities)?.map(Arc::new),
             password: read_optional("password_file", login.password_file.as_deref(), read_password)?,
         })
     }
@@ -90,6 +90,12 @@ mod tests {
     #[test]
     fn file_in_another_directory_is_no_password() {
         assert_eq!(read_password(Path::new("/etc/hostname")).unwrap_err(), "it is not in /etc/redirector/passwords");
+    }
+
+    #[test]
+    fn ca_none_names_no_file() {
+        let probe = redirector_config::parse_local_probe("test", "{ kind = 'https', ca = 'none' }").unwrap().unwrap();
+        assert!(ProbeFiles::read(&probe.login).unwrap().authorities.is_none());
     }
 
     #[test]
