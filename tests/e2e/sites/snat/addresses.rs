@@ -8,6 +8,7 @@ use std::{slice, thread};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::testbed::{Host, Lab, Role, Topology, client_addresses, source_addresses, vip4, vip6};
+use redirector_status::problem::ProblemKind;
 use socket2::{Domain, SockRef, Socket, Type};
 
 use super::site::{Service, advertised, member, vip};
@@ -15,6 +16,7 @@ use crate::harness::backends::TRY;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::examples::{SiteFiles, apply_host_profiles, wait_until_all_is_well};
 use crate::harness::servers::{Worker, wait_for_connection};
+use crate::harness::views::wait_for_problem;
 use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, shell, wait_at_most, wait_until};
 
 const SNAT_PORT: u16 = 8000;
@@ -71,6 +73,7 @@ fn clients_keep_their_source_address_and_may_change_their_mac_address() -> Resul
     wait_until_redundant(cluster)?;
 
     each_client_has_one_source(lab)?;
+    pools_that_change_to_dsr_lack_their_vips(cluster, &files)?;
     new_mac_is_served(lab, &clients, &[mac_change(1)])?;
 
     // Now the client sends no request for the VIP. A change of the MAC address deletes even permanent entries.
@@ -128,6 +131,26 @@ fn each_client_has_one_source(lab: &Lab) -> Result<()> {
     ensure!(split == 0 && all.len() > 1, "{figures}");
     println!("{figures}");
     Ok(())
+}
+
+/// b1 has no VIP. Its IPv6 address loses its only pool with source NAT, while its IPv4 address keeps two.
+fn pools_that_change_to_dsr_lack_their_vips(cluster: &Cluster, files: &SiteFiles) -> Result<()> {
+    let apply = |files: &SiteFiles| {
+        files.write(&cluster.lab)?;
+        cluster.run_ok("n1", &["apply", "--force", &cluster.file("n1")])
+    };
+    let mut changed = SiteFiles { cluster: cluster_file(), ..SiteFiles::example("snat")? };
+    for service in services().into_iter().filter(|service| service.mode == "snat") {
+        let tables = service.tables();
+        let dsr = tables.replace("'snat'", "'l2'").replace(&format!(", port = {SNAT_PORT}"), "");
+        changed.cluster = changed.cluster.replace(&tables, &dsr);
+    }
+    apply(&changed)?;
+    for vip in vips().into_iter().rev() {
+        wait_for_problem(cluster, "n1", ProblemKind::BackendLacksVip, &format!("not at {vip}:"))?;
+    }
+    apply(files)?;
+    wait_until_all_is_well(&cluster.lab)
 }
 
 /// An address of the lab's client that uses one service.

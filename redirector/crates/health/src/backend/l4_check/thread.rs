@@ -256,7 +256,8 @@ impl CheckThread {
     fn handle_response(&mut self, response: &Response, now: Time) {
         let Some(host) = self.hosts.get_mut(&response.host) else { return };
         let is_accepted = response.kind == ResponseKind::Accepted;
-        if response.vip == own_address(&host.checks) && !self.vips.contains(response.vip, now) {
+        // Only this host's services count: a pool with NAT may check the same address, as another host.
+        if response.vip == own_address(&host.checks) && host.state.services().all(|one| one.vip != response.vip) {
             if let Some(vip) = host.unreachable_vip() {
                 self.shared.symptoms.note(&host.checks, Symptom::UnreachableAt(vip), host.symptom_end(now));
             }
