@@ -101,3 +101,9 @@
       when: inventory_hostname == first
       register: applied
       changed_when: "'committed: 0 changes' not in applied.stdout"
+
+    # They name the backends and nodes that stay drained.
+    - name: Show the warnings of apply
+      ansible.builtin.debug:
+        var: applied.stderr_lines
+      when: applied.stderr | default('') | length > 0

@@ -95,7 +95,8 @@ impl Rollback {
 fn preview_rollback(node: &NodeArgs, version: Option<ConfigVersion>) -> Result<()> {
     let agent = node.agent()?;
     let saved = store::peek(&agent.settings.data_dir).context("cannot read the history")?;
-    let Target { version, text, warning } = rollback::select(&saved, &node.config()?, version)?;
-    output::print_warnings(warning);
-    print_preview(&agent.diff(&format!("version {version}"), &text)?)
+    let Target { version, text, warnings } = rollback::select(&saved, &node.config()?, version)?;
+    output::print_warnings(warnings);
+    // The text has the drains that the rollback would leave, so the agent must not decide on them again.
+    print_preview(&agent.diff(&format!("version {version}"), &redirector_config::without_drain_comments(&text))?)
 }

@@ -115,7 +115,19 @@ fn backends_follow_dns_and_outlive_its_failure() -> Result<()> {
 
     serve_zone(cluster, &records(&[1]))?;
     wait_for_backends(cluster, &["b1"])?;
-    wait_for_failures(cluster, 0, "")
+    wait_for_failures(cluster, 0, "")?;
+    drain_outlasts_the_file(cluster)
+}
+
+fn drain_outlasts_the_file(cluster: &Cluster) -> Result<()> {
+    serve_zone(cluster, &records(&[1, 2]))?;
+    wait_for_pool(cluster, "stateful4", &["10.77.2.1 1", "fd77--2-2 2"])?;
+    let backend = "stateful4/fd77--2-2";
+    cluster.wait_for_success("n1", &["drain", backend, "--wait", "0s"])?;
+    cluster.ensure_prints("n2", &["apply", &cluster.file("n2")], "committed: 0 changes")?;
+    cluster.wait_for_output("n2", &["get", "backends", backend], "TIMEOUT-IN")?;
+    cluster.run_ok("n2", &["undrain", backend])?;
+    wait_for_pool(cluster, "stateful4", &["10.77.2.1 1", "fd77--2-2 2"])
 }
 
 #[test]

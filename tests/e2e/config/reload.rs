@@ -9,7 +9,7 @@ use redirector::api::view::ProblemKind;
 use redirector_config::{CLUSTER_FILE, text};
 
 use crate::harness::views::problems;
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, output_text, wait_until};
 
 const NODES: [&str; 2] = ["n1", "n2"];
 
@@ -44,9 +44,9 @@ fn wait_for_status(cluster: &Cluster, parts: &[&str]) -> Result<()> {
 
 #[test]
 fn edited_file_is_reloaded_on_any_node_and_undoes_nothing() -> Result<()> {
-    let topology = Topology { nodes: 2, backends: 1, ..Topology::for_test("reload") };
+    let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("reload") };
     let cluster = Cluster::without_agents(&topology, Config::standard(&topology))?;
-    let shared = text::shared(&fs::read_to_string(cluster.lab.config_file("n1"))?)?;
+    let shared = text::shared(&fs::read_to_string(cluster.lab.config_file("n1"))?)?.replace("state = \"active\"\n", "");
     for node in NODES {
         let node_file = cluster.lab.config_file(node);
         fs::write(&node_file, text::with_shared(&fs::read_to_string(&node_file)?, "")?)?;
@@ -54,9 +54,44 @@ fn edited_file_is_reloaded_on_any_node_and_undoes_nothing() -> Result<()> {
     }
     cluster.lab.start_agents()?;
 
+    drains_stay(&cluster, &shared)?;
     playbook_succeeds_on_each_node(&cluster, &shared)?;
     change_made_elsewhere_stays(&cluster, &shared)?;
     broken_file_is_named_and_stops_no_start(&cluster)
+}
+
+fn drains_stay(cluster: &Cluster, shared: &str) -> Result<()> {
+    let backend = format!("{}/b2", cluster.config.pool[0].name);
+    let keeps_drains = |args: &[&str], result: &str| {
+        let output = cluster.run("n1", args)?;
+        let text = output_text(&output);
+        let names_both = [&*backend, "n2"].iter().all(|name| text.contains(&format!("undrain`: {name}")));
+        ensure!(output.status.success() && names_both && text.contains(result), "{args:?}: {text}");
+        ensure!(runs(cluster, "state = \"draining\"")?, "{args:?} has ended the drain");
+        Ok(())
+    };
+    cluster.run_ok("n1", &["drain", "n2", "--wait", "0s"])?;
+    cluster.run_ok("n1", &["drain", &backend, "--wait", "0s"])?;
+    cluster.ensure_fails("n1", &["rollback"], &format!("redirector undrain {backend}"))?;
+    let path = file(cluster, "n1").display().to_string();
+    keeps_drains(&["apply", &path, "--dry-run"], "0 changes")?;
+    keeps_drains(&["apply", &path], "committed: 0 changes")?;
+    keeps_drains(&["reload"], "nothing to apply")?;
+
+    fs::write(&path, with_timeout(shared, 40)?)?;
+    keeps_drains(&["reload"], "committed: 1 change")?;
+    cluster.restart_agent("n1")?;
+    cluster.wait_for_success("n1", &["apply", &path])?;
+    keeps_drains(&["rollback", "1", "--dry-run"], "1 change")?;
+    keeps_drains(&["rollback", "1"], "committed: 1 change")?;
+
+    fs::write(&path, cluster.run_ok("n1", &["get", "config"])?)?;
+    keeps_drains(&["apply", &path], "committed: 0 changes")?;
+    cluster.run_ok("n1", &["undrain", "n2"])?;
+    cluster.run_ok("n1", &["undrain", &backend])?;
+    cluster.ensure_prints("n1", &["apply", &path], "committed: 0 changes")?;
+    fs::write(&path, shared)?;
+    cluster.ensure_prints("n1", &["reload"], "nothing to apply")
 }
 
 fn playbook_succeeds_on_each_node(cluster: &Cluster, shared: &str) -> Result<()> {

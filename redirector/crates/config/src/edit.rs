@@ -1,5 +1,6 @@
 //! Changes single objects in the text of a configuration, and keeps everything else in it, such as comments.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -76,10 +77,7 @@ impl ObjectEdit {
             EditAction::Add(_) if *kind != ObjectKind::Backend && known.is_none() => last_part(text, *kind),
             _ => known,
         };
-        let Range { start, end } = part.unwrap_or(0..text.len());
-        let mut part: DocumentMut = text[start..end].parse()?;
-        self.change(&mut part)?;
-        Ok([&text[..start], &part.to_string(), &text[end..]].concat())
+        edit_part(text, part, std::slice::from_ref(self))
     }
 
     fn unknown_object(&self) -> EditError {
@@ -114,6 +112,27 @@ impl ObjectEdit {
         }
         Ok(())
     }
+}
+
+/// Applies edits of the backends of one pool, and parses that pool only once.
+pub(crate) fn edit_backends(text: &str, pool: &str, edits: &[ObjectEdit]) -> Result<String> {
+    edit_part(text, part_with(text, ObjectKind::Pool, pool), edits)
+}
+
+/// Applies edits to a byte range of a text. `None` is the whole text.
+fn edit_part(text: &str, part: Option<Range<usize>>, edits: &[ObjectEdit]) -> Result<String> {
+    let Range { start, end } = part.unwrap_or(0..text.len());
+    let mut part: DocumentMut = text[start..end].parse()?;
+    edits.iter().try_for_each(|edit| edit.change(&mut part))?;
+    Ok([&text[..start], &part.to_string(), &text[end..]].concat())
+}
+
+/// Returns the names of the backends of a pool for which the text has this field.
+pub(crate) fn backends_with_field(text: &str, pool: &str, field: &str) -> Result<HashSet<String>> {
+    let mut part: DocumentMut = text[part_with(text, ObjectKind::Pool, pool).unwrap_or(0..text.len())].parse()?;
+    let (backends, _) = find_list(&mut part, ObjectKind::Backend, &format!("{pool}/"))?;
+    let with_field = backends.iter().filter(|backend| backend.get(field).is_some());
+    Ok(with_field.filter_map(|backend| Some(backend.get("name")?.as_str()?.to_owned())).collect())
 }
 
 /// Returns the byte range of the top-level table that is or contains an object, including the comments before it.
@@ -209,9 +228,12 @@ impl<'a> ObjectList<'a> {
         }
     }
 
+    fn iter(&self) -> impl Iterator<Item = &Item> {
+        (0..).map_while(|index: usize| self.0.get(index))
+    }
+
     fn index(&self, kind: ObjectKind, name: &str) -> Option<usize> {
-        let mut objects = (0..).map_while(|index: usize| self.0.get(index));
-        objects.position(|object| object.get(kind.key()).and_then(Item::as_str) == Some(name))
+        self.iter().position(|object| object.get(kind.key()).and_then(Item::as_str) == Some(name))
     }
 
     fn find(self, kind: ObjectKind, name: &str) -> Option<&'a mut dyn TableLike> {

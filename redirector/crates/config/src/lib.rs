@@ -15,6 +15,7 @@
 mod auto_advertise;
 mod default_probe;
 mod diff;
+mod drains;
 mod duration;
 mod edit;
 mod fuzz;
@@ -40,6 +41,7 @@ use std::path::Path;
 
 pub use default_probe::probe_advice;
 pub use diff::{Change, Difference, Kind, diff};
+pub use drains::{Drain, DrainedText, ParsedText, without_drain_comments};
 pub use duration::parse_duration;
 pub use edit::{EditAction, EditError, ObjectEdit, ObjectKind};
 pub use fuzz::fuzz;

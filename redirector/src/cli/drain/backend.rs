@@ -1,4 +1,5 @@
-//! The drain of a backend: it keeps its flows, and gets no new ones. This is a change of the configuration.
+//! The drain of a backend: it keeps its flows, and gets no new ones. This is a change of the configuration, which
+//! later files keep.
 
 use std::time::Duration;
 

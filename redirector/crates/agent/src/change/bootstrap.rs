@@ -48,7 +48,7 @@ impl Proposer<'_> {
         backup: &Backup,
     ) -> Result<impl Future<Output = Result<(), BootstrapError>> + Send + use<>, ApplyError> {
         self.cluster.check_messaging()?;
-        let next = self.config.merge("the backup", &backup.text)?;
+        let next = self.config.parse_shared("the backup", &backup.text)?;
         // Fails here if this host cannot run the configuration.
         self.data_plane.compile(&self.config.saved.resolved.add_to(&next), self.config.key).await?;
         let version = backup.version.max(self.config.saved.version).next();

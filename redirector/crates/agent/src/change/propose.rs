@@ -7,7 +7,7 @@ use redirector_base::netlink;
 use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
-use redirector_config::{Config, ConfigFiles, ConfigVersion, ObjectEdit, text};
+use redirector_config::{Config, ConfigFiles, ConfigVersion, ObjectEdit, ParsedText, text};
 use redirector_dataplane::host_addresses;
 use redirector_dataplane::network::routes;
 use redirector_health::backend::probe::files;
@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use super::Proposer;
 use super::warnings::{Warnings, lost_pools};
+use crate::config::active::{ActiveConfig, DrainedFile};
 use crate::dns::review::UnprovenNames;
 use crate::error::ApplyError;
 use crate::member::outcome::{Change, PendingChange};
@@ -28,8 +29,9 @@ use crate::request::config::{ConfigRequest, ConfigResponse};
 use crate::request::peer::Caller;
 
 impl Proposer<'_> {
-    /// Proposes an operator's file, which may be stale or partial: members that it omits are kept. `force` allows it to
-    /// stop services. With `confirm`, the nodes revert unless the operator confirms the new version within that time.
+    /// Proposes an operator's file, which may be stale or partial: members that it omits are kept, and so are drains by
+    /// command. `force` allows it to stop services. With `confirm`, the nodes revert unless the operator confirms the new
+    /// version within that time.
     ///
     /// # Errors
     /// Fails if the file is invalid, or [`Self::apply`] rejects it. The running configuration stays.
@@ -43,7 +45,7 @@ impl Proposer<'_> {
         by: &str,
     ) -> Result<Change, ApplyError> {
         let text = self.config.keep_unlisted(text).text;
-        let mut next = self.config.parse(name, &text)?;
+        let DrainedFile { config: mut next, text, .. } = self.config.keep_drains(name, &text, ActiveConfig::parse)?;
         next.confirm_within = confirm.unwrap_or_default();
         self.apply(&next, &text, expect, Consent { force, edits: &[] }, by).await
     }
@@ -83,12 +85,16 @@ impl Proposer<'_> {
         by: &str,
     ) -> Result<(Change, Warnings), ApplyError> {
         let version = self.config.check_version(expect)?;
-        let text = edits.iter().try_fold(self.config.saved.content.text.to_string(), |text, edit| edit.apply(&text))?;
+        let running = self.config.saved.content.parsed();
+        let resolved = &self.config.saved.resolved;
+        let apply = |text: String, edit| running.edit_for_dns(edit, resolved).apply(&text);
+        let text = edits.iter().try_fold(running.text.to_owned(), apply)?;
         // A text without any `[[member]]` keeps the current members, so the edit would not remove the last one.
         if !self.config.running.members.is_empty() && !text::has_table(&text, "member") {
             return Err(UnsafeChange::NoMembers.into());
         }
         let next = self.config.parse("the changed configuration", &text)?;
+        let text = ParsedText { text: &text, objects: next.named() }.after_command(running, resolved);
         let warnings = self.warnings(&next).await?;
         Ok((self.apply(&next, &text, Some(version), Consent { force, edits }, by).await?, warnings))
     }
@@ -108,7 +114,9 @@ impl Proposer<'_> {
         let Some(edits) = self.config.find_edits(&files)? else {
             self.config.check_not_undone(file)?;
             let unlisted = warnings::unlisted_members(&file.name, &self.config.keep_unlisted(&file.text).unlisted);
-            let known = self.config.warning_if_behind(file).into_iter().chain(unlisted).collect();
+            let drains = warnings::kept_drains(&self.config.saved.content.parsed().drains());
+            let known = [self.config.warning_if_behind(file), unlisted, drains, self.drained_nodes()];
+            let known = known.into_iter().flatten().collect();
             // A pending change may outdate the file, so wait for it. Without one, this reload needs no quorum.
             let running = self.cluster.node.reconciler().running_version();
             let change = match self.cluster.consensus.as_ref().filter(|consensus| consensus.is_proposing()) {
@@ -190,10 +198,17 @@ impl Proposer<'_> {
     /// Returns the configuration that [`Self::apply_file`] would propose, and what an operator should know before.
     pub(crate) async fn review_file(&self, name: &str, text: &str) -> Result<(Config, Warnings), ApplyError> {
         let completed = self.config.keep_unlisted(text);
-        let next = self.config.parse(name, &completed.text)?;
+        let DrainedFile { config: next, drains, .. } =
+            self.config.keep_drains(name, &completed.text, ActiveConfig::parse)?;
         let mut warnings = self.warnings(&next).await?;
         warnings.known.extend(warnings::unlisted_members(name, &completed.unlisted));
+        warnings.known.extend(warnings::kept_drains(&drains).into_iter().chain(self.drained_nodes()));
         Ok((next, warnings))
+    }
+
+    /// Returns a warning if nodes are drained.
+    pub(super) fn drained_nodes(&self) -> Option<String> {
+        self.cluster.state().and_then(|state| warnings::drained_nodes(&state))
     }
 
     /// Returns what an operator should know before applying a configuration.

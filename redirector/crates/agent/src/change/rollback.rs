@@ -24,10 +24,11 @@ impl Proposer<'_> {
         by: &str,
     ) -> Result<(Change, Warnings), ApplyError> {
         let present = self.config.check_version(expect)?;
-        let Target { version, text, warning } = rollback::select(&self.config.saved, &self.config.configured, to)?;
+        let Target { version, text, warnings: known } =
+            rollback::select(&self.config.saved, &self.config.configured, to)?;
         let next = self.config.parse(&format!("version {version}"), &text)?;
         let mut warnings = self.warnings(&next).await?;
-        warnings.known.extend(warning);
+        warnings.known.extend(known.into_iter().chain(self.drained_nodes()));
         Ok((self.apply(&next, &text, Some(present), Consent { force, edits: &[] }, by).await?, warnings))
     }
 

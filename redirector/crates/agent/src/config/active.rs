@@ -11,7 +11,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use redirector_base::breaker::Breaker;
-use redirector_config::{CompletedText, Config, ConfigVersion, Diagnostics, Key, XdpMode, text};
+use redirector_config::{
+    CompletedText, Config, ConfigVersion, Diagnostics, Drain, DrainedText, Key, ParsedText, XdpMode, text,
+};
 use redirector_dataplane::host_addresses::{check_advertise, decide_advertise};
 use redirector_node::configuration::confirm::RunningVersion;
 use redirector_node::heartbeats::controller;
@@ -53,6 +55,14 @@ pub(crate) struct ActiveConfig {
     pub(crate) lost: Option<String>,
     /// Receives whether the cluster has committed the lost text again.
     pub(crate) pending_proposal: Option<oneshot::Receiver<bool>>,
+}
+
+/// An operator's file, as it would run.
+pub(crate) struct DrainedFile {
+    pub(crate) config: Config,
+    pub(crate) text: String,
+    /// The drains by command that it keeps.
+    pub(crate) drains: Vec<Drain>,
 }
 
 /// The last text that was read. It is valid until the running configuration changes.
@@ -128,8 +138,32 @@ impl ActiveConfig {
     }
 
     /// Reads the shared tables of a configuration. The others come from the running configuration.
-    pub(crate) fn merge(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
+    pub(crate) fn parse_shared(&self, name: &str, text: &str) -> Result<Config, Diagnostics> {
         self.read(name, text, || Ok((redirector_config::merge(name, text, &self.running)?, false)))
+    }
+
+    /// Returns the configuration that the shared tables of an operator's file would give, with the drains by command.
+    pub(crate) fn merge(&self, name: &str, text: &str) -> Result<Config, ApplyError> {
+        Ok(self.keep_drains(name, text, Self::parse_shared)?.config)
+    }
+
+    /// Reads an operator's file by `parse`, and adds the drains by command. Like members, they are those from before an
+    /// unconfirmed version.
+    pub(crate) fn keep_drains(
+        &self,
+        name: &str,
+        text: &str,
+        parse: fn(&Self, &str, &str) -> Result<Config, Diagnostics>,
+    ) -> Result<DrainedFile, ApplyError> {
+        let config = parse(self, name, text)?;
+        let before = if self.running.confirm_within.is_zero() { None } else { self.saved.before() };
+        let running = before.as_ref().unwrap_or(&self.saved).content.parsed();
+        let file = ParsedText { text, objects: config.named() };
+        let Some(DrainedText { text, drains }) = file.with_drains_of(running)? else {
+            return Ok(DrainedFile { config, text: text.to_owned(), drains: Vec::new() });
+        };
+        let config = parse(self, &format!("{name} with the drains that last until `redirector undrain`"), &text)?;
+        Ok(DrainedFile { config, text, drains })
     }
 
     /// Adds the members that a file does not list. Those that an unconfirmed version adds do not count yet, so the

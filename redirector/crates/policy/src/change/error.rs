@@ -68,6 +68,13 @@ pub enum HistoryError {
          a version of `redirector get history`"
     )]
     AddedMember(String),
+    #[error(
+        "the last change has drained {0}, and only `redirector undrain {0}` undoes that. To undo another change, name a \
+         version of `redirector get history`"
+    )]
+    Drained(String),
+    #[error("cannot keep the drains in that version")]
+    KeepDrains(#[from] redirector_config::EditError),
     #[error("{node} does not use version {newest} yet: run `redirector apply --confirm` on another node")]
     Behind { node: String, newest: ConfigVersion },
     #[error("version {0} needs no confirmation")]

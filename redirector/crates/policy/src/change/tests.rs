@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use proptest::prelude::*;
-use redirector_config::{Advertise, Config, ConfigVersion, EditAction, ObjectEdit, ObjectKind};
+use redirector_config::{Advertise, BackendState, Config, ConfigVersion, EditAction, ObjectEdit, ObjectKind};
 use redirector_types::node::NodeId;
 
 use super::*;
@@ -246,12 +246,31 @@ fn rollback_undoes_a_new_address_and_never_skips_a_join() {
     let before = site.config.clone();
     site.run("set member n3 address=192.0.2.33");
     let older = rollback::select(&SavedConfig::of(&site.state), &site.config, Some(ConfigVersion::FIRST)).unwrap();
-    assert!(older.warning.is_some() && site.parse(&older.text).members == site.config.members);
+    assert!(!older.warnings.is_empty() && site.parse(&older.text).members == site.config.members);
     site.roll_back().unwrap();
     assert_eq!(site.config, before);
 
     site.run("add witness n8 address=192.0.2.8");
     assert!(matches!(site.roll_back(), Err(HistoryError::AddedMember(name)) if name == "n8"));
+}
+
+#[test]
+fn rollback_ends_no_drain() {
+    let mut site = Site::new();
+    let state = |config: &Config| config.pools[0].backends[0].state;
+    site.run("set backend web/b weight=2");
+    let running = site.state.config.content.clone();
+    let text = edit("set backend web/a state=draining").apply(&running.text).unwrap();
+    let drained = Content::of(&site.parse(&text), &text);
+    site.apply(&drained.parsed().after_command(running.parsed(), &site.state.resolved));
+    assert!(matches!(site.roll_back(), Err(HistoryError::Drained(name)) if name == "web/a"));
+
+    let first = rollback::select(&SavedConfig::of(&site.state), &site.config, Some(ConfigVersion::FIRST)).unwrap();
+    assert!(first.warnings[0].ends_with("undrain`: web/a"), "{first:?}");
+    site.apply(&first.text);
+    assert_eq!((state(&site.config), site.config.pools[0].backends[1].weight), (BackendState::Draining, 1));
+    site.roll_back().unwrap();
+    assert_eq!((state(&site.config), site.config.pools[0].backends[1].weight), (BackendState::Draining, 2));
 }
 
 #[test]

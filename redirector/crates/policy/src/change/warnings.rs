@@ -2,11 +2,12 @@
 
 use std::net::IpAddr;
 
-use redirector_config::Config;
+use redirector_config::{Config, Drain};
 use redirector_types::net::interface::Interface;
 use redirector_types::node::{NodeId, name};
 
 use crate::backend::BackendPolicy;
+use crate::state::ClusterState;
 
 /// Returns a warning if a file has left members out. The operator may have meant to remove them.
 pub fn unlisted_members(file: &str, unlisted: &[String]) -> Option<String> {
@@ -14,6 +15,21 @@ pub fn unlisted_members(file: &str, unlisted: &[String]) -> Option<String> {
     (!unlisted.is_empty()).then(|| {
         format!("members that {file} does not list stay: {names}. Only `redirector remove member` removes one")
     })
+}
+
+/// Returns a warning if backends stay drained although a configuration would let them serve.
+pub fn kept_drains(drains: &[Drain]) -> Option<String> {
+    still_drained("backends", drains.iter().map(Drain::name).collect())
+}
+
+/// Returns a warning if nodes are drained, which no configuration changes.
+pub fn drained_nodes(state: &ClusterState) -> Option<String> {
+    let drained = state.members.keys().filter(|id| state.is_draining(**id) && !state.is_drained_by_rollout(**id));
+    still_drained("nodes", drained.map(|id| name(*id)).collect())
+}
+
+fn still_drained(kind: &str, names: Vec<String>) -> Option<String> {
+    (!names.is_empty()).then(|| format!("these {kind} stay drained until `redirector undrain`: {}", names.join(", ")))
 }
 
 /// Returns what an operator has to do for each node that a change removes. A change that removes all is refused.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use redirector_config::{Config, Diagnostics, ObjectChanges, Objects, with_members};
+use redirector_config::{Config, Diagnostics, ObjectChanges, Objects, ParsedText, with_members};
 use serde::{Deserialize, Serialize};
 
 use super::TextChange;
@@ -29,6 +29,11 @@ impl Content {
     /// Returns the shared part of a configuration. `text` has its shared tables, and may leave the members out.
     pub fn of(config: &Config, text: &str) -> Self {
         Self { objects: Arc::new(Objects::of(config)), text: with_members(text, config).into() }
+    }
+
+    /// Returns its text, with its services and pools.
+    pub fn parsed(&self) -> ParsedText<'_> {
+        ParsedText { text: &self.text, objects: self.objects.named() }
     }
 
     /// Returns the configuration of a node whose other tables are those of `own`. Errors call the content `name`.

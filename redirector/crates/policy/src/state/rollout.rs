@@ -156,7 +156,7 @@ impl ClusterState {
     }
 
     /// Returns whether a rolling upgrade decides when this node drains.
-    pub(super) fn is_drained_by_rollout(&self, id: NodeId) -> bool {
+    pub(crate) fn is_drained_by_rollout(&self, id: NodeId) -> bool {
         self.turn().is_some_and(|turn| turn.node == id && turn.drains)
     }
 
