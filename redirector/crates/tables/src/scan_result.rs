@@ -30,6 +30,8 @@ pub struct ScanResult {
     pub resets: Vec<Reset>,
     /// Idle connections whose clients get a *tickle*: a TCP segment whose response shows whether they still exist.
     pub idle: Vec<Flow>,
+    /// Those of them that may be in TIME_WAIT at both ends. Their backends must leave that state first.
+    pub time_wait: Vec<Flow>,
     /// Connections with source NAT whose backend may have given up on the client. Both ends get a tickle.
     pub unanswered: Vec<Flow>,
 }

@@ -103,6 +103,23 @@ impl Site {
         respond_and_close(self.open_half_closed()?)
     }
 
+    /// Leaves closed connections with TIME_WAIT on both sides: each end closes before it gets the other's FIN.
+    fn open_and_close_at_once(&self) -> Result<()> {
+        let connections = self.open()?;
+        let nft = |rules: &str| shell(&self.cluster.lab, "c1", &format!("nft '{rules}'"));
+        nft("add table inet late; add chain inet late in { type filter hook prerouting priority raw; }")?;
+        nft(&format!("add rule inet late in tcp sport {PORT} drop"))?;
+        for Connection { client, server } in &connections {
+            server.shutdown(Shutdown::Write)?;
+            client.shutdown(Shutdown::Write)?;
+        }
+        nft("delete table inet late")?;
+        for Connection { mut client, mut server } in connections {
+            ensure!(client.read(&mut [0])? + server.read(&mut [0])? == 0, "an end has sent data");
+        }
+        Ok(())
+    }
+
     fn drain(&self, wait: &str) -> Result<()> {
         for pool in &self.cluster.config.pool {
             let backend = format!("{}/{}", pool.name, pool.backend[0].name);
@@ -170,6 +187,18 @@ fn drain_ends_with_the_response_to_a_half_closed_request() -> Result<()> {
     }
     respond_and_close(waiting)?;
     site.drain("3m")
+}
+
+#[test]
+fn drain_does_not_wait_for_time_wait_at_both_ends() -> Result<()> {
+    let site = Site::start("timewait", &["l2", "gue", "nat", "snat"], "hash")?;
+    site.cluster.lab.refuse("b1", &format!("tcp dport {PORT} ct state invalid drop"))?;
+    site.open_and_close_at_once()?;
+    let waiting = site.open_half_closed()?;
+    site.drain("0s")?;
+    // Tickles restart TIME_WAIT, which then ends by itself only after a minute and a half.
+    wait_at_most(Duration::from_secs(70), "only the half-closed connections count", || site.has_flows_left(1))?;
+    respond_and_close(waiting)
 }
 
 #[test]

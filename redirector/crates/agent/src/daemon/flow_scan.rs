@@ -45,8 +45,7 @@ impl FlowScans {
         if let Err(error) = Tickler::reset(directory, desired, std::mem::take(&mut scan.resets)) {
             tracing::error!(%error, "cannot send TCP resets for ended source NAT connections");
         }
-        let idle = std::mem::take(&mut scan.idle);
-        if let Err(error) = Tickler::ask(directory, desired, idle, std::mem::take(&mut scan.unanswered)) {
+        if let Err(error) = Tickler::ask(directory, desired, &mut scan) {
             tracing::error!(%error, "cannot check whether idle connections still exist");
         }
         Some(scan)

@@ -10,6 +10,10 @@
 //! | in TIME_WAIT | ACK | ends at the next tickle, since the backend resets that socket |
 //! | vanished | none | [is unresponsive](Finding::Unresponsive) after some attempts |
 //!
+//! If both ends have closed at once, the backend is in TIME_WAIT too. It accepts the client's ACK and sends no reset, so
+//! the connection would look half-closed for as long as tickles restart both timers. A drain therefore also
+//! [ends the backend's TIME_WAIT](Inquiry::may_be_in_time_wait).
+//!
 //! Only unanswered tickles count against a client, never its idle time. So neither a restarted agent nor a stamp that lags
 //! behind a replica's can end a connection.
 
@@ -18,6 +22,7 @@ use std::collections::HashMap;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::flow::Timestamp;
 use redirector_tables::flows::Flow;
+use redirector_tables::scan_result::ScanResult;
 
 /// A scan selects at most this many connections, which take about a second to tickle.
 const TICKLES_MAX: usize = 1 << 16;
@@ -40,7 +45,7 @@ const LONG_PAUSE_S: u64 = 75;
 /// `nf_conntrack_tcp_timeout_close`.
 const FIREWALL_CLOSE_S: u64 = 10;
 
-/// After this many responses, a socket is not in TIME_WAIT, even if one reset was lost.
+/// After this many responses, a socket is not in TIME_WAIT, even if one reset was lost or its backend was in TIME_WAIT too.
 const CONFIRMING_RESPONSES: u8 = 3;
 
 /// Why it matters whether a connection still exists.
@@ -149,6 +154,12 @@ impl Inquiry {
         }
     }
 
+    /// Returns whether a drain waits for a closed flow that may be in TIME_WAIT at both ends. Most clients respond to the
+    /// first tickle with a reset, so their backends need no segment.
+    fn may_be_in_time_wait(&self, flow: &Flow) -> bool {
+        self.doubt == Doubt::Draining && flow.entry.is_closed() && self.responses > 0 && !self.is_confirmed
+    }
+
     fn finding(&self, now_s: u64) -> Finding {
         let has_timed_out =
             self.unanswered > ATTEMPTS || (self.unanswered == ATTEMPTS && self.has_waited(RETRY_S, now_s));
@@ -195,9 +206,10 @@ impl Inquiries {
         self.all.get(&(flow.v6, flow.index())).is_some_and(|inquiry| inquiry.tag == flow.entry.tag())
     }
 
-    /// Returns what is known about a connection, and adds it to `tickles` if one is due.
-    pub(super) fn ask(&mut self, candidate: Candidate<'_>, tickles: &mut Vec<Flow>, now: Timestamp) -> Finding {
+    /// Returns what is known about a connection, and adds it to the tickles of `result` if one is due.
+    pub(super) fn ask(&mut self, candidate: Candidate<'_>, result: &mut ScanResult, now: Timestamp) -> Finding {
         let flow = candidate.flow;
+        let tickles = if candidate.doubt == Doubt::Unanswered { &mut result.unanswered } else { &mut result.idle };
         let key = (flow.v6, flow.index());
         // Packets do not stamp an unassured entry. A response assures it, but only at some ages.
         let heard_at_s = if flow.entry.is_assured() { now.seconds.saturating_sub(flow.entry.idle(now)) } else { 0 };
@@ -208,6 +220,9 @@ impl Inquiries {
         inquiry.handle_scan(heard_at_s);
         if can_ask && inquiry.is_due(now.seconds) {
             tickles.push(*flow);
+            if inquiry.may_be_in_time_wait(flow) {
+                result.time_wait.push(*flow);
+            }
             inquiry.asked_at_s = now.seconds;
             inquiry.scans_since_asked = 0;
             inquiry.unanswered = inquiry.unanswered.saturating_add(1);
@@ -219,5 +234,40 @@ impl Inquiries {
             self.all.insert(key, inquiry);
         }
         inquiry.finding(now.seconds)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord4, FlowState};
+
+    use super::*;
+
+    /// Scans a flow once a second, whose client responds to each tickle. Returns the tickles, counted from 1, with which
+    /// its backend must leave TIME_WAIT.
+    fn tickles_that_end_time_wait(state: FlowState, doubt: Doubt) -> Vec<usize> {
+        let at = |second: u64| Timestamp::at(second * 1_000_000_000);
+        let entry = FlowEntry::first(1, 1, state, false, at(100)).refreshed(state, true, at(100));
+        let mut flow = Flow { v6: false, place: (0, 0), entry, record: FlowRecord4::default().record() };
+        let mut inquiries = Inquiries::default();
+        let mut tickles = Vec::new();
+        for now in (100..160).map(at) {
+            let mut result = ScanResult::default();
+            inquiries.begin_scan(NodeSet::default());
+            inquiries.ask(Candidate { flow: &flow, doubt, shows_responses: true }, &mut result, now);
+            if !result.idle.is_empty() {
+                tickles.push(!result.time_wait.is_empty());
+                flow.entry = flow.entry.restamped(now);
+            }
+        }
+        assert!(tickles.len() > CONFIRMING_RESPONSES.into());
+        (1..).zip(tickles).filter_map(|(number, ends_time_wait)| ends_time_wait.then_some(number)).collect()
+    }
+
+    #[test]
+    fn drain_ends_time_wait_on_the_backend_before_it_calls_a_flow_half_closed() {
+        assert_eq!(tickles_that_end_time_wait(FlowState::Closing, Doubt::Draining), [2, 3]);
+        assert!(tickles_that_end_time_wait(FlowState::Established, Doubt::Draining).is_empty());
+        assert!(tickles_that_end_time_wait(FlowState::Closing, Doubt::Closing).is_empty());
     }
 }

@@ -575,9 +575,8 @@ impl FlowRules<'_> {
             return None;
         }
 
-        let tickles = if doubt == Doubt::Unanswered { &mut result.unanswered } else { &mut result.idle };
         let candidate = Candidate { flow, doubt, shows_responses: self.shows_responses(flow) };
-        let finding = inquiries.ask(candidate, tickles, now.into());
+        let finding = inquiries.ask(candidate, result, now.into());
         match finding {
             // No FIN or RST will end this flow, and it would keep its port for hours.
             Finding::Unresponsive if doubt == Doubt::Unanswered => result.resets.extend(self.snat.abort(flow)),

@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::path::Path as FilePath;
 use std::sync::mpsc;
 use std::time::Duration;
-use std::{io, thread};
+use std::{io, mem, thread};
 
 use anyhow::Result;
 use etherparse::TcpHeader;
@@ -40,6 +40,7 @@ use redirector_policy::backend::BackendId;
 use redirector_tables::address::{ip, mac_bytes};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::flows::{Flow, Reset};
+use redirector_tables::scan_result::ScanResult;
 use socket2::{Domain, Socket, Type};
 
 use crate::path_frame::{FrameAddresses, Payload, write_payload};
@@ -57,6 +58,14 @@ const BURST: usize = 64;
 /// A keepalive acknowledges this much less than the backend has sent, since the client may lack the last data.
 /// Conntrack accepts twice this lag.
 const KEEPALIVE_ACK_LAG_BYTES: u32 = 1 << 15;
+
+/// Segments that end a backend's TIME_WAIT, and leave no socket. A live connection responds to a SYN with an ACK only.
+///
+/// TIME_WAIT gives way to a SYN with a later sequence number (RFC 9293, section 3.6.1), which one of two opposite numbers
+/// is. A second SYN in the window ends the half-open connection that this leaves (section 3.10.7.4). A RST would do that
+/// too, but conntrack accepts one with any number after a FIN, and would forget a half-closed connection.
+const END_TIME_WAIT: [Segment; 4] =
+    [Segment::Syn(0), Segment::Syn(1), Segment::Syn(1 << 31), Segment::Syn((1 << 31) + 1)];
 
 const LOOPBACK: XdpInterface = XdpInterface { mac: 0, ifindex: loopback::LOOPBACK, mtu: 0 };
 
@@ -82,7 +91,7 @@ enum Segment {
     Ack,
     /// A keepalive in the name of the client. Its numbers let it pass the backend's firewall.
     Keepalive(SequenceNumbers),
-    Syn,
+    Syn(u32),
     SynAck,
 }
 
@@ -112,7 +121,7 @@ impl Connection {
             (None, None) if self.reset.flow.record.binding.is_bound() => vec![Segment::Ack],
             // Most closed connections are gone, and each SYN would leave a half-open one.
             (None, None) if self.reset.flow.entry.state_bits() == FlowState::Closing as u8 => vec![Segment::Ack],
-            (None, None) => vec![Segment::Syn],
+            (None, None) => vec![Segment::Syn(0)],
         }
     }
 }
@@ -165,18 +174,16 @@ impl Tickler {
         })
     }
 
-    /// Starts a thread that asks whether connections still exist: the clients of `idle` ones, and both ends of
-    /// `unanswered` ones.
-    pub fn ask(
-        directory: &FilePath,
-        desired: &DesiredTables,
-        idle: Vec<Flow>,
-        unanswered: Vec<Flow>,
-    ) -> io::Result<()> {
+    /// Takes the tickles of a scan, and starts a thread that asks whether these connections still exist: the clients of
+    /// idle ones, and both ends of unanswered ones.
+    pub fn ask(directory: &FilePath, desired: &DesiredTables, scan: &mut ScanResult) -> io::Result<()> {
+        let [idle, time_wait, unanswered] = [&mut scan.idle, &mut scan.time_wait, &mut scan.unanswered].map(mem::take);
         if idle.is_empty() && unanswered.is_empty() {
             return Ok(());
         }
-        let tickler = Self::new(desired, unanswered.iter().map(|flow| BackendId(flow.entry.backend())));
+        let backends: HashSet<_> =
+            unanswered.iter().chain(&time_wait).map(|flow| BackendId(flow.entry.backend())).collect();
+        let tickler = Self::new(desired, backends.into_iter());
         let LocalNode { hash_key, snat_sources, .. } = &desired.node;
         let places: Vec<_> =
             unanswered.iter().map(|flow| flow.port_place(hash_key, snat_sources, &desired.registry)).collect();
@@ -185,6 +192,13 @@ impl Tickler {
             for (burst, places) in unanswered.chunks(BURST).zip(places.chunks(BURST)) {
                 for (flow, place) in burst.iter().zip(places) {
                     tickler.ask_backend(flow, *place, maps, &mut sockets)?;
+                }
+                thread::sleep(Duration::from_millis(1));
+            }
+            for burst in time_wait.chunks(BURST / END_TIME_WAIT.len()) {
+                for flow in burst {
+                    tickler.mark_if_closed(flow, maps);
+                    tickler.tickle_backend(flow, &END_TIME_WAIT, maps, &mut sockets)?;
                 }
                 thread::sleep(Duration::from_millis(1));
             }
@@ -200,13 +214,19 @@ impl Tickler {
     fn ask_backend(&self, flow: &Flow, place: Option<u32>, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
         let ports = maps.flows.ports(&self.node.hash_key, &self.node.idle, now());
         let numbers = place.and_then(|place| ports.numbers_of(flow, place));
-        self.tickle_backend(flow, numbers.map_or(Segment::Ack, Segment::Keepalive), maps, sockets)
+        self.tickle_backend(flow, &[numbers.map_or(Segment::Ack, Segment::Keepalive)], maps, sockets)
     }
 
     fn ask_client(&self, flow: &Flow, maps: &Maps, sockets: &mut Sockets) -> io::Result<()> {
+        self.mark_if_closed(flow, maps);
+        // A masquerading router responds to a plain ACK with a RST of its own, although its client has the connection.
+        sockets.tickle_client(flow, Segment::SynAck)
+    }
+
+    /// Marks a closed flow as ended, before a tickle. The client's response refreshes the flow entry, so the next
+    /// connection from the same client port would otherwise stay on a draining backend.
+    fn mark_if_closed(&self, flow: &Flow, maps: &Maps) {
         let hash = FlowHash::of(&self.node.hash_key, &flow.record.tuple, flow.v6);
-        // The client's response refreshes the flow entry. Mark a closed flow as ended, or the next connection from the
-        // same client port would stay on a draining backend.
         if flow.entry.is_closed()
             && let Some(cell) = maps.path_health.sequence_cell(SequenceCell::index(hash))
         {
@@ -214,8 +234,6 @@ impl Tickler {
             let seen_at_s = Timestamp::at(now()).seconds as u32;
             cell.store(hash, ClientSequence { last_data, next, seen_at_s, has_ended: true });
         }
-        // A masquerading router responds to a plain ACK with a RST of its own, although its client has the connection.
-        sockets.tickle_client(flow, Segment::SynAck)
     }
 
     fn new(desired: &DesiredTables, backends: impl Iterator<Item = BackendId>) -> Self {
@@ -269,10 +287,7 @@ impl Tickler {
         for segment in connection.segments_to_client() {
             sockets.tickle_client(flow, segment)?;
         }
-        for segment in connection.segments_to_backend() {
-            self.tickle_backend(flow, segment, maps, sockets)?;
-        }
-        Ok(())
+        self.tickle_backend(flow, &connection.segments_to_backend(), maps, sockets)
     }
 
     /// Returns whether a flow is open on its backend, and XDP no longer resets the connections there.
@@ -291,7 +306,7 @@ impl Tickler {
     }
 
     /// Sends over all paths, since the backend may have none that is marked alive.
-    fn tickle_backend(&self, flow: &Flow, segment: Segment, maps: &Maps, sockets: &mut Sockets) -> Result<()> {
+    fn tickle_backend(&self, flow: &Flow, segments: &[Segment], maps: &Maps, sockets: &mut Sockets) -> Result<()> {
         let source = match flow.translated_source(&self.node.snat_sources) {
             Some(source) => source,
             // Its source address was removed.
@@ -306,8 +321,8 @@ impl Tickler {
                 target_mac: mac_bytes(maps.neighbours.get(&path.neighbour, 0)?),
                 ..FrameAddresses::over(path, interface.mac, source.ip(), target.ip())
             };
-            let frame = tickle(&addresses, source.port(), target.port(), segment);
-            sockets.on_interface(interface.ifindex)?.send(&mut [frame]);
+            let frame = |segment: &Segment| tickle(&addresses, source.port(), target.port(), *segment);
+            sockets.on_interface(interface.ifindex)?.send(&mut segments.iter().map(frame).collect::<Vec<_>>());
         }
         Ok(())
     }
@@ -380,7 +395,7 @@ fn tickle(addresses: &FrameAddresses, source_port: u16, destination_port: u16, s
             acknowledgment_number: numbers.backend.wrapping_sub(KEEPALIVE_ACK_LAG_BYTES),
             ..plain
         },
-        Segment::Syn => TcpHeader { syn: true, ..plain },
+        Segment::Syn(sequence_number) => TcpHeader { syn: true, sequence_number, ..plain },
         Segment::SynAck => TcpHeader { syn: true, ack: true, ..plain },
     };
     let mut frame = Vec::new();
