@@ -76,11 +76,14 @@ spec:
             - { name: data, mountPath: /var/lib/redirector }
             - { name: pins, mountPath: /sys/fs/bpf }
             - { name: run, mountPath: /run/redirector }
+            - { name: addresses, mountPath: /run/redirector/addresses }
       volumes:
         - { name: config, hostPath: { path: /var/lib/redirector-kubernetes/config, type: DirectoryOrCreate } }
         - { name: data, hostPath: { path: /var/lib/redirector-kubernetes/data, type: DirectoryOrCreate } }
         - { name: pins, hostPath: { path: /sys/fs/bpf } }
         - { name: run, emptyDir: { medium: Memory } }
+        # The record of the addresses that the agent has added must outlive the pod, as they do.
+        - { name: addresses, hostPath: { path: /run/redirector-kubernetes/addresses, type: DirectoryOrCreate } }
       {{- else }}
           securityContext:
             # The socket belongs to the agent's user.
