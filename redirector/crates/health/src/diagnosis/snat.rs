@@ -71,7 +71,8 @@ fn quarantine_problem(config: &Config, status: &LocalStatus, now: Time) -> Optio
     }
     let cause = format!(
         "it gives no source ports to new UDP flows for another {} s, because backends may still reply to earlier flows: \
-         it has restarted too often, or has another member's address. Only its peers can serve them",
+         it has restarted too often, cannot write to its disk, or has another member's address. \
+         Only its peers can serve them",
         remaining.as_millis().div_ceil(1000)
     );
     Some(ClusterProblem::on_node(ProblemKind::SnatExhausted, &config.node.name, cause, "redirector get nodes"))

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// A point in time by both clocks of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Moment {
-    /// Wall clock in milliseconds since 1970. It may jump; use it for display only.
+    /// Wall clock in milliseconds since 1970. It may jump, so it orders nothing.
     pub at_ms: u64,
     /// Milliseconds since the host booted.
     pub uptime_ms: u64,

@@ -42,7 +42,7 @@ pub fn remove_backend_vips(
     remaining: &BTreeSet<Prefix>,
     former: &mut FormerSettings,
 ) -> Result<(), HostSetupError> {
-    // A backend's kernel may be older than Linux 5.18. Its addresses have no protocol number then.
+    // The operator may have added a VIP by hand, and it has no protocol number then.
     let (of_agent, others): (Vec<_>, Vec<_>) = local_prefixes()?.into_iter().partition(is_managed_by_agent);
     others.iter().filter(|entry| removed.contains(&prefix_of(entry))).try_for_each(LocalPrefix::remove)?;
     if has_ipv4(remaining) || !of_agent.is_empty() {
