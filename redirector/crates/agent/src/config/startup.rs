@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use redirector_cluster::raft::commands;
-use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText, text};
+use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText, ParsedText, text};
 use redirector_dataplane::host_addresses::{check_advertise, decide_advertise};
 use redirector_policy::change::{SavedConfig, losses};
 use redirector_policy::state::{ClusterState, Content};
@@ -97,8 +97,9 @@ impl Startup {
         let committed = saved.content.objects.with_own(&own);
         let files = ConfigFiles::read(node_file)?;
         let NamedText { name, text: file } = files.shared();
-        let mut running =
-            redirector_config::merge(name, &redirector_config::keep_unlisted(file, &committed).text, &committed)?;
+        let complete = redirector_config::keep_unlisted(file, &committed).text;
+        let of_file = redirector_config::merge(name, &complete, &committed)?;
+        let (mut running, _) = with_drains(name, of_file, complete, &saved.content)?;
         // If the file omits a voter, this node would serve without knowing it, and remove it on becoming the leader.
         if committed.voters().any(|(id, _)| running.voters().all(|(listed, _)| listed != id)) {
             return Err(mistakes);
@@ -129,6 +130,9 @@ impl Startup {
             shared = format!("{}\n{members}", text::without_members(&shared));
             running = redirector_config::merge(&format!("{name} with {MEMBERS_FILE}"), &shared, &running)?;
         }
+        if let Some(before) = &before {
+            (running, shared) = with_drains(name, running, shared, &before.content)?;
+        }
         let vips_before = before.as_ref().map(|before| before.content.objects.with_own(&running).vips);
         let vips_before = vips_before.unwrap_or_default();
         check_advertise(name, &running, &vips_before)?;
@@ -144,6 +148,15 @@ impl Startup {
         let saved = SavedConfig { version, content, resolved, managed, ..SavedConfig::default() };
         Ok(Self { running, saved, is_provisional: false, first_file: Some(file.clone()) })
     }
+}
+
+/// Returns the configuration of a file and its text, with the drains by command of the version `before`.
+fn with_drains(name: &str, config: Config, text: String, before: &Content) -> Result<(Config, String), Diagnostics> {
+    let file = ParsedText { text: &text, objects: config.named() };
+    // An edit can fail only if the text is not that of the configuration.
+    let Ok(Some(drained)) = file.with_drains_of(before.parsed()) else { return Ok((config, text)) };
+    let name = format!("{name} with the drains that last until `redirector undrain`");
+    Ok((redirector_config::merge(&name, &drained.text, &config)?, drained.text))
 }
 
 #[cfg(test)]
@@ -202,6 +215,22 @@ mod tests {
     #[test]
     fn file_is_provisional_if_the_committed_configuration_does_not_fit() {
         assert_eq!(start(Some(IN_FILE), Some((UNFIT, true))), Some(('1', 7, true)));
+    }
+
+    #[test]
+    fn load_keeps_a_drain_by_command() {
+        let pool = "[[pool]]\nname = 'web'\n[[pool.backend]]\nname = 'b1'\naddress = '10.0.0.1'\n\
+                    [[pool.backend]]\nname = 'b2'\naddress = '10.0.0.2'\n";
+        let text = format!("{pool}state = 'draining'\n# Until `redirector undrain`: web/b2 draining\n");
+        let config = redirector_config::parse("test", &[NODE, &text].concat()).unwrap();
+        let saved = SavedConfig { content: Content::of(&config, &text), is_committed: true, ..SavedConfig::default() };
+
+        let directory = tempfile::tempdir().unwrap();
+        let node_file = directory.path().join("node.toml");
+        fs::write(&node_file, [NODE, IN_FILE, pool].concat()).unwrap();
+        let Startup { running, saved, .. } = Startup::select(&node_file, Some(saved), Prefer::File).unwrap();
+        assert_eq!((running.vips.len(), &running.pools), (1, &config.pools));
+        assert_eq!(saved.content.parsed().drains().len(), 1);
     }
 
     #[test]
