@@ -64,8 +64,12 @@ impl Check {
         let lacks_node = files.as_ref().is_ok_and(ConfigFiles::lacks_node_tables);
         // A whole file does not need the node's, and may be meant to replace a broken one.
         let running = if lacks_node { running? } else { running.unwrap_or_default() };
-        let parsed =
-            files.and_then(|files| if lacks_node { parse_shared(&files, running.as_ref()) } else { files.parse() });
+        let parsed = files.and_then(|files| {
+            let config = if lacks_node { parse_shared(&files, running.as_ref()) } else { files.parse() }?;
+            let NamedText { name, text } = files.shared();
+            redirector_config::check_new_probes(name, text, &config, None)?;
+            Ok(config)
+        });
         match parsed {
             Ok(config) if lacks_node && running.is_none() => self.report(file, &config, &[], Some(WITHOUT_NODE)),
             Ok(config) => self.check_host(file, &config, running.as_ref()),

@@ -46,6 +46,16 @@ fn own_address_is_refused_as_a_vip() -> Result<()> {
         cluster.ensure_fails("n1", command, &refusal)?;
     }
 
+    for (probe, refusal) in [
+        ("kind = 'redis'", "has the default port 6379"),
+        ("kind = 'https', port = 80, password_file = '/etc/redirector/passwords/web'", "or ca = \"none\""),
+    ] {
+        let next = next_file(&cluster, &format!("{}probe = {{ {probe} }}\n", site(vip4(1))))?;
+        for command in ["check", "apply"] {
+            cluster.ensure_fails("n1", &[command, &next], refusal)?;
+        }
+    }
+
     // The address may also come after the VIP.
     cluster.lab.host("n1")?.ip(&[format!("address add {}/32 dev eth0", vip4(1))])?;
     wait_until("status names the VIP", || Ok(!problems(&cluster, "n1", ProblemKind::VipConflict)?.is_empty()))

@@ -133,6 +133,11 @@ impl Startup {
         if let Some(before) = &before {
             (running, shared) = with_drains(name, running, shared, &before.content)?;
         }
+        // The file of a node with peers may be a copy of what they have committed.
+        if commands::is_alone(&running) {
+            let known = before.as_ref().map(|before| before.content.objects.named());
+            redirector_config::check_new_probes(name, file, &running, known)?;
+        }
         let vips_before = before.as_ref().map(|before| before.content.objects.with_own(&running).vips);
         let vips_before = vips_before.unwrap_or_default();
         check_advertise(name, &running, &vips_before)?;
@@ -209,6 +214,16 @@ mod tests {
     fn committed_configuration_starts_whatever_the_file_has() {
         for file in [Some(IN_FILE), Some(TYPO), Some(""), None] {
             assert_eq!(start(file, Some((SAVED, true))), Some(('2', 7, false)), "{file:?}");
+        }
+    }
+
+    #[test]
+    fn probe_that_exposes_its_password_starts_only_if_it_ran_before() {
+        let pool = "[[pool]]\nname = 'p'\nprobe = { kind = 'https', password_file = '/etc/redirector/passwords/p' }\n";
+        let text = [IN_FILE, pool].concat();
+        assert_eq!(start(Some(&text), None), None);
+        for is_committed in [false, true] {
+            assert_eq!(start(Some(&text), Some((&text, is_committed))), Some(('1', 7, false)));
         }
     }
 
