@@ -228,6 +228,25 @@ fn frozen_backend_stays_reported_during_its_trial() -> Result {
     finish(clients.site)
 }
 
+/// Three nodes and three servers share the flows, so no path of a node sees more than a few.
+#[test]
+fn pool_that_fails_a_client_each_second_is_reported_until_its_repair() -> Result {
+    let mut clients = Clients::start(Kind::Tier, Protocol::Tcp)?.with_addresses(5);
+    let is_reported = |site: &Site| site.problems().iter().any(|problem| problem.kind == ProblemKind::ConnectionsFail);
+    for second in 0..40 {
+        let flow = clients.next_flow();
+        clients.site.send(flow, Segment::Syn);
+        clients.site.run_for(1)?;
+        clients.site.send(flow, Segment::Syn);
+        assert!(second < 16 || is_reported(&clients.site), "second {second}");
+    }
+    assert_eq!(clients.site.overridden_services(), 0);
+
+    clients.run(4, |_, _| Course::Served)?;
+    assert!(!is_reported(&clients.site));
+    finish(clients.site)
+}
+
 #[test]
 fn last_backend_is_not_ejected() -> Result {
     let mut clients = Clients::start(Kind::Tier, Protocol::Tcp)?;

@@ -230,11 +230,15 @@ pub(super) fn evaluate(records: &mut [&mut ServiceRecord], now: Time) {
         records.iter().flat_map(|record| record.flows.values()).filter_map(SampledFlow::served_client).collect();
     let handshakes: Vec<_> = records.iter().map(|record| record.history(Milestone::Handshake, &served, now)).collect();
     let responses: Vec<_> = records.iter().map(|record| record.history(Milestone::Response, &served, now)).collect();
+    let is_service_failing = History::fail_together(&handshakes, now);
     for (own, record) in records.iter_mut().enumerate() {
         record.retransmitted = handshakes[own].failures();
         record.unanswered = responses[own].failures();
         let faults = [(Milestone::Response, &responses), (Milestone::Handshake, &handshakes)]
             .map(|(milestone, all)| all[own].fault(milestone, all[own + 1..].iter().chain(&all[..own]), now));
         record.fault = faults.into_iter().flatten().max_by_key(|fault| (fault.is_total, fault.is_significant));
+        if is_service_failing && handshakes[own].has_failed_last() {
+            record.fault.get_or_insert(PassiveFault::OF_SERVICE);
+        }
     }
 }

@@ -5,6 +5,8 @@
 //!
 //! So a path is ejected only if all its sampled flows have failed for a second, they came from three client addresses,
 //! and chance cannot explain how much better the other paths did. That takes five to ten failures within a minute.
+//!
+//! A service that completes no handshake on any path is only reported. For that, the failures of its paths count together.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -56,6 +58,12 @@ pub struct PassiveFault {
     pub(super) is_significant: bool,
 }
 
+impl PassiveFault {
+    /// The service fails on all its paths, so none of them is to blame.
+    pub(super) const OF_SERVICE: Self =
+        Self { milestone: Milestone::Handshake, is_outlier: false, is_total: false, is_significant: false };
+}
+
 impl fmt::Display for PassiveFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.milestone {
@@ -77,6 +85,16 @@ impl History {
         attempts.sort_unstable_by_key(|attempt| (attempt.began_at, !attempt.has_failed));
         let streak = attempts.iter().rev().take_while(|attempt| attempt.has_failed).count();
         Self { attempts, streak }
+    }
+
+    /// Returns whether these paths together have a lasting streak. Few clients give none of them a streak of its own.
+    pub(super) fn fail_together(paths: &[Self], now: Time) -> bool {
+        let all = Self::new(paths.iter().flat_map(|path| &path.attempts).copied().collect());
+        !all.lasting_streak(now).is_empty()
+    }
+
+    pub(super) fn has_failed_last(&self) -> bool {
+        self.streak > 0
     }
 
     pub(super) fn failures(&self) -> usize {
