@@ -139,9 +139,13 @@ fn next_steps(converted: &Converted, directory: &Path) -> String {
             "Copy to /etc/redirector/ on each node: its file as node.toml, cluster.toml, ca.crt, and its node-NAME.crt and \
              node-NAME.key. Keep ca.key secret.",
         );
-        text + &step("Stop keepalived and start `redirector run` on each node. Then run `redirector init` on one.")
+        text + &step(
+            "On each node, run `systemctl disable --now keepalived`, and start `redirector run`. Then run `redirector init` on one.",
+        )
     } else {
-        text + &step("Copy both files to /etc/redirector/. Stop keepalived, and start `redirector run`.")
+        text + &step(
+            "Copy both files to /etc/redirector/. Run `systemctl disable --now keepalived`, and start `redirector run`.",
+        )
     }
 }
 

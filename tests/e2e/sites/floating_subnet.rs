@@ -43,6 +43,7 @@ fn floating_vip_works_alone_in_its_subnet_and_leaves_a_holder_without_agent() ->
         Ok(has_failed && cluster.run("n1", &["status"])?.status.success())
     })?;
     addresses_are_restored(lab)?;
+    address_of_another_program_is_named(&cluster)?;
 
     kill_nginx(lab, "n2")?;
     cluster.wait_for_output("n1", &["status"], "local-check-fails")?;
@@ -73,6 +74,15 @@ fn addresses_are_restored(lab: &Lab) -> Result<()> {
     shell(lab, "n1", "ip address flush to 192.0.2.10; ip address flush to 2001:db8::10")?;
     wait_for_addresses(lab, "n1", 1)?;
     wait_until_served_by(lab, "n1")
+}
+
+/// A leftover keepalived adds the VIP to a node. Here it is on a link that is down, so the holder meets no conflict.
+fn address_of_another_program_is_named(cluster: &Cluster) -> Result<()> {
+    shell(&cluster.lab, "n2", "ip link add other type veth peer other-peer; ip address add 192.0.2.10/32 dev other")?;
+    cluster.wait_for_output("n1", &["status"], "vip-conflict: 192.0.2.10")?;
+    shell(&cluster.lab, "n2", "ip link delete other")?;
+    cluster.wait_for_success("n1", &["status"])?;
+    wait_until_served_by(&cluster.lab, "n1")
 }
 
 fn dead_agent_yields_only_to_a_healthy_node(cluster: &Cluster) -> Result<()> {

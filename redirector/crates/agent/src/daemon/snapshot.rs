@@ -69,8 +69,8 @@ impl Agent {
         let me = &self.config.running.node.name;
         self.data_plane.desired.vips_taken_by_host(&self.config.running).map(move |vip| {
             let cause = format!(
-                "it is an address of the node {me}, which therefore does not balance it: use another VIP, or remove the \
-                 address there"
+                "it is an address of the node {me}, which therefore neither balances nor moves it: remove the address \
+                 there, and disable keepalived if that has added it, or use another VIP"
             );
             ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip address   # on {me}"))
         })

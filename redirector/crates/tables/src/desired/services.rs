@@ -3,8 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use redirector_config::{
-    Advertise, Config, DefaultAction, DownAction, Echo, HashBy, Mode, PortRange, Prefix, Protocol, Scheduler,
-    ServiceConfig,
+    Config, DefaultAction, DownAction, Echo, HashBy, Mode, PortRange, Prefix, Protocol, Scheduler, ServiceConfig,
 };
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as name_kind;
@@ -59,10 +58,10 @@ impl DesiredTables {
         pools.into_iter().filter(|pool| *pool != 0)
     }
 
-    /// Returns the configured VIPs that are not balanced, since this host has them as its own addresses.
+    /// Returns the configured VIPs that this host has as addresses, without the agent having added them.
     pub fn vips_taken_by_host(&self, config: &Config) -> impl Iterator<Item = Prefix> {
-        let balanced = config.vips.iter().filter(|vip| !vip.is_managed && vip.advertise != Advertise::Floating);
-        balanced.map(|vip| vip.address).filter(|vip| self.vips.get(vip).is_some_and(|entry| entry.id == 0))
+        let configured = config.vips.iter().filter(|vip| !vip.is_managed);
+        configured.map(|vip| vip.address).filter(|vip| self.vips.get(vip).is_some_and(|entry| entry.id == 0))
     }
 
     /// Returns the entries of all services: one for each single port, and one for each prefix of a port range.
