@@ -78,7 +78,7 @@ impl Check {
                 bail!("{} errors in {}", errors.list().len(), file.display())
             }
             Err(errors) => {
-                output::print_note(errors.render(io::stderr().is_terminal()));
+                eprintln!("{}", errors.render(io::stderr().is_terminal()));
                 bail!("{} is not valid", file.display())
             }
         }

@@ -190,7 +190,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            output::print_note(format_args!("redirector: {}", crate::advice::adapt(&format!("{error:#}"))));
+            eprintln!("redirector: {}", crate::advice::adapt(&format!("{error:#}")));
             if let Some(not_well) = error.downcast_ref::<status::NotWell>() {
                 not_well.exit_code()
             } else if error.is::<agent::NotApplied>() {

@@ -106,6 +106,10 @@ fn closed_pipe_does_not_change_the_exit_status() -> Result<()> {
     let closed = || -> Result<Stdio> { Ok(pipe()?.1.into()) };
     let example = Command::new(binary()?).args(["check", "--example", "full"]).stdout(closed()?).output()?;
     ensure!(example.status.success() && example.stderr.is_empty(), "{example:?}");
+    let site = tempfile::NamedTempFile::new()?;
+    fs::write(&site, "[[vip]]\naddress = '203.0.113.10'\n")?;
+    let valid = Command::new(binary()?).arg("check").arg(site.path()).stdout(closed()?).stderr(closed()?).status()?;
+    ensure!(valid.success(), "{valid}");
     for args in [&["check", "/dev/null/missing"][..], &["check", "Cargo.toml"]] {
         let failed = Command::new(binary()?).args(args).stderr(closed()?).output()?;
         ensure!(failed.status.code() == Some(1), "{args:?}: {failed:?}");

@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use crate::api::Client;
 use crate::api::view::{Flow, FlowFilter, FlowPage, FlowReader, PAGE_MAX, Source as _};
-use crate::cli::output::{Output, cell, cells, counted, duration, print_note, yes};
+use crate::cli::output::{Output, cell, cells, counted, duration, yes};
 use crate::cli::target::Target;
 
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ impl Flows {
             eprintln!("there are more flows: continue with --after {last}");
         }
         if let Some(note) = untracked_note(&untracked) {
-            print_note(note.trim_end());
+            eprintln!("{}", note.trim_end());
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use super::catalog::{self, Map};
 use super::decode::{Decoder, Scope};
 use super::entry::Entry;
 use super::key::Key;
-use crate::cli::output::{Output, Reader, Table, print, print_note, text_pairs};
+use crate::cli::output::{Output, Reader, Table, print, text_pairs};
 use crate::cli::target::Target;
 
 /// Rows of a table unless the user asks for another number. A flow table may have millions.
@@ -102,7 +102,7 @@ impl Dump {
         let note = table.fit(optional);
         print(table.render())?;
         if let Some(note) = note {
-            print_note(note.trim_end());
+            eprintln!("{}", note.trim_end());
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ impl Dump {
     /// Says how many entries were left out. It goes to standard error, so that `grep` does not hide it.
     fn note_truncation(&self, count: usize) {
         if count > self.limit() {
-            print_note(format_args!("{} of {count} entries are shown; --limit {count} shows all", self.limit()));
+            eprintln!("{} of {count} entries are shown; --limit {count} shows all", self.limit());
         }
     }
 }

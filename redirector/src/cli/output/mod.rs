@@ -146,7 +146,7 @@ pub(super) enum Reader {
     Gone,
 }
 
-/// Prints a text. `print!` would panic if the reader closes the pipe early.
+/// Prints the result of a command. Unlike `print!`, it fails if the text is lost, as on a full disk.
 pub(super) fn print(text: impl Display) -> Result<()> {
     to_stdout(|out| write!(out, "{text}")).map(drop)
 }
@@ -154,11 +154,6 @@ pub(super) fn print(text: impl Display) -> Result<()> {
 /// As [`print()`], with a line end.
 pub(super) fn print_line(line: impl Display) -> Result<()> {
     print(format_args!("{line}\n"))
-}
-
-/// Prints a line to standard error. `eprintln!` would panic if the reader closes the pipe early.
-pub(super) fn print_note(line: impl Display) {
-    let _ = writeln!(io::stderr(), "{line}");
 }
 
 pub(super) fn print_warnings(warnings: impl IntoIterator<Item = impl Display>) {

@@ -21,7 +21,7 @@ pub(super) use services::Services;
 
 use super::decode::age_us;
 use crate::api::view::{LocalMaps, Source as _};
-use crate::cli::output::{Output, Reader, print_note};
+use crate::cli::output::{Output, Reader};
 use crate::cli::target::Target;
 
 /// Moves a terminal's cursor to the top, and clears the screen.
@@ -97,7 +97,7 @@ impl Options {
                 // Only the first of several failures is reported. New maps have new counters, so rates start again.
                 Err(error) if earlier.is_some() => {
                     earlier = None;
-                    print_note(format_args!("{time}  cannot read the maps, will retry: {error:#}"));
+                    eprintln!("{time}  cannot read the maps, will retry: {error:#}");
                 }
                 _ => {}
             }
