@@ -27,6 +27,7 @@ const FOREIGN_FIELDS: &[(&[&str], &str, &str)] = &[
     (SITE, "virtual_router_id auth_pass", "remove it: the nodes speak no VRRP, and know each other as [[member]]"),
     (SITE, "advert_int", "write `heartbeat` in [liveness]"),
     (SITE, "sorry_server fallback", "write `backup` in [[pool]], with the name of another pool"),
+    (&["pool.backend"], "backup", "put such backends in a pool of their own, and name it in `backup` of this [[pool]]"),
     (SITE, "default_backend use_backend", "write `pool` in [[service]]"),
     (&["vip", "member"], "priority state", "write `nodes` in [[vip]], with the preferred node first"),
     (&["vip"], "nopreempt", "remove it: a node takes a VIP back only with preempt = true"),

@@ -291,10 +291,16 @@ impl<'a> Item<'a> {
     fn clean_form(&self, is_valid: impl Fn(&str) -> bool) -> Option<String> {
         let typed = self.spelling()?;
         let as_switch = if typed == "false" { "off" } else { &typed };
-        let forms = [as_switch, &typed, &typed.to_ascii_lowercase(), &format!("{typed}s")];
-        let forms = &forms[..if typed.parse::<f64>().is_ok() { 4 } else { 3 }];
+        let forms = [as_switch, &typed, &typed.to_ascii_lowercase()];
         if let Some(form) = forms.iter().find(|form| is_valid(form)) {
             return Some(self.write(format_args!("{form:?}")));
+        }
+
+        // A bare number means milliseconds in HAProxy, and seconds in keepalived.
+        let times = ["ms", "s"].into_iter().map(|unit| format!("{typed}{unit}")).filter(|time| is_valid(time));
+        let times: Vec<String> = times.map(|time| self.write(format_args!("{time:?}"))).collect();
+        if typed.parse::<f64>().is_ok() && !times.is_empty() {
+            return Some(times.join(", or "));
         }
 
         let words = typed.split([',', ';', ' ']).filter(|word| !word.is_empty());

@@ -79,6 +79,9 @@ pub(super) fn explain(error: &Error, line: &str, at: usize) -> (String, String) 
         _ if message.contains("carriage return") => "save the file with the line ends of Linux or Windows",
         line if line.starts_with("```") => "remove this line: it belongs to Markdown",
         line if line.starts_with([';', '!']) || line.starts_with("//") => "start a comment with #",
+        line if line.trim_end().ends_with('{') && !line.contains('=') => {
+            "write a [table] instead of a block; for a keepalived.conf, run `redirector convert`"
+        }
         _ if message.contains("string") => "put text between double quotes, on one line",
         _ => "correct the TOML syntax here: key = value, [table] or [[list of tables]]",
     };

@@ -71,6 +71,18 @@ fn error_names_what_copying_and_saving_have_added() {
 }
 
 #[test]
+fn habits_from_other_balancers_get_advice() {
+    for (text, advice) in [
+        (changed("min_migration_time = \"10s\"", "probe = { kind = 'icmp', interval = 2000 }"), "\"2000ms\", or write"),
+        (changed("weight = 5", "backup = true"), "a pool of their own"),
+        ("global_defs {\n}\n".to_owned(), "redirector convert"),
+    ] {
+        let found = errors(&text);
+        assert!(found[0].1.contains(advice), "{advice}: {found:?}");
+    }
+}
+
+#[test]
 fn errors_stop_at_a_screenful() {
     let unknown: String = (0..5000).map(|number| format!("key{number} = 1\n")).collect();
     for text in [unknown, "a b c\n".repeat(5000)] {
