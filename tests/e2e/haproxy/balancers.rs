@@ -71,13 +71,17 @@ pub(super) fn start(lab: &Lab, groups: &[Servers]) -> Result<Vec<Frontends>> {
 pub(super) fn set_state(lab: &Lab, cases: &[Case], server: usize, in_haproxy: &str, in_cluster: &str) -> Result<()> {
     for case in cases {
         let backend = format!("{}/s{server}", case.name());
-        let mut api = UnixStream::connect(lab.directory().join("haproxy.sock"))?;
-        writeln!(api, "set server {backend} state {in_haproxy}")?;
-        let response = io::read_to_string(api)?;
+        let response = ask_haproxy(lab, &format!("set server {backend} state {in_haproxy}"))?;
         ensure!(response.trim().is_empty(), "HAProxy: {response}");
         step::read(&mut lab.redirector("n1", &["set", "backend", &backend, &format!("state={in_cluster}")])?)?;
     }
     Ok(())
+}
+
+fn ask_haproxy(lab: &Lab, command: &str) -> Result<String> {
+    let mut api = UnixStream::connect(lab.directory().join("haproxy.sock"))?;
+    writeln!(api, "{command}")?;
+    Ok(io::read_to_string(api)?)
 }
 
 /// Serves the A records of the backends. Without an upstream server, dnsmasq refuses all other queries.
@@ -98,7 +102,13 @@ fn start_haproxy(lab: &Lab, sections: &str, port: u16) -> Result<()> {
     let host = lab.host(&format!("b{HAPROXY_HOST}"))?;
     let mut haproxy = host.command("haproxy");
     haproxy.arg("-f").arg(lab.write_file("haproxy.cfg", &config)?);
-    lab.start_server(host.name(), "haproxy", haproxy, port)
+    lab.start_server(host.name(), "haproxy", haproxy, port)?;
+    // It listens before it has resolved the names of its servers.
+    wait_until("HAProxy has the addresses of all servers", || {
+        let servers = ask_haproxy(lab, "show servers state")?;
+        // The fifth field of a server is its address.
+        Ok(servers.lines().all(|server| server.split(' ').nth(4) != Some("-")))
+    })
 }
 
 fn start_cluster(lab: &Lab, vip: Vec<Vip>, tables: &Tables) -> Result<()> {
