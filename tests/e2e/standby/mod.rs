@@ -1,7 +1,6 @@
 //! Hot standby: `supervise --group` on two nodes with a witness.
 
 mod applications;
-mod chaos;
 mod checkpoints;
 mod copies;
 mod example;

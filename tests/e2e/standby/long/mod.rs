@@ -1,4 +1,5 @@
 //! Further applications, and the recovery of a group from rare faults.
 
+mod chaos;
 mod databases;
 mod recovery;
