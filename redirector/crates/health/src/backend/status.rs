@@ -60,9 +60,10 @@ fn status_of(
     let state = if paths.states.have_answered(own_paths) { phase } else { backend_state::without_checks(phase) };
     let drain = backends.drains.status(id, now);
     let reason = match &drain {
-        _ if record.failure.is_some() => {
-            paths.states.first_fault(own_paths).map(|why| format!("no path to it is alive; the first: {why}"))
+        _ if record.failure.is_some() && state == BackendPhase::Standby && !record.is_out_for_fault() => {
+            Some("it responds, but has another role than its probe selects".to_owned())
         }
+        _ if record.failure.is_some() => why_failed(paths, own_paths),
         Some(drain) if !record.is_out_for_fault() => Some(drain.why()),
         _ if record.is_busy => Some("its probe finds it at its limit".to_owned()),
         _ => paths
@@ -73,6 +74,15 @@ fn status_of(
     };
     let state_age_ms = record.failure.map(|failure| (now - failure.since).as_millis() as u64);
     Some(BackendStatus { backend: id.0, state, reason, drain, state_age_ms, snat_port_usage: ports.of(id.0) })
+}
+
+/// Says which check fails. Paths are only mentioned if the backend has several.
+fn why_failed(paths: &Paths, own_paths: &[u16]) -> Option<String> {
+    let why = paths.states.first_fault(own_paths)?;
+    match own_paths.iter().filter(|path| **path != 0).count() {
+        0 | 1 => Some(why),
+        count => Some(format!("all its {count} paths fail; the first: {why}")),
+    }
 }
 
 /// Names a service that avoids the backend because of the passive check of any node.
