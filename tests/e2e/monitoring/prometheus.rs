@@ -133,8 +133,18 @@ fn prometheus_fires_for_a_dead_node_and_a_dead_service() -> Result<()> {
     .with_context(|| format!("{empty:?}"))?;
     let metrics = cluster.lab.get_ok("n1", "/metrics")?;
     ensure!(sample(&metrics, "redirector_problems{kind=\"service-down\"}") == Some(1.0), "{metrics}");
+    let named = "redirector_problem_info{kind=\"service-down\",subject=\"stateless4\"}";
+    ensure!(sample(&metrics, named) == Some(1.0), "{metrics}");
     ensure_promtool_accepts(&metrics)?;
     ensure_shipped_files_name_real_metrics(&metrics)
+}
+
+#[test]
+fn alerts_name_their_subjects() -> Result<()> {
+    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/monitoring/alerts_test.yml");
+    let output = Command::new("promtool").args(["test", "rules"]).arg(cases).output()?;
+    ensure!(output.status.success(), "{}", output_text(&output));
+    Ok(())
 }
 
 #[test]

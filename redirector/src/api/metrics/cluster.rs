@@ -1,6 +1,7 @@
 //! Metrics of the cluster as this node sees it: nodes, heartbeats, slots, consensus, replication and failovers.
 
-use std::fmt;
+use std::collections::BTreeSet;
+use std::{fmt, iter};
 
 use redirector_health::heartbeat::LatencySummary;
 use redirector_status::consensus::ConsensusStatus;
@@ -21,7 +22,16 @@ pub(super) fn summary(out: &mut Encoder, summary: Option<&Summary>) -> fmt::Resu
     rows.state("cluster_state", "The verdict of `status`: well, degraded or down.", |summary| {
         Some(variant_name(summary.verdict().state))
     })?;
-    rows.gauge("cluster_redundant", "Whether any one node may fail.", |summary| summary.verdict().is_redundant)
+    rows.gauge("cluster_redundant", "Whether any one node may fail.", |summary| summary.verdict().is_redundant)?;
+
+    // A subject may have several problems of one kind, and a series must be unique.
+    let mut subjects = BTreeSet::new();
+    for problem in summary.iter().flat_map(|summary| &summary.problems) {
+        let names = iter::once(&problem.subject).chain(&problem.further_subjects);
+        subjects.extend(names.map(|subject| (problem.kind.name(), subject.as_str())));
+    }
+    let mut rows = out.table(subjects, ["kind", "subject"], |(kind, subject)| [kind.to_owned(), subject.to_owned()]);
+    rows.gauge("problem_info", "A problem that `status` names, with its node, service, VIP or backend.", |_| true)
 }
 
 pub(super) fn nodes(out: &mut Encoder, nodes: &[Node]) -> fmt::Result {
