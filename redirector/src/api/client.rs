@@ -11,6 +11,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use redirector_agent::DrillOptions;
+use redirector_agent::request::inspect::InspectResult;
 use redirector_agent::request::{PeerResponse, Status, StatusPart, StatusResponse};
 use redirector_base::worker;
 use redirector_policy::state::backup::Backup;
@@ -21,6 +22,7 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
 use super::access::GROUP;
+use super::inspect::InspectPeers;
 use super::types::{Changed, Draft, DrainOptions, DrainState, DrillReport, Edits, Replacement};
 use super::{AGE_HEADER, Problem};
 
@@ -116,6 +118,11 @@ impl Client {
     /// Returns a part of the state of all other agents.
     pub(crate) fn ask_peers(&self, status: Status) -> Result<Vec<PeerResponse>> {
         self.get(&format!("/internal/peers/{}", path_segment(status)?))
+    }
+
+    /// Has the agent ask other nodes about their maps.
+    pub(crate) fn inspect_peers(&self, asked: &InspectPeers) -> Result<Vec<InspectResult>> {
+        self.request_with(Method::POST, "/internal/inspect", asked)
     }
 
     fn request<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T> {

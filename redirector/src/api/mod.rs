@@ -11,10 +11,12 @@
 
 mod access;
 mod client;
+pub(crate) mod inspect;
 mod metrics;
 mod problem;
 mod routes;
 mod server;
+pub(crate) mod trace;
 mod types;
 pub mod view;
 mod web;

@@ -21,6 +21,7 @@ use tower_layer::Layer as _;
 
 use super::access::{self, CONTROLLER_DIRECTORY, Caller, GROUP};
 use super::routes::{self, ApiState, REQUEST_TIMEOUT};
+use super::trace::PeerTrace;
 use super::{Problem, path, web};
 
 /// Most clients at a time. Read-only clients have a limit of their own, so that they cannot lock root out.
@@ -29,13 +30,17 @@ const CLIENTS_MAX: usize = 64;
 /// Pause after a failed `accept`. The process may be out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Removes the socket files when the agent stops.
-pub(crate) struct Socket(Vec<PathBuf>);
+/// Removes the socket files when the agent stops, and ends a trace that it runs for a peer.
+pub(crate) struct Socket {
+    files: Vec<PathBuf>,
+    trace: PeerTrace,
+}
 
 impl Drop for Socket {
     fn drop(&mut self) {
+        self.trace.stop();
         // If this fails, the next agent replaces the file.
-        for path in &self.0 {
+        for path in &self.files {
             let _ = fs::remove_file(path);
         }
     }
@@ -46,22 +51,24 @@ pub(crate) fn listen(file: &Path, config: &Config, agent: Handle) -> Result<Sock
     let node = &config.node;
     let control = path(node);
     let listener = bind(node, &control)?;
-    let mut socket = Socket(vec![control.clone()]);
+    let mut socket = Socket { files: vec![control.clone()], trace: PeerTrace::default() };
     // Only a warning: a witness without root cannot chown its socket to a group that it is not in.
     if let Some(Err(error)) = access::group().map(|group| access::grant_group_access(group, &node.run_dir, &control)) {
         tracing::warn!(%error, "cannot give the group {GROUP} access to {}", control.display());
     }
     let owner = fs::metadata(&control).context("cannot read the socket's owner")?.uid();
+    let inspections = agent.inspections();
     let state = ApiState::new(file, config, agent);
     web::start(node, state.clone())?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().thread_name("api").enable_all().build()?;
     // Tokio sockets belong to the runtime that is current when they are created: the new one, not the agent's.
     let entered = runtime.enter();
+    runtime.spawn(routes::serve_peers(state.clone(), socket.trace.clone(), inspections));
     let for_controller = node.run_dir.join(CONTROLLER_DIRECTORY).join(control.file_name().unwrap_or_default());
     match bind(node, &for_controller) {
         Ok(listener) => {
-            socket.0.push(for_controller);
+            socket.files.push(for_controller);
             let server = Server::new(routes::controller_router(state.clone()), owner);
             runtime.spawn(server.accept(UnixListener::from_std(listener)?));
         }

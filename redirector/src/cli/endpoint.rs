@@ -16,11 +16,11 @@ pub(super) struct Endpoint {
 impl Endpoint {
     pub(super) fn parse(text: &str) -> Option<Self> {
         if let Ok(prefix) = without_brackets(text).parse() {
-            return Some(Self { prefix, ports: None });
+            return Some(Self { prefix: canonical(prefix), ports: None });
         }
         let (host, ports) = text.rsplit_once(':')?;
         let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-        let prefix = without_brackets(host).parse().ok()?;
+        let prefix = canonical(without_brackets(host).parse().ok()?);
         Some(Self { prefix, ports: Some((first.parse().ok()?, last.parse().ok()?)) })
     }
 
@@ -51,6 +51,11 @@ pub(super) fn with_ports(host: &str, ports: impl fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{ports}") } else { format!("{host}:{ports}") }
 }
 
+/// Turns `::ffff:10.0.0.1`, as dual-stack servers log an IPv4 client, into the address that its packets have.
+fn canonical(prefix: Prefix) -> Prefix {
+    if prefix.is_single() { prefix.address().to_canonical().into() } else { prefix }
+}
+
 fn without_brackets(text: &str) -> &str {
     text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text)
 }
@@ -65,6 +70,7 @@ mod tests {
             assert_eq!(Endpoint::parse(text).unwrap().to_string(), text);
         }
         assert_eq!(Endpoint::parse("[2001:db8::1]").unwrap().to_string(), "2001:db8::1");
+        assert_eq!(Endpoint::parse("::ffff:192.0.2.1").unwrap().to_string(), "192.0.2.1");
         for invalid in ["", "web/b1", "80", "192.0.2.1:x", "10.0.0.1/8", "[2001:db8::1", "10.0.0.1:70000"] {
             assert_eq!(Endpoint::parse(invalid), None);
         }

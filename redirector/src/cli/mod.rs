@@ -129,9 +129,9 @@ enum Command {
     /// Show services, slots and flows as the BPF maps have them, or any single map. The agent need not run.
     #[command(subcommand)]
     Maps(maps::Maps),
-    /// Explain where a flow goes, and why.
+    /// Explain what the cluster does with the packets of a client, and why.
     Why(why::Why),
-    /// Show what XDP decides about matching packets, live.
+    /// Show what the nodes decide about matching packets, live. tcpdump cannot see these packets.
     Trace(trace::Trace),
     /// Check this host for settings that break or slow down XDP forwarding.
     Doctor(doctor::Doctor),

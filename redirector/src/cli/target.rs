@@ -5,9 +5,11 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use redirector_agent::config::load_running;
+use redirector_agent::request::inspect::{INSPECT_TIMEOUT, InspectResult};
 use redirector_agent::request::{PeerResponse, Status, StatusResponse};
 use redirector_config::{Config, LogFormat, NodeConfig};
 use redirector_dataplane::maps::Maps;
@@ -18,6 +20,7 @@ use serde::de::DeserializeOwned;
 use super::agent::NodeAgent;
 use super::config_link::{self, CONFIG, RUN_DIR};
 use super::output::Output;
+use crate::api::inspect::InspectPeers;
 use crate::api::view::{LocalMaps, Source};
 use crate::api::{Client, Problem};
 
@@ -208,6 +211,14 @@ impl Source for Target {
 
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
         Ok(self.node.client()?.ask_peers(status).map_err(anyhow::Error::new)?)
+    }
+
+    fn inspect_peers(&self, asked: &InspectPeers) -> Result<Vec<InspectResult>, Problem> {
+        if self.pins.is_some() {
+            return Err(anyhow!("only the agent can ask it: write --config FILE instead of --pins").into());
+        }
+        let client = self.node.client()?.within(INSPECT_TIMEOUT + Duration::from_secs(1));
+        Ok(client.inspect_peers(asked).map_err(|error| anyhow!("this node cannot ask it: {error}"))?)
     }
 
     fn config(&self) -> Result<Option<Config>, Problem> {

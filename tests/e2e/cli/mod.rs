@@ -1,6 +1,7 @@
 //! What commands show.
 
 mod api;
+mod client;
 mod connections;
 mod long;
 mod maps;

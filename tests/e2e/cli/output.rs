@@ -10,6 +10,7 @@ use redirector::api::view::Backend;
 use serde_json::Value;
 use xtask::step;
 
+use super::client::{client_is_found_from_any_node, node_without_a_response_is_named};
 use super::connections::connections_are_counted_once_in_the_cluster;
 use super::tracing::trace_shows_both_paths_and_survives_agent_restart;
 use crate::harness::requests::ensure_served;
@@ -20,15 +21,17 @@ const ESCAPE: char = '\x1b';
 #[test]
 fn commands_count_trace_and_suit_their_reader() -> Result<()> {
     let topology = Topology { nodes: 2, backends: 2, ..Topology::for_test("output") };
-    let mut config = Config::standard(&topology).with_echo();
+    let mut config = Config::standard(&topology).with_echo().with_holders();
     config.pool[0].backend[1].weight = 3;
     let cluster = Cluster::up(&topology, config)?;
     cluster.wait_for_success("n1", &["status"])?;
     connections_are_counted_once_in_the_cluster(&cluster)?;
     runbooks_work_as_written(&cluster)?;
     colour_needs_a_terminal(&cluster)?;
+    client_is_found_from_any_node(&cluster)?;
     trace_shows_both_paths_and_survives_agent_restart(&cluster)?;
     tables_fit_100_columns(&cluster)?;
+    node_without_a_response_is_named(&cluster)?;
     log_is_json_with_priorities(&cluster)
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use lab::testbed::{Role, Topology};
+use redirector_agent::request::inspect::InspectRequest;
 use redirector_agent::request::peer::{
     CaKeyRequest, CallError, ConfigRequest, DrillRequest, MemberKeysRequest, PeerRequest, SigningRequest, call,
 };
@@ -52,6 +53,7 @@ fn expected(sender: Sender, request: Option<&PeerRequest>) -> Outcome {
         None => Outcome::Denied,
         Some(PeerRequest::Status(_)) => Outcome::Denied,
         Some(PeerRequest::Config(ConfigRequest::Version | ConfigRequest::Check { .. })) => Outcome::Denied,
+        Some(PeerRequest::Inspect(_)) => Outcome::Denied,
         Some(PeerRequest::Drill(_)) => Outcome::Denied,
         Some(PeerRequest::CaKey(_)) => Outcome::Denied,
         Some(PeerRequest::Signing(_)) => Outcome::Served,
@@ -65,7 +67,7 @@ fn expected(sender: Sender, request: Option<&PeerRequest>) -> Outcome {
 }
 
 /// Returns one request of each kind. None changes the cluster.
-fn requests() -> [PeerRequest; 7] {
+fn requests() -> [PeerRequest; 8] {
     let change = ContentChange::whole(&Content::default());
     let options = DrillOptions { duration_ms: 2_000, force: true, only_check: true };
     [
@@ -76,6 +78,7 @@ fn requests() -> [PeerRequest; 7] {
         PeerRequest::CaKey(CaKeyRequest(KeyHash([0; 32]))),
         PeerRequest::Signing(SigningRequest(String::new())),
         PeerRequest::MemberKeys(MemberKeysRequest),
+        PeerRequest::Inspect(InspectRequest(r#""HeldVips""#.to_owned())),
     ]
 }
 
@@ -120,6 +123,7 @@ impl Peer {
         let result = match request {
             PeerRequest::Status(query) => self.wait(call(&self.0, to, query, WAIT_TIMEOUT)).map(drop),
             PeerRequest::Config(query) => self.wait(call(&self.0, to, query, WAIT_TIMEOUT)).map(drop),
+            PeerRequest::Inspect(query) => self.wait(call(&self.0, to, query, WAIT_TIMEOUT)).map(drop),
             PeerRequest::Drill(query) => self.wait(call(&self.0, to, query, WAIT_TIMEOUT)).map(drop),
             PeerRequest::Signing(query) => self.wait(call(&self.0, to, query, WAIT_TIMEOUT)).map(drop),
             PeerRequest::CaKey(query) => self.wait(call(&self.0, to, query, WAIT_TIMEOUT)).map(drop),

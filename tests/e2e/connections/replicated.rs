@@ -10,7 +10,6 @@ use anyhow::{Context as _, Result, ensure};
 use fixtures::node;
 use lab::testbed::{Config, Topology, vip4};
 use lab::traffic::HTTP_PORT;
-use redirector::api::view::Flow;
 use redirector::api::why::Explanation;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::reason::Reason;
@@ -18,6 +17,7 @@ use redirector_ebpf::reason::Reason;
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::flows::{flows_off_maglev_choice, send_new_flows_to, wait_until_in_sync};
 use crate::harness::traffic::Idle;
+use crate::harness::views::flows_of_node;
 use crate::harness::{Cluster, all_service_kinds, ensure_for, wait_until};
 
 const CONNECTIONS: usize = 100;
@@ -126,7 +126,7 @@ mod long {
         let mut open = Idle::open(cluster, &[target], 12)?;
         wait_until_served_by(cluster, &others[0], &mut open)?;
         ensure_for(IDLE_TIMEOUT + Duration::from_secs(1), || open.ensure_on(&BACKENDS))?;
-        let listed: Vec<Flow> = cluster.lab.ask(&owner, &["get", "flows"])?;
+        let listed = flows_of_node(cluster, &owner)?;
         for connection in &open.0 {
             let flow = listed.iter().find(|flow| flow.source == connection.source);
             ensure!(flow.is_some_and(|flow| flow.idle_s < IDLE_TIMEOUT.as_secs()), "expired on {owner}: {flow:?}");

@@ -84,7 +84,7 @@ pub(crate) fn committed_state<'a>(nodes: &'a BTreeMap<String, Node>, of: &str) -
 }
 
 /// Checks that connections which enter at a node take the route that `why` reports there, and that their owner lists
-/// them in `get flows`.
+/// them in `maps flows`.
 pub(crate) fn ensure_why_matches_packets(cluster: &Cluster, at: &str) -> Result<()> {
     cluster.steer_to(&[at])?;
     // A change of the tables excuses no failed request.
@@ -158,7 +158,7 @@ fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
         let Some(owner) = &why.owner else { continue };
         forwarded += u32::from(owner != at);
         if !listed.contains_key(owner) {
-            listed.insert(owner, cluster.lab.ask(owner, &["get", "flows"])?);
+            listed.insert(owner, flows_of_node(cluster, owner)?);
         }
         let has_ends = |flow: &&Flow| (flow.source, flow.destination) == *ends;
         let flow = listed[owner].iter().find(has_ends).with_context(|| format!("{owner} does not list {ends:?}"))?;
@@ -170,6 +170,12 @@ fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
         explanations.len()
     );
     Ok(())
+}
+
+/// Returns a node's own entries of the newest 10,000 flows. `get flows` shows only one node's entry of each.
+pub(crate) fn flows_of_node(cluster: &Cluster, node: &str) -> Result<Vec<Flow>> {
+    let view: Value = cluster.lab.ask(node, &["maps", "flows", "--limit", "10000"])?;
+    Ok(Vec::deserialize(&view["flows"])?)
 }
 
 /// Returns a new flow from an unused client address.

@@ -75,7 +75,7 @@ fn ensure_shown_as_held(cluster: &Cluster, vip: IpAddr) -> Result<()> {
 
     let table = cluster.run_ok(VICTIM, &["get", "vips"])?;
     let line = table.lines().find(|line| line.contains(&vip.to_string())).unwrap_or_default();
-    ensure!(line.contains("here") && line.contains(&format!("{VICTIM},n")), "{table}");
+    ensure!(line.split_whitespace().nth(1) == Some(VICTIM) && line.contains(&format!("{VICTIM},n")), "{table}");
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 mod changes;
 mod drill;
+mod inspect;
 mod managed;
 mod monitoring;
 mod source;
@@ -19,6 +20,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
+pub(super) use inspect::serve_peers;
 use redirector_agent::Handle;
 use redirector_config::{Config, NodeConfig};
 use serde::de::DeserializeOwned;
@@ -102,7 +104,7 @@ pub(super) fn router(state: ApiState) -> Router {
         .merge(views::private())
         .merge(upgrade::readable())
         .merge(changes::readable())
-        .merge(restricted.route_layer(middleware::from_fn(require_admin)))
+        .merge(restricted.merge(inspect::restricted()).route_layer(middleware::from_fn(require_admin)))
         .split_for_parts();
     describe_problems(&mut description);
     let description = Arc::new(description);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use redirector_agent::request::inspect::InspectResult;
 use redirector_agent::request::{PeerResponse, Status, StatusResponse};
 use redirector_base::clock::thread_cpu_time;
 use redirector_config::Config;
@@ -17,6 +18,7 @@ use tokio::sync::oneshot;
 
 use super::{Api, ApiState, with_age};
 use crate::api::Problem;
+use crate::api::inspect::InspectPeers;
 use crate::api::view::{LocalMaps, Source};
 
 pub(super) type Outcome = Result<Response, Problem>;
@@ -63,6 +65,10 @@ impl Source for AgentSource {
 
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {
         Ok(self.runtime.block_on(self.api.agent.ask_peers(status)))
+    }
+
+    fn inspect_peers(&self, asked: &InspectPeers) -> Result<Vec<InspectResult>, Problem> {
+        Ok(self.runtime.block_on(self.api.agent.inspect(&asked.nodes, &asked.request)))
     }
 
     fn config(&self) -> Result<Option<Config>, Problem> {

@@ -18,7 +18,7 @@ use crate::api::access::Caller;
 use crate::api::view::{
     self, AvailabilityOptions, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, Source,
 };
-use crate::api::why::{Explanation, WhyRequest, explain};
+use crate::api::why::{ClientReport, ClientRequest, Explanation, WhyRequest, explain, explain_client};
 
 /// Returns the routes for all clients, also those of the HTTP listener.
 pub(super) fn readable() -> Routes {
@@ -32,7 +32,7 @@ pub(super) fn summary() -> Routes {
 
 /// Returns the routes that only the control socket has. They name clients and users.
 pub(super) fn private() -> Routes {
-    Routes::new().routes(routes!(flows)).routes(routes!(events))
+    Routes::new().routes(routes!(flows)).routes(routes!(why_client)).routes(routes!(events))
 }
 
 /// Makes a view, and responds with its JSON.
@@ -94,16 +94,22 @@ async fn availability(api: Api, Query(options): Query<AvailabilityOptions>) -> O
     serve(api, move |source| view::availability(source, &options)).await
 }
 
-/// Show the flows that this node tracks, in pages of 1,000 or at most 10,000.
+/// Show the flows of all nodes, each once, in pages of 1,000 or at most 10,000.
 #[utoipa::path(get, path = "/v1/flows", tag = "read", params(FlowFilter), responses((status = OK, body = view::FlowPage)))]
 async fn flows(api: Api, Query(filter): Query<FlowFilter>) -> Outcome {
     serve(api, move |source| view::flow_page(source, &filter)).await
 }
 
-/// Explain where a flow goes, and why.
+/// Explain where a flow goes, and why. The response is that of the node that decides.
 #[utoipa::path(get, path = "/v1/why", tag = "read", params(WhyRequest), responses((status = OK, body = Explanation)))]
 async fn why(api: Api, Query(request): Query<WhyRequest>) -> Outcome {
     serve(api, move |source| explain(source, request)).await
+}
+
+/// Show the flows of a client, and what happens to its new ones.
+#[utoipa::path(get, path = "/v1/why/client", tag = "read", params(ClientRequest), responses((status = OK, body = ClientReport)))]
+async fn why_client(api: Api, Query(request): Query<ClientRequest>) -> Outcome {
+    serve(api, move |source| explain_client(source, request)).await
 }
 
 /// Show this node's event log. With `follow`, the response has one event in a line, and does not end.

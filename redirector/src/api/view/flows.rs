@@ -1,10 +1,11 @@
-//! The flows that this node tracks, filtered and in pages.
+//! The flows that this node tracks, and their filter.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use redirector_base::clock::now;
 use redirector_config::Prefix;
+use redirector_dataplane::maps::held_vips;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::{owner, path};
@@ -22,8 +23,9 @@ use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::flow_pages::NodeFlow;
 use super::names::{HALF_CLOSED, protocol, state};
-use super::{LocalMaps, Names, Source};
+use super::{LocalMaps, Names};
 use crate::api::Problem;
 use crate::api::types::optional_text;
 
@@ -41,14 +43,11 @@ const STATES: [&str; 10] = [
     "other",
 ];
 
-/// Flows in a page unless the client asks for another number.
-const PAGE_DEFAULT: usize = 1000;
-
-/// Most flows in a page. The agent holds a page in memory.
-pub(crate) const PAGE_MAX: usize = 10_000;
+/// A flow's position is its hash without this many bits. JavaScript and jq round numbers of more than 53 bits.
+const POSITION_SHIFT: u32 = 11;
 
 // Arguments of the command, and parameters of the route.
-#[derive(Clone, Debug, Serialize, Deserialize, IntoParams, clap::Args)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams, clap::Args)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct FlowFilter {
@@ -66,7 +65,7 @@ pub(crate) struct FlowFilter {
     pub(crate) owner: Option<String>,
     /// Show only flows of clients in this prefix.
     #[arg(long, value_name = "PREFIX", value_parser = prefix)]
-    #[serde(default, deserialize_with = "optional_text")]
+    #[serde(default, deserialize_with = "optional_text", skip_serializing_if = "Option::is_none")]
     #[param(value_type = Option<String>)]
     pub(crate) source: Option<Prefix>,
     /// Show only flows in this state.
@@ -84,18 +83,7 @@ fn prefix(text: &str) -> Result<Prefix, String> {
     text.parse().map_err(|error| format!("it {error}"))
 }
 
-/// A part of the list of flows.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct FlowPage {
-    /// The flows.
-    pub flows: Vec<Flow>,
-    /// The value of `after` for the next page. `None`: this is the last one.
-    pub next: Option<u64>,
-    /// Stateless services that the filter includes. Their flows are tracked only while a Maglev entry is migrating.
-    pub untracked: Vec<String>,
-}
-
-/// A flow that this node tracks.
+/// A tracked flow.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Flow {
     #[schema(value_type = String)]
@@ -117,6 +105,9 @@ pub struct Flow {
     /// The source that its backend sees in mode `snat`.
     #[schema(value_type = Option<String>)]
     pub translated_source: Option<SocketAddr>,
+    /// The nodes that track it. The other fields are from the first one.
+    #[serde(default)]
+    pub nodes: Vec<String>,
 }
 
 impl FlowFilter {
@@ -175,25 +166,6 @@ fn require_known(kind: u32, name: &str, known: &[&str]) -> Result<(), Problem> {
     Err(Problem::not_found(format!("no {noun} is called `{name}`: {advice}")))
 }
 
-/// Returns one page of flows.
-pub(crate) fn flow_page(source: &dyn Source, filter: &FlowFilter) -> Result<FlowPage, Problem> {
-    let limit = filter.limit.unwrap_or(PAGE_DEFAULT);
-    if !(1..=PAGE_MAX).contains(&limit) {
-        return Err(Problem::bad_request(format!("`limit` is from 1 to {PAGE_MAX}: continue with `after`")));
-    }
-    let reader = FlowReader::open(source.local_maps()?)?;
-    let mut found = reader.flows(filter)?;
-    let (positions, flows): (Vec<_>, _) = found.by_ref().take(limit).unzip();
-    let has_more = found.next().is_some();
-    let next = if has_more { positions.last().copied() } else { None };
-    Ok(FlowPage { flows, next, untracked: reader.untracked(filter)? })
-}
-
-/// Returns the paging cursor of a flow: its index in the flow table, with all IPv6 flows after the IPv4 flows.
-fn position(flow: &TrackedFlow) -> u64 {
-    (u64::from(flow.v6) << 40) | u64::from(flow.index())
-}
-
 pub(crate) fn age_s(flow: &TrackedFlow, now_ns: u64) -> u64 {
     now_ns.saturating_sub(flow.record.since) / 1_000_000_000
 }
@@ -242,14 +214,41 @@ impl FlowReader {
         })
     }
 
-    /// Returns the flows that match, each with its position. It ignores the filter's limit.
-    pub(crate) fn flows(&self, filter: &FlowFilter) -> Result<impl Iterator<Item = (u64, Flow)>, Problem> {
+    /// Returns all flows that match. It ignores the filter's limit and cursor.
+    pub(crate) fn flows(&self, filter: &FlowFilter) -> Result<impl Iterator<Item = Flow>, Problem> {
+        Ok(self.of_clients(filter)?.filter_map(|flow| self.describe(&flow)).filter(|flow| filter.matches(flow)))
+    }
+
+    /// Returns the first flows that match after the filter's cursor.
+    pub(super) fn first_flows(&self, filter: &FlowFilter, count: usize) -> Result<Vec<NodeFlow>, Problem> {
+        let LocalMaps { maps, node, .. } = &self.local;
+        let held = held_vips::held(maps)?;
+        let mut first: BTreeMap<(u64, SocketAddr), NodeFlow> = BTreeMap::new();
+        for tracked in self.of_clients(filter)? {
+            let position =
+                FlowHash::of(&node.hash_key, &tracked.record.tuple, tracked.v6).flow_bits() >> POSITION_SHIFT;
+            let key = (position, tracked.source());
+            let is_too_late = first.len() == count && first.last_key_value().is_some_and(|(last, _)| key > *last);
+            if is_too_late || filter.after.is_some_and(|after| position <= after) {
+                continue;
+            }
+            let Some(flow) = self.describe(&tracked).filter(|flow| filter.matches(flow)) else { continue };
+
+            let has_source_port = flow.translated_source.is_some() && tracked.record.binding.member() == node.id;
+            let holds_vip = held.contains(&flow.destination.ip());
+            first.insert(key, NodeFlow { position, flow, has_source_port, holds_vip });
+            if first.len() > count {
+                first.pop_last();
+            }
+        }
+        Ok(first.into_values().collect())
+    }
+
+    /// Checks the filter, and returns the entries of its clients. That is much cheaper than to describe all entries.
+    fn of_clients(&self, filter: &FlowFilter) -> Result<impl Iterator<Item = TrackedFlow>, Problem> {
         filter.check(&self.local.names, &self.owners())?;
         let tracked = self.local.maps.flows.iter(&self.local.node.hash_key);
-        Ok(tracked
-            .filter(|flow| filter.after.is_none_or(|after| position(flow) > after))
-            .filter_map(|flow| Some((position(&flow), self.describe(&flow)?)))
-            .filter(|(_, flow)| filter.matches(flow)))
+        Ok(tracked.filter(|flow| filter.source.is_none_or(|prefix| prefix.contains(flow.source().ip()))))
     }
 
     /// Returns the names of this node, of the named members, and of all nodes in the slot table.
@@ -306,6 +305,7 @@ impl FlowReader {
             idle_s: idle_s(flow, self.now),
             since_s: age_s(flow, self.now),
             translated_source: flow.translated_source(&node.snat_sources),
+            nodes: vec![self.nodes[usize::from(node.id)].clone()],
         })
     }
 }
@@ -328,7 +328,7 @@ fn backends(local: &LocalMaps) -> Result<HashMap<u16, FlowBackend>, MapsError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use clap::Parser;
     use redirector_ebpf::tables::names::NameKey;
     use redirector_tables::desired::ids::Registry;
@@ -345,7 +345,7 @@ mod tests {
         Line::try_parse_from(["x"].into_iter().chain(line.split_whitespace())).map(|line| line.filter)
     }
 
-    fn listed() -> Flow {
+    pub(in crate::api::view) fn listed() -> Flow {
         Flow {
             source: "10.0.0.7:4000".parse().unwrap(),
             destination: "10.77.0.1:80".parse().unwrap(),
@@ -361,6 +361,7 @@ mod tests {
             idle_s: 0,
             since_s: 12,
             translated_source: None,
+            nodes: vec!["n1".into()],
         }
     }
 
@@ -369,7 +370,7 @@ mod tests {
         let text = concat!(
             r#"{"source":"10.0.0.7:4000","destination":"10.77.0.1:80","protocol":"tcp","service":"stateful4","#,
             r#""backend":"b1","pool":"ipip4","path":1,"owner":"n1","slot":123,"state":"established","assured":true,"#,
-            r#""idle_s":0,"since_s":12,"translated_source":null}"#
+            r#""idle_s":0,"since_s":12,"translated_source":null,"nodes":["n1"]}"#
         );
         assert_eq!(serde_json::to_string(&listed()).unwrap(), text);
     }

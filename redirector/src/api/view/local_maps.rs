@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use aya::maps::MapError;
 use redirector_dataplane::maps::{Maps, read};
-use redirector_ebpf::tables::{LocalNode, Traffic};
+use redirector_ebpf::tables::{LocalNode, Path, Traffic};
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::FlowCounts;
+use redirector_types::node::NodeId;
 
 use super::KnownShares;
 use super::names::{self, Names};
@@ -29,6 +30,17 @@ impl LocalMaps {
         let names = Arc::new(Names::read(&maps)?);
         let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
         Ok(Self { maps, names, node, shares: KnownShares::default(), recent_flows: None })
+    }
+
+    /// Returns the other nodes, alive or not. Witnesses have no data plane, and are left out.
+    pub(crate) fn peers(&self) -> Result<Vec<NodeId>, MapsError> {
+        let mut peers = Vec::new();
+        for id in NodeId::all().filter(|id| id.0 != self.node.id) {
+            if self.maps.peer(id)? != Path::default() {
+                peers.push(id);
+            }
+        }
+        Ok(peers)
     }
 
     pub(super) fn flow_counts(&self) -> Arc<FlowCounts> {

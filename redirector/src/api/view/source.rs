@@ -2,12 +2,14 @@
 
 use std::thread;
 
+use redirector_agent::request::inspect::InspectResult;
 use redirector_agent::request::{PeerResponse, Rejection, Status, StatusPart, StatusResponse};
 use redirector_config::Config;
 use redirector_types::node::NodeId;
 
 use super::LocalMaps;
 use crate::api::Problem;
+use crate::api::inspect::InspectPeers;
 
 /// Where a view gets its data. `AgentSource` implements it inside the agent's process, and `Target` for commands.
 pub(crate) trait Source: Sync {
@@ -23,6 +25,9 @@ pub(crate) trait Source: Sync {
     /// Asks all other nodes and witnesses for a part of their state, within two seconds. It needs this node's agent.
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem>;
 
+    /// Asks other nodes about their maps, and returns one result for each. It needs this node's agent.
+    fn inspect_peers(&self, asked: &InspectPeers) -> Result<Vec<InspectResult>, Problem>;
+
     /// Reads the node's configuration file, if there is one.
     fn config(&self) -> Result<Option<Config>, Problem>;
 
@@ -37,7 +42,7 @@ impl dyn Source + '_ {
         Ok(self.request_status(T::STATUS)?.into_part::<T>()?)
     }
 
-    pub(super) fn status_soon<T: StatusPart>(&self) -> Option<T> {
+    pub(in crate::api) fn status_soon<T: StatusPart>(&self) -> Option<T> {
         self.request_status_soon(T::STATUS)?.into_part().ok()
     }
 
@@ -47,7 +52,10 @@ impl dyn Source + '_ {
 }
 
 /// Runs `ask`, a request to the agent, in parallel with `read`, which reads the maps. In large sites, both are slow.
-pub(super) fn while_asking<A: Default + Send, M>(ask: impl FnOnce() -> A + Send, read: impl FnOnce() -> M) -> (A, M) {
+pub(in crate::api) fn while_asking<A: Default + Send, M>(
+    ask: impl FnOnce() -> A + Send,
+    read: impl FnOnce() -> M,
+) -> (A, M) {
     thread::scope(|scope| {
         let response = scope.spawn(ask);
         let from_maps = read();

@@ -13,6 +13,7 @@ use redirector_ebpf::tables::service::unmatched::PASS;
 use redirector_policy::vip_plan::{self, HolderPlan};
 use redirector_tables::address::{self, ip};
 use redirector_tables::error::MapsError;
+use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -21,6 +22,7 @@ use super::names::{echo, unmatched};
 use super::services::all_entries;
 use super::{FloatingVip, Source, entries_of, floating_vips};
 use crate::api::Problem;
+use crate::api::inspect::{Inspected, Inspection};
 
 /// A virtual address, or a prefix of them.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -30,6 +32,12 @@ pub struct Vip {
     pub icmp_echo: String,
     /// Whether this node answers ARP or neighbour discovery for it.
     pub is_held: bool,
+    /// The nodes that answer ARP or neighbour discovery for it. There are several only during a fault.
+    #[serde(default)]
+    pub held_by: Vec<String>,
+    /// If no node is known to hold it: why nodes that may hold it have not responded, by their names.
+    #[serde(default)]
+    pub missing_nodes: BTreeMap<String, String>,
     /// Nodes that should hold it, best first. Empty if no node holds it, or if no configuration was given. A floating
     /// VIP has its present holder first.
     pub holders: Vec<String>,
@@ -40,10 +48,43 @@ pub struct Vip {
     pub source_of: Option<String>,
 }
 
+/// Returns the VIPs, and asks the other nodes which ones they hold.
 pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
     let local = source.local_maps()?;
+    let mut vips = vips_of_this_node(source)?;
+    if vips.iter().all(|vip| vip.holders.is_empty() && vip.source_of.is_none()) {
+        return Ok(vips);
+    }
+
+    // A dead node delays the response, and holds nothing. So it is only asked if a VIP seems to have no holder.
+    let alive = local.maps.liveness.alive();
+    let (live_peers, other_peers): (Vec<_>, Vec<_>) = local.peers()?.into_iter().partition(|id| alive.is_alive(id.0));
+    add_holders(&mut vips, &Inspection::HeldVips.ask(source, &local.names, &live_peers));
+    if vips.iter().any(|vip| !vip.holders.is_empty() && vip.held_by.is_empty()) {
+        add_holders(&mut vips, &Inspection::HeldVips.ask(source, &local.names, &other_peers));
+    }
+    Ok(vips)
+}
+
+fn add_holders(vips: &mut [Vip], held: &Inspected<BTreeSet<IpAddr>>) {
+    for vip in vips {
+        let Ok(address) = vip.address.parse::<IpAddr>() else { continue };
+        let holders = held.responses.iter().filter(|(_, addresses)| addresses.contains(&address));
+        vip.held_by.extend(holders.map(|(node, _)| node.clone()));
+
+        let candidates = held.missing_nodes.iter().filter(|(node, _)| vip.holders.contains(node));
+        vip.missing_nodes.extend(candidates.map(|(node, reason)| (node.clone(), reason.clone())));
+        if !vip.held_by.is_empty() {
+            vip.missing_nodes.clear();
+        }
+    }
+}
+
+/// As [`vips`], but `held_by` has only this node.
+pub(super) fn vips_of_this_node(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
+    let local = source.local_maps()?;
     let held = held_vips::held(&local.maps)?;
-    let plan = holders(source)?;
+    let plan = planned_holders(source)?;
     let mut services: HashMap<u32, BTreeSet<String>> = HashMap::new();
     for (key, _, service) in all_entries(&local.maps)? {
         services.entry(key.vip).or_default().insert(local.names.service(service.id));
@@ -62,11 +103,14 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
         let (floating, floating_holders) = single.and_then(|vip| floating.remove(&vip)).unzip();
         let member = single.and_then(|vip| local.node.snat_sources.member_of(&address::address(vip), vip.is_ipv6()));
         let planned = single.and_then(|vip| plan.get(&vip)).into_iter().flatten();
+        let is_held = single.is_some_and(|vip| held.contains(&vip));
         vips.push(Vip {
             address: address.to_string(),
             default_action: unmatched(entry.unmatched).to_owned(),
             icmp_echo: echo(entry.echo).to_owned(),
-            is_held: single.is_some_and(|vip| held.contains(&vip)),
+            is_held,
+            held_by: is_held.then(|| local.names.node(NodeId(local.node.id))).into_iter().collect(),
+            missing_nodes: BTreeMap::new(),
             holders: floating_holders.unwrap_or_else(|| planned.map(|node| local.names.node(*node)).collect()),
             services: services.remove(&entry.id).unwrap_or_default().into_iter().collect(),
             floating,
@@ -77,7 +121,7 @@ pub(crate) fn vips(source: &dyn Source) -> Result<Vec<Vip>, Problem> {
 }
 
 /// Returns the planned holders: from the agent, or from the configuration if the agent does not respond.
-fn holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
+pub(crate) fn planned_holders(source: &dyn Source) -> Result<HolderPlan, Problem> {
     match source.status_soon::<NodesStatus>() {
         Some(NodesStatus { consensus: Some(consensus), .. }) if consensus.version != ConfigVersion::NONE => {
             Ok(consensus.vips.into_iter().filter_map(|(vip, holders)| Some((vip.parse().ok()?, holders))).collect())

@@ -1,6 +1,6 @@
 //! Builds the response of `why`: runs the XDP pipeline in user space for one packet, and describes what each stage did.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use redirector_agent::{BackendStatus, PathStatus};
@@ -12,7 +12,7 @@ use redirector_ebpf::pipeline::admission::{self, is_shed};
 use redirector_ebpf::pipeline::old_flow::{self, OldFlow, PacketOf};
 use redirector_ebpf::pipeline::path::SelectedPath;
 use redirector_ebpf::pipeline::{self, PacketContext, canary, maglev, owner, path};
-use redirector_ebpf::reason::Reason;
+use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as path_kind;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
@@ -55,7 +55,7 @@ impl Explanation {
         let maglev_size = tables.pool(pool).map_or(0, |pool| pool.maglev_entries);
 
         let is_owned_by_peer = context.owner != 0 && context.owner != node.id;
-        let is_forwarded = matches!(verdict.reason, Reason::Forwarded | Reason::ForwardedFinal) || is_owned_by_peer;
+        let is_forwarded = is_owned_by_peer && is_sent_to_peer(verdict.reason);
         let backend = match (context.backend, lookup) {
             // A scheduler chooses by the load when the packet arrives, so only a tracked flow has a known backend.
             _ if is_scheduled => tracked.map_or(0, |flow| flow.entry.backend()),
@@ -73,6 +73,11 @@ impl Explanation {
             protocol: names::protocol(query.protocol).to_owned(),
             packet_kind: query.packet_kind().to_owned(),
             node: names.node(NodeId(node.id)),
+            route: vec![names.node(NodeId(node.id))],
+            vip_holder: None,
+            forwarded_to: is_forwarded.then(|| names.node(NodeId(context.owner))),
+            failure: failure(deny_reason(&context).unwrap_or(verdict.reason), selected),
+            missing_nodes: BTreeMap::new(),
             service: service.map(|service| names.service(service.id)),
             priority: service.map(|service| priority_name(admission::class(&service, &context.packet)).to_owned()),
             service_priority: service.map(|service| priority_name(service.class).to_owned()),
@@ -108,7 +113,7 @@ impl Explanation {
 
         let ignores_dscp = service.is_some_and(|service| !service.has(option::DSCP) && query.dscp != 0);
         let notes = [
-            owner_note(&explanation).filter(|_| is_forwarded),
+            migration_note(&explanation).filter(|_| is_forwarded),
             unused_entry_note(&explanation),
             shedding_note(&explanation, node.shed_level),
             (node.new_flows != 0 || node.new_flows_per_source != 0).then(|| RATE_LIMIT_NOTE.to_owned()),
@@ -141,8 +146,8 @@ impl Explanation {
         for name in names_to_explain {
             let Some(id) = names.registry.id(kind::BACKEND, name).map(|id| id as u16) else { continue };
             if let Some(status) = backends.get(&id).filter(|status| status.state != BackendPhase::Alive) {
-                let why = status.reason.as_deref().unwrap_or("the agent gives no reason");
-                notes.push(format!("{name} is {}: {why}", status.state));
+                let why = status.reason.as_ref().map_or_else(String::new, |why| format!(": {why}"));
+                notes.push(format!("{name} is {}{why}", status.state));
             }
             let paths_of_backend = names.registry.backends.get(&id).map_or([0; PATHS], |row| row.paths);
             for (rank, path) in (1..).zip(paths_of_backend) {
@@ -158,6 +163,29 @@ impl Explanation {
         }
         self.notes.append(&mut notes);
     }
+}
+
+/// Returns whether the packet has left for another node, and neither for a backend nor as a reply to its client.
+fn is_sent_to_peer(reason: Reason) -> bool {
+    reason.action() == XdpAction::Transmit && reason != Reason::Served && !is_error_reply(reason)
+}
+
+fn is_error_reply(reason: Reason) -> bool {
+    use Reason::{IcmpTimeExceededSent, IcmpTooBigSent, IcmpUnreachableSent, TcpResetSent};
+    matches!(reason, TcpResetSent | IcmpUnreachableSent | IcmpTooBigSent | IcmpTimeExceededSent)
+}
+
+/// Returns the value of [`Explanation::failure`].
+fn failure(reason: Reason, path: Option<SelectedPath>) -> Option<String> {
+    if reason == Reason::Served && path.is_some_and(|path| !path.alive) {
+        return Some("its backend fails its checks".to_owned());
+    }
+    if reason.action() != XdpAction::Drop && reason != Reason::NotVip && !is_error_reply(reason) {
+        return None;
+    }
+    // A meaning is a sentence, and this text is a part of one.
+    let (first, rest) = reason.meaning().trim_end_matches('.').split_at_checked(1)?;
+    Some(format!("{}{rest} ({})", first.to_lowercase(), reason.name()))
 }
 
 fn ranks(tables: &MemoryTables, names: &Names, slot: &Slot) -> Vec<Rank> {
@@ -302,20 +330,17 @@ fn next_hop(tables: &MemoryTables, names: &Names, path: &Path) -> NextHop {
     }
 }
 
-/// Refers to the owner of a forwarded packet, since only the owner knows the flow's backend for certain.
-fn owner_note(explanation: &Explanation) -> Option<String> {
-    let owner = explanation.owner.as_ref()?;
-    let backend = explanation.backend.as_ref()?;
-    let old = match &explanation.maglev_entry {
-        Some(MaglevRow { previous_backend: Some(previous), resets_old_flows: true, .. }) => {
-            format!("; an older TCP flow is reset, because {previous} is down")
+/// Says what happens to a flow from before the pool's change. Only the node that gets the forwarded packet can tell.
+fn migration_note(explanation: &Explanation) -> Option<String> {
+    match explanation.maglev_entry.as_ref()? {
+        MaglevRow { previous_backend: Some(previous), resets_old_flows: true, .. } => {
+            Some(format!("an older TCP flow is reset, because {previous} is down"))
         }
-        Some(MaglevRow { previous_backend: Some(previous), is_migrating: true, .. }) => {
-            format!("; a flow from before the pool's change stays on {previous}")
+        MaglevRow { previous_backend: Some(previous), is_migrating: true, .. } => {
+            Some(format!("a flow from before the pool's change stays on {previous}"))
         }
-        _ => String::new(),
-    };
-    Some(format!("{owner} decides by its flow table: run `why` there. The Maglev entry names {backend}{old}"))
+        _ => None,
+    }
 }
 
 fn unused_entry_note(explanation: &Explanation) -> Option<String> {

@@ -2,15 +2,22 @@
 //!
 //! Creates a packet of the flow and passes it through the same pipeline stages as XDP, on a copy of the tables. It
 //! writes nothing to the maps and counts nothing. The agent, if it runs, adds why paths and backends are not used.
+//! Each node does that for itself, and `cluster` picks the node that decides.
 
+mod client;
+mod cluster;
 mod explanation;
 pub(crate) mod query;
 mod tables;
 mod types;
 
+pub use client::ClientReport;
+pub(crate) use client::{ClientRequest, explain_client};
+pub(crate) use cluster::explain;
 use query::{FlowEnd, Query};
+use redirector_agent::request::ServicesStatus;
 use redirector_config::Protocol;
-use redirector_ebpf::reason::Reason;
+use redirector_dataplane::maps::held_vips;
 use serde::{Deserialize, Serialize};
 pub use types::{Explanation, KnownFlow, MaglevRow, NextHop, Rank};
 use utoipa::IntoParams;
@@ -19,54 +26,68 @@ use super::Problem;
 use super::types::text;
 use super::view::{self, LocalMaps, Source};
 
-// Arguments of the command, and parameters of the route.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize, IntoParams, clap::Args)]
+/// One flow.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct WhyRequest {
     /// Protocol of the flow.
-    #[arg(value_enum)]
     #[param(value_type = String, pattern = "tcp|udp|icmp")]
-    protocol: Protocol,
+    pub(crate) protocol: Protocol,
     /// The client's address and port, such as 10.0.0.1:1234 or [2001:db8::1]:1234. For ICMP, the port is the identifier
     /// and may be missing.
     #[serde(deserialize_with = "text")]
     #[param(value_type = String)]
-    client: FlowEnd,
+    pub(crate) client: FlowEnd,
     /// The VIP's address and port. For ICMP, only the address.
     #[serde(deserialize_with = "text")]
     #[param(value_type = String)]
-    vip: FlowEnd,
+    pub(crate) vip: FlowEnd,
     /// Ask about a new connection [default: an established one].
-    #[arg(long)]
     #[serde(default)]
-    syn: bool,
+    pub(crate) syn: bool,
     /// DSCP of the packets. It may change their priority.
-    #[arg(long, value_name = "0..63", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..64))]
     #[serde(default)]
-    dscp: u8,
+    pub(crate) dscp: u8,
 }
 
-/// Responds to a query about a flow.
-pub(crate) fn explain(source: &dyn Source, request: WhyRequest) -> Result<Explanation, Problem> {
-    let WhyRequest { protocol, client, vip, syn, dscp } = request;
-    if dscp > 63 {
-        return Err(Problem::bad_request("`dscp` is from 0 to 63"));
+impl WhyRequest {
+    fn query(&self) -> Result<Query, Problem> {
+        let Self { protocol, client, vip, syn, dscp } = *self;
+        if dscp > 63 {
+            return Err(Problem::bad_request("`dscp` is from 0 to 63"));
+        }
+        Ok(Query { dscp, ..Query::new(protocol, client, vip, syn)? })
     }
-    let query = Query { dscp, ..Query::new(protocol, client, vip, syn)? };
+}
+
+/// Explains what this node does if a packet of each flow arrives from its client.
+pub(super) fn explain_here(source: &dyn Source, requests: &[WhyRequest]) -> Result<Vec<Explanation>, Problem> {
     let local = source.local_maps()?;
-    let LocalMaps { maps, names, .. } = &local;
-    let tables = tables::read(&local, &query)?;
-    let mut explanation = Explanation::new(&tables, names, &query);
-    explanation.add_health_notes(names, &view::path_statuses(source), &view::backend_statuses(source));
-    explanation.add_denied(view::denied(maps, names)?);
-    if explanation.verdict == Reason::NoServicePass.name() || explanation.verdict == Reason::IcmpEchoPass.name() {
-        let mut floating = view::floating_vips(source, &local)?;
-        let vip = floating.remove(&query.destination.ip());
-        explanation.notes.extend(vip.map(|(vip, _)| match vip.holder {
-            Some(holder) => format!("this is a floating VIP: the own stack of {holder} gets all its packets"),
-            None => "this is a floating VIP, and no node that answers holds it: see `redirector get vips`".to_owned(),
-        }));
+    let LocalMaps { maps, names, node, .. } = &local;
+    let desired = tables::desired(maps, names, *node)?;
+    let held = held_vips::held(maps)?;
+    let denied = view::denied(maps, names)?;
+
+    // If the agent does not respond, each further request would wait for it again.
+    let (down_services, paths, backends) = match source.status_soon() {
+        Some(ServicesStatus { down }) => (down, view::path_statuses(source), view::backend_statuses(source)),
+        None => Default::default(),
+    };
+
+    let mut explanations = Vec::new();
+    for request in requests {
+        let query = request.query()?;
+        let tables = tables::read(&local, desired.clone(), &query)?;
+        let mut explanation = Explanation::new(&tables, names, &query);
+        explanation.add_health_notes(names, &paths, &backends);
+        explanation.add_denied(denied.clone());
+        explanation.vip_holder = held.contains(&query.destination.ip()).then(|| explanation.node.clone());
+        let is_down = explanation.service.as_ref().is_some_and(|service| down_services.contains(service));
+        if is_down && explanation.flow.is_none() && explanation.denied_for.is_none() {
+            explanation.failure = Some("the service has no healthy backend".to_owned());
+        }
+        explanations.push(explanation);
     }
-    Ok(explanation)
+    Ok(explanations)
 }

@@ -19,11 +19,16 @@ const TTL: u8 = 64;
 /// One end of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FlowEnd {
-    address: IpAddr,
-    port: Option<u16>,
+    pub(crate) address: IpAddr,
+    pub(crate) port: Option<u16>,
 }
 
 impl FlowEnd {
+    /// Returns whether it has this address, and this port or none.
+    pub(super) fn includes(self, end: SocketAddr) -> bool {
+        self.address == end.ip() && self.port.is_none_or(|port| port == end.port())
+    }
+
     /// Returns the port, which only ICMP may omit.
     fn port_for(self, protocol: Protocol) -> Result<u16, Problem> {
         let Self { address, port } = self;
@@ -41,14 +46,15 @@ impl FlowEnd {
 impl FromStr for FlowEnd {
     type Err = String;
 
+    /// The logs of dual-stack servers show an IPv4 client as `::ffff:10.0.0.1`, so that form is read as IPv4.
     fn from_str(text: &str) -> Result<Self, String> {
         if let Ok(both) = text.parse::<SocketAddr>() {
-            return Ok(Self { address: both.ip(), port: Some(both.port()) });
+            return Ok(Self { address: both.ip().to_canonical(), port: Some(both.port()) });
         }
         let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-        match bare.parse() {
-            Ok(address) => Ok(Self { address, port: None }),
-            Err(_) => Err("write address and port, such as `10.0.0.1:1234` or `[2001:db8::1]:1234`".to_owned()),
+        match bare.parse::<IpAddr>() {
+            Ok(address) => Ok(Self { address: address.to_canonical(), port: None }),
+            Err(_) => Err("write an address such as `10.0.0.1`, `10.0.0.1:1234` or `[2001:db8::1]:1234`".to_owned()),
         }
     }
 }

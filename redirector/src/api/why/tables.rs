@@ -24,8 +24,12 @@ use crate::api::view::names::Names;
 use crate::api::view::{LocalMaps, ranges, vips_in_maps};
 
 /// Copies the tables. Of the flow table, copies only the flow's buckets. Of the pools, copies only the service's.
-pub(super) fn read(LocalMaps { maps, names, node, .. }: &LocalMaps, query: &Query) -> Result<MemoryTables, MapsError> {
-    let mut tables = MemoryTables::new(desired(maps, names, *node)?, 1);
+pub(super) fn read(
+    LocalMaps { maps, names, node, .. }: &LocalMaps,
+    desired: DesiredTables,
+    query: &Query,
+) -> Result<MemoryTables, MapsError> {
+    let mut tables = MemoryTables::new(desired, 1);
     tables.now.set(now());
     tables.local_status.replica_lease_until.store(maps.liveness.local_status().replica_lease_until.load());
     tables.ingress = tables.desired.interfaces.iter().position(|interface| interface.ifindex != 0).unwrap_or(0) as u8;
@@ -90,7 +94,7 @@ fn copy_flow(maps: &Maps, names: &Names, key: &HashKey, query: &Query, tables: &
 }
 
 /// Reads the tables that do not depend on the flow.
-fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables, MapsError> {
+pub(super) fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables, MapsError> {
     let interfaces = maps.interfaces.iter().collect::<Result<_, _>>().map_err(reading("INTERFACES"))?;
     let services = maps.services.iter().collect::<Result<_, _>>().map_err(reading("SERVICES"))?;
     let mut peers = BTreeMap::new();

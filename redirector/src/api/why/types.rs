@@ -1,5 +1,6 @@
 //! The response of `why`: one field for the result of each pipeline stage.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,18 @@ pub struct Explanation {
     pub protocol: String,
     /// `new` or `established`. `any` for protocols without a packet that opens a flow.
     pub packet_kind: String,
-    /// The node that was asked.
+    /// The node that decides: the one that tracks the flow, or else the last of `route`. "This node" below means it.
     pub node: String,
+    /// The nodes that the packet passes. It arrives at the VIP's holder; without one, at the node that was asked.
+    pub route: Vec<String>,
+    /// The node that answers ARP or neighbour discovery for the VIP.
+    pub vip_holder: Option<String>,
+    /// The node to which this node forwards the packet.
+    pub forwarded_to: Option<String>,
+    /// Why the client is not served. `None`: it is.
+    pub failure: Option<String>,
+    /// Why nodes have not responded, by their names.
+    pub missing_nodes: BTreeMap<String, String>,
     pub service: Option<String>,
     /// The packet's priority: that of its service, or of its DSCP.
     pub priority: Option<String>,

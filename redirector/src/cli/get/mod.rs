@@ -35,7 +35,7 @@ pub(super) enum Get {
     Vips(ListArgs),
     /// Show standby groups, and the role and the lag of each instance.
     Groups(ListArgs),
-    /// Show the flows that this node tracks.
+    /// Show the tracked flows of the whole cluster, or those of one client.
     Flows(flows::Flows),
     /// Show packet counters by reason, and how full the flow tables are.
     Stats(stats::GetStats),

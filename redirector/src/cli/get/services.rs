@@ -1,6 +1,7 @@
 //! `get services`: services, their ports and their traffic.
 
 use anyhow::Result;
+use redirector_status::service_state::ServiceState;
 use serde::Serialize;
 
 use super::rates::ConnectionRates;
@@ -32,7 +33,7 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
         return output.sequence(entries);
     }
     let rates = ConnectionRates::measure(target, &services);
-    let header = "NAME VIP PROTOCOL PORTS [PRIORITY] STATEFUL POOL CONN/S PACKETS [BYTES]";
+    let header = "NAME STATE VIP PROTOCOL PORTS [PRIORITY] STATEFUL POOL CONN/S PACKETS [BYTES]";
     output.table(header, services.iter().map(|service| row(service, &rates.of_service(service))))?;
     rates.explain()?;
     output.section("SERVICE SIDE POOL SHARE CLIENTS HEALTHY FLOWS PACKETS", canaries.iter().flat_map(canary_rows))
@@ -42,11 +43,12 @@ fn row(service: &Service, rate: &str) -> Vec<String> {
     let Service { name, vip, protocol, ports, priority, pool, packets, bytes, .. } = service;
     let stateful = match (service.stateful, service.has_override) {
         (true, _) => "yes",
-        (false, true) => "for now",
+        (false, true) => "temporarily",
         (false, false) => "no",
     };
     let pool = if service.is_panic_mode { format!("{pool} (PANIC)") } else { pool.clone() };
-    cells![name, vip, protocol, list_cell(ports, ","), priority, stateful, pool, rate, packets, bytes]
+    let state = ServiceState::on_node(service.is_up, service.is_panic_mode);
+    cells![name, state.as_str(), vip, protocol, list_cell(ports, ","), priority, stateful, pool, rate, packets, bytes]
 }
 
 fn canary_rows(canary: &Canary) -> [Vec<String>; 2] {

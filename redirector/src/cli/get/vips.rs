@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use crate::api::view::{self, Vip};
-use crate::cli::output::{Output, cells, list_cell};
+use crate::cli::output::{Output, cells, list_cell, warn_missing};
 use crate::cli::target::Target;
 
 pub(super) fn show(target: &Target, output: Output) -> Result<()> {
@@ -11,14 +11,15 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
     if output.is_table() && !output.is_wide() {
         vips.retain(|vip| vip.source_of.is_none());
     }
-    output.list(HEADER, vips, row)
+    let missing_nodes = vips.iter().flat_map(|vip| vip.missing_nodes.clone()).collect();
+    output.list(HEADER, vips, row)?;
+    warn_missing(&missing_nodes);
+    Ok(())
 }
 
-const HEADER: &str = "ADDRESS DEFAULT-ACTION [ECHO] HELD CANDIDATES SERVICES [INELIGIBLE]";
+const HEADER: &str = "ADDRESS HOLDER CANDIDATES DEFAULT-ACTION [ECHO] SERVICES [INELIGIBLE]";
 
 fn row(vip: &Vip) -> Vec<String> {
-    let holder = vip.floating.as_ref().and_then(|floating| floating.holder.as_deref());
-    let held = if vip.is_held { "here" } else { holder.unwrap_or("-") };
     let services = match (&vip.floating, &vip.source_of) {
         (Some(_), _) => "(floating)".to_owned(),
         (None, Some(member)) => format!("(source of {member})"),
@@ -26,6 +27,24 @@ fn row(vip: &Vip) -> Vec<String> {
     };
     let ineligible_reasons = vip.floating.iter().flat_map(|floating| &floating.ineligible_reasons);
     let ineligible: Vec<_> = ineligible_reasons.map(|(node, why)| format!("{node}: {why}")).collect();
-    let holders = list_cell(&vip.holders, ",");
-    cells![vip.address, vip.default_action, vip.icmp_echo, held, holders, services, list_cell(&ineligible, ",")]
+    let candidates = list_cell(&vip.holders, ",");
+    cells![
+        vip.address,
+        holder(vip),
+        candidates,
+        vip.default_action,
+        vip.icmp_echo,
+        services,
+        list_cell(&ineligible, ",")
+    ]
+}
+
+fn holder(vip: &Vip) -> String {
+    if !vip.held_by.is_empty() {
+        return vip.held_by.join(",");
+    }
+    if !vip.missing_nodes.is_empty() {
+        return "unknown".to_owned();
+    }
+    if vip.holders.is_empty() { "(routed)" } else { "none" }.to_owned()
 }

@@ -17,6 +17,7 @@ use serde::{Serialize, Serializer};
 pub(super) use table::{LINE_MAX, Table, cells, labelled, wrap};
 pub(super) use units::{bytes, count, duration, duration_us, time, time_in_seconds};
 
+use crate::api::inspect::MissingNodes;
 pub(super) use crate::api::view::names::variant_name;
 
 /// The format argument of all commands that print.
@@ -158,6 +159,11 @@ pub(super) fn print_line(line: impl Display) -> Result<()> {
 
 pub(super) fn print_warnings(warnings: impl IntoIterator<Item = impl Display>) {
     warnings.into_iter().for_each(|warning| eprintln!("warning: {warning}"));
+}
+
+/// Warns that the output lacks what these nodes know.
+pub(super) fn warn_missing(nodes: &MissingNodes) {
+    print_warnings(nodes.iter().map(|(node, reason)| format!("this is incomplete without {node}: {reason}")));
 }
 
 /// Formats changes of the configuration, one in a line, and their number.

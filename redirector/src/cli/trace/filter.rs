@@ -12,6 +12,9 @@ use crate::cli::endpoint::Endpoint;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Filter {
+    /// Show only packets of the client with this address. It is short for `--client`.
+    #[arg(value_name = "CLIENT", value_parser = endpoint, conflicts_with = "client")]
+    address: Option<Endpoint>,
     /// Show only packets of clients in this prefix, and from this port.
     #[arg(long, value_name = "PREFIX[:PORT]", value_parser = endpoint)]
     client: Option<Endpoint>,
@@ -44,14 +47,15 @@ fn protocol(name: &str) -> Result<u8, String> {
 impl Filter {
     /// Converts the filter for the XDP programs.
     pub(super) fn compile(&self) -> Result<TraceFilter> {
+        let client = self.client.or(self.address);
         let versions: Vec<u8> =
-            [self.client, self.vip].into_iter().flatten().map(|filter| version(filter.prefix.address())).collect();
+            [client, self.vip].into_iter().flatten().map(|filter| version(filter.prefix.address())).collect();
         if let [client, vip] = versions[..]
             && client != vip
         {
-            bail!("`--client` is IPv{client} and `--vip` is IPv{vip}: no packet matches both");
+            bail!("the client is IPv{client} and the VIP is IPv{vip}: no packet matches both");
         }
-        let (src, src_mask, sport) = parts(self.client);
+        let (src, src_mask, sport) = parts(client);
         let (dst, dst_mask, dport) = parts(self.vip);
         Ok(TraceFilter {
             src,
@@ -99,7 +103,7 @@ mod tests {
     fn filter_matches_client_vip_and_protocol() {
         let filter = |client: Option<&str>, vip: Option<&str>, protocol| {
             let filter = |text: &str| endpoint(text).unwrap();
-            Filter { client: client.map(filter), vip: vip.map(filter), protocol }.compile()
+            Filter { address: None, client: client.map(filter), vip: vip.map(filter), protocol }.compile()
         };
         let v4 = packet("10.1.2.3:4000", "10.77.0.1:80");
         let v6 = packet("[2001:db8::1]:4000", "[2001:db8:77::1]:80");

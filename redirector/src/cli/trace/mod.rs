@@ -1,35 +1,26 @@
-//! `trace`: decisions for matching packets, live.
-//!
-//! Writes the filter to a map and sets a flag in `LOCAL_NODE`. While it is set, the fast path leaves every packet to
-//! the slow path, which records its decisions about matching packets. The flag is always cleared at the end.
+//! `trace`: the decisions of all nodes for matching packets, live.
 
 mod capture;
 mod filter;
-mod record;
-mod records;
+mod peers;
 
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result};
 use capture::Capture;
 use filter::Filter;
-use record::TraceRecord;
-use records::Records;
-use redirector_base::error::with_causes;
+use peers::Peers;
 use redirector_base::signals::ProcessSignals;
 use redirector_base::worker::runtime;
-use redirector_dataplane::maps::{Maps, read, written};
-use redirector_dataplane::program::{attach, load};
-use redirector_ebpf::tables::trace::{PackedTrace, switch};
-use redirector_tables::error::MapsError;
+use redirector_dataplane::program::load;
 
 use super::output::{Output, Reader};
 use super::target::Target;
-use crate::api::view::names::Names;
-
-/// Interval for reading the ring buffer. It holds 2,000 decisions; more are lost.
-const READ_INTERVAL: Duration = Duration::from_millis(5);
+use crate::api::trace::{READ_INTERVAL, TraceOptions, Traced, Tracer};
+use crate::api::view::Source as _;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Trace {
@@ -41,9 +32,12 @@ pub(super) struct Trace {
     /// Stop after this time, such as 10s.
     #[arg(long, value_name = "TIME", value_parser = redirector_config::parse_duration)]
     duration: Option<Duration>,
-    /// Also write the first 512 bytes of each packet to this file, as it leaves the node.
+    /// Also write the first 512 bytes of each packet to this file, as it leaves a node.
     #[arg(long, value_name = "FILE")]
     pcap: Option<PathBuf>,
+    /// Trace only this node. A node handles packets more slowly while it is traced.
+    #[arg(long)]
+    local: bool,
     /// Replace a trace that is running or was killed.
     #[arg(long)]
     force: bool,
@@ -55,97 +49,82 @@ pub(super) struct Trace {
 
 impl Trace {
     pub(super) fn run(self) -> Result<()> {
-        let filter = self.filter.compile()?;
-        let mut maps = self.target.maps()?;
-        let names = Names::read(&maps)?;
-        if maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?.trace != 0 && !self.force {
-            bail!("another trace is running on this node, or was killed: add --force to replace it");
-        }
-        let directory = load::directory(&self.target.pins()?);
-        if !attach::is_attached(&directory)? {
-            bail!("the data plane is not attached to any interface: run `systemctl start redirector`");
-        }
-        let mut decisions = Records::open(&directory, "TRACE_RECORD")?;
-        let mut capture = self.pcap.as_deref().map(|file| Capture::open(&directory, file)).transpose()?;
-        maps.trace.set(0, filter, 0).map_err(written("TRACE_FILTER"))?;
-        runtime()?.block_on(async {
-            // Listen first: a signal that kills this process would leave the flag set.
-            let signals = ProcessSignals::listen()?;
-            let flag = TraceFlag::enable(maps, if capture.is_some() { switch::CAPTURE } else { switch::LOG })?;
-            self.follow(signals, flag, &mut decisions, &mut capture, &names).await?;
-            // The last decisions that were printed may be newer than the last packets that were written.
-            if let Some(capture) = capture {
-                capture.finish()?;
-            }
-            Ok(())
-        })
+        let options = TraceOptions { filter: self.filter.compile()?, captures: self.pcap.is_some(), force: self.force };
+        let local = self.target.local_maps()?;
+        let peers = Peers {
+            source: &self.target,
+            names: &local.names,
+            nodes: if self.local { Vec::new() } else { local.peers()? },
+            id: getrandom::u64().ok().context("cannot get a random number")?,
+        };
+
+        // Listen first: a signal that kills this process would leave the trace on.
+        let runtime = runtime()?;
+        let signals = runtime.block_on(async { ProcessSignals::listen() })?;
+        let tracer = Tracer::start(&load::directory(&self.target.pins()?), &options)?;
+        let mut printer = Printer {
+            output: self.output,
+            capture: self.pcap.as_deref().map(Capture::create).transpose()?,
+            remaining: self.count.unwrap_or(u64::MAX),
+        };
+
+        let (traced, from_peers) = mpsc::channel();
+        thread::scope(|scope| {
+            let (_keep_polling, stop) = mpsc::channel();
+            scope.spawn(move || peers.follow(options, &traced, &stop));
+            runtime.block_on(self.follow(signals, tracer, &from_peers, &mut printer))
+        })?;
+        from_peers.try_iter().try_for_each(|last| printer.print(last))?;
+        printer.capture.map_or(Ok(()), Capture::finish)
     }
 
     async fn follow(
         &self,
         mut signals: ProcessSignals,
-        mut flag: TraceFlag,
-        decisions: &mut Records<PackedTrace>,
-        capture: &mut Option<Capture>,
-        names: &Names,
+        mut tracer: Tracer,
+        from_peers: &Receiver<Traced>,
+        printer: &mut Printer,
     ) -> Result<()> {
         let mut read = tokio::time::interval(READ_INTERVAL);
-        let mut refresh = tokio::time::interval(Duration::from_secs(1));
         let end = tokio::time::sleep(self.duration.unwrap_or(Duration::MAX));
         tokio::pin!(end);
-        let mut remaining = self.count.unwrap_or(u64::MAX);
-        while remaining > 0 {
+        while printer.remaining > 0 {
             tokio::select! {
                 _ = signals.next() => break,
                 () = &mut end => break,
-                // The agent clears the flag when it rewrites `LOCAL_NODE` for a new configuration.
-                _ = refresh.tick() => flag.set(flag.mode)?,
                 _ = read.tick() => {
-                    if let Some(capture) = capture {
-                        capture.drain()?;
-                    }
-                    while remaining > 0 && let Some(decision) = decisions.next() {
-                        let record = TraceRecord::new(&decision, names, SystemTime::now());
-                        if self.output.line(&record, || record.to_string())? == Reader::Gone {
-                            return Ok(());
-                        }
-                        remaining -= 1;
-                    }
+                    printer.print(tracer.read()?)?;
+                    from_peers.try_iter().try_for_each(|traced| printer.print(traced))?;
                 }
             }
         }
-        Ok(())
+        // XDP records a packet after its decision, so the packet of the last line may not have been read yet.
+        printer.print(tracer.read()?)
     }
 }
 
-/// The flag in `LOCAL_NODE` that enables tracing. Dropping this clears it.
-struct TraceFlag {
-    maps: Maps,
-    /// The value of the flag while the trace runs, one of [`switch`].
-    mode: u8,
+/// Prints decisions, and writes their packets.
+struct Printer {
+    output: Output,
+    capture: Option<Capture>,
+    /// Number of decisions that may still be printed.
+    remaining: u64,
 }
 
-impl TraceFlag {
-    fn enable(maps: Maps, mode: u8) -> Result<Self, MapsError> {
-        let mut flag = Self { maps, mode };
-        flag.set(mode)?;
-        Ok(flag)
-    }
-
-    fn set(&mut self, wanted: u8) -> Result<(), MapsError> {
-        let mut node = self.maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-        if node.trace != wanted {
-            node.trace = wanted;
-            self.maps.node.set(0, node, 0).map_err(written("LOCAL_NODE"))?;
+impl Printer {
+    fn print(&mut self, Traced { decisions, packets }: Traced) -> Result<()> {
+        if let Some(capture) = &mut self.capture {
+            capture.write(&packets)?;
+        }
+        for record in decisions {
+            if self.remaining == 0 {
+                break;
+            }
+            self.remaining = match self.output.line(&record, || record.to_string())? {
+                Reader::Present => self.remaining - 1,
+                Reader::Gone => 0,
+            };
         }
         Ok(())
-    }
-}
-
-impl Drop for TraceFlag {
-    fn drop(&mut self) {
-        if let Err(error) = self.set(switch::OFF) {
-            eprintln!("redirector: cannot stop tracing: {}", with_causes(&error));
-        }
     }
 }

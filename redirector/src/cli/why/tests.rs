@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use clap::Parser;
 use redirector_config::Protocol;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
@@ -18,10 +19,12 @@ use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::Registry;
 use redirector_types::node::NodeId;
 
+use super::{Why, one_flow, parse};
 use crate::api::view::DeniedPackets;
 use crate::api::view::names::Names;
-use crate::api::why::Explanation;
 use crate::api::why::query::{FlowEnd, Query};
+use crate::api::why::{ClientReport, Explanation};
+use crate::cli::output::Output;
 
 const MAC: u64 = 0x0605_0403_0202;
 
@@ -114,24 +117,41 @@ fn track(tables: &mut MemoryTables, binding: Binding) {
     tables.set_tuple(false, 0, FlowRecord { tuple, service: 1, since: now, version: 9, binding });
 }
 
+fn command(line: &str) -> Why {
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        why: Why,
+    }
+    Line::parse_from(["why"].into_iter().chain(line.split(' '))).why
+}
+
+fn wide(response: &Explanation) -> String {
+    response.text(command("10.0.0.1 -o wide").output)
+}
+
+fn first_two_lines(text: &str) -> Vec<&str> {
+    text.lines().take(2).collect()
+}
+
 #[track_caller]
 fn assert_says(response: &Explanation, phrases: &[&str]) {
-    let text = response.text().split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(phrases.iter().all(|phrase| text.contains(phrase)), "{phrases:?}:\n{}", response.text());
+    let text = wide(response).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(phrases.iter().all(|phrase| text.contains(phrase)), "{phrases:?}:\n{}", wide(response));
 }
 
 #[test]
 fn stateful_flow_is_served_by_its_owner() {
     let response = ask(&at_owner(), &web(true));
-    assert_says(&response, &["service web", "pool l2", "version 9", "owner n1", "not tracked here"]);
-    assert_says(&response, &["backend b1: from the Maglev entry", "path 1", "verdict served"]);
+    assert_says(&response, &["service web", "pool l2", "version 9", "owner n1"]);
+    assert_says(&response, &["backend b1: by the flow's hash", "path 1", "verdict served"]);
 }
 
 #[test]
 fn new_flow_of_a_suspect_backend_is_redispatched() {
     let mut tables = at_owner();
     tables.paths_off.extend([(1, alive::OFF), (2, alive::OFF)]);
-    assert_says(&ask(&tables, &web(true)), &["backend b1: from the Maglev entry"]);
+    assert_says(&ask(&tables, &web(true)), &["backend b1: by the flow's hash"]);
     tables.pools.get_mut(&1).unwrap().maglev_entries = 2;
     tables.tables.insert(2, vec![MaglevEntry::new(1, 1, false), MaglevEntry::new(2, 2, false)]);
     let flow_of_entry = |tables: &MemoryTables| {
@@ -141,19 +161,16 @@ fn new_flow_of_a_suspect_backend_is_redispatched() {
         };
         (1..100).map(ask).find(is_of).unwrap()
     };
-    assert_says(&flow_of_entry(&tables), &["b2: from another Maglev entry, because no path to l2/b1 is alive path 1"]);
+    assert_says(&flow_of_entry(&tables), &["b2: instead of l2/b1, which fails its checks path 1"]);
     tables.pools.get_mut(&1).unwrap().is_panic_mode = 1;
     tables.set_bucket(false, 0, [0; 8]);
-    assert_says(&flow_of_entry(&tables), &["backend b1: from the Maglev entry"]);
+    assert_says(&flow_of_entry(&tables), &["backend b1: by the flow's hash"]);
 }
 
 #[test]
 fn other_node_names_owner_and_backend() {
     let response = ask(&tables(slot([2, 1, 0, 0]), MaglevEntry::new(1, 1, false)), &web(false));
-    assert_says(
-        &response,
-        &["owner n2", "b1: from the Maglev entry path 1", "verdict forwarded:", "n2 decides by its"],
-    );
+    assert_says(&response, &["owner n2", "b1: by the flow's hash path 1", "verdict forwarded:", "is forwarded to n2"]);
 }
 
 #[test]
@@ -203,7 +220,7 @@ fn tracked_flow_keeps_its_backend() {
     let mut tables = tables(slot([1, 2, 0, 0]), MaglevEntry::new(2, 1, false));
     track(&mut tables, Binding::NONE);
     let response = ask(&tables, &web(false));
-    assert_says(&response, &["tracked here: established, assured, idle 5s, on l2/b1", "b1: from the flow table"]);
+    assert_says(&response, &["flow established, assured, idle 5s, on l2/b1", "b1: from the flow table"]);
 }
 
 #[test]
@@ -232,7 +249,7 @@ fn dscp_that_decides_or_is_ignored_is_named() {
         tables.desired.node.shed_level = 1;
         let response = ask(&tables, &Query { dscp: 8, ..web(true) });
         assert_eq!(response.denied_for.as_deref(), denied_for);
-        assert!(response.text().contains(words), "{}", response.text());
+        assert!(wide(&response).contains(words), "{}", wide(&response));
     }
     let v6 = Query { dscp: 46, ..request(Protocol::Udp, "[2001:db8::1]:1", "[2001:db8:77::1]:7", false) };
     let header: Ipv6 = v6.frame(MAC).read(14).unwrap();
@@ -248,7 +265,7 @@ fn denied_packets_are_shown_only_for_this_service() {
         packets,
     };
     let mut response = ask(&at_owner(), &web(true));
-    assert!(!response.text().contains("denied"));
+    assert!(!wide(&response).contains("denied"));
     response.add_denied(vec![
         one("static", "low", "shed-new-flow", 9),
         one("web", "low", "shed-new-flow", 7),
@@ -269,7 +286,7 @@ fn packets_without_a_backend_have_a_verdict() {
     );
     let response = ask(&tables, &request(Protocol::Udp, "10.0.0.1:1", "10.77.0.1:80", false));
     assert_eq!(response.verdict.as_str(), "no-service-drop");
-    assert!(response.text().contains("no-service-drop"));
+    assert!(wide(&response).contains("no-service-drop"));
     let response = ask(&tables, &request(Protocol::Icmp, "10.0.0.1", "10.77.0.1", false));
     assert_eq!(response.verdict.as_str(), "icmp-echo-reply-sent");
     tables.neighbours.borrow_mut().clear();
@@ -290,4 +307,80 @@ fn addresses_are_parsed_with_and_without_ports() {
     assert!(new(Protocol::Udp, "10.0.0.1:1", "10.77.0.1:80", true).is_err());
     let v6 = new(Protocol::Icmp, "2001:db8::1", "2001:db8:77::1", false).unwrap();
     assert_eq!(v6.protocol, protocol::ICMPV6);
+}
+
+#[test]
+fn command_takes_a_client_or_one_flow() {
+    let is_one_flow = |line: &str| {
+        let why = command(line);
+        parse(&why.words, why.dscp).map(|request| one_flow(&request, why.syn).is_some())
+    };
+    for line in ["10.0.0.1", "2001:db8::1", "tcp 10.0.0.1 10.77.0.1:80", "10.0.0.1:5 10.77.0.1:80", "UDP 10.0.0.1"] {
+        assert!(!is_one_flow(line).unwrap(), "{line}");
+    }
+    for line in ["tcp 10.0.0.1:5 10.77.0.1:80 --syn", "tcp --syn 10.0.0.1:5 10.77.0.1:80", "icmp 10.0.0.1 10.77.0.1"] {
+        assert!(is_one_flow(line).unwrap(), "{line}");
+    }
+    for line in ["tcp", "example.com", "sctp 10.0.0.1:5 10.77.0.1:80"] {
+        assert!(is_one_flow(line).is_err(), "{line}");
+    }
+}
+
+/// Returns the explanation of a node that serves the flow of [`web`], or forwards it.
+fn of_node(node: &str, forwarded_to: Option<&str>, syn: bool) -> Explanation {
+    Explanation { node: node.into(), forwarded_to: forwarded_to.map(Into::into), ..ask(&at_owner(), &web(syn)) }
+}
+
+#[test]
+fn new_connection_is_followed_from_the_holder() {
+    let holder = Explanation { vip_holder: Some("n2".into()), ..of_node("n2", Some("n3"), true) };
+    let response = Explanation::of_cluster(vec![of_node("n1", None, true), holder, of_node("n3", None, true)]);
+    let text = response.text(Output::default());
+    let answer = [
+        "tcp 10.0.0.1:1234 → 10.77.0.1:80 goes to backend b1 of service web.",
+        "It arrives at n2, which holds the VIP, and is forwarded to n3.",
+    ];
+    assert_eq!(first_two_lines(&text), answer);
+    assert!(!text.contains("slot") && !text.to_lowercase().contains("maglev"), "{text}");
+}
+
+#[test]
+fn tracked_flow_is_explained_by_its_node() {
+    let mut tables = at_owner();
+    track(&mut tables, Binding::NONE);
+    let tracking = Explanation { node: "n3".into(), ..ask(&tables, &web(false)) };
+    let unaware = vec![of_node("n1", Some("n2"), false), of_node("n2", Some("n1"), false)];
+    assert_says(&Explanation::of_cluster(unaware.clone()), &["No node tracks this connection"]);
+    let response = Explanation::of_cluster([unaware, vec![tracking]].concat());
+    assert_says(&response, &["n3 tracks this flow, in state established."]);
+}
+
+#[test]
+fn routed_vip_names_the_nodes_that_fail_or_do_not_respond() {
+    let failing = Explanation { failure: Some("it is overloaded".into()), ..of_node("n2", None, true) };
+    let mut response = Explanation::of_cluster(vec![of_node("n1", None, true), failing]);
+    response.missing_nodes.insert("n3".into(), "timed out".into());
+    assert_says(&response, &["arrives at n1. No response from n3.", "it fails if it arrives at n2: it is overloaded"]);
+}
+
+#[test]
+fn report_of_a_client_starts_with_what_fails() {
+    let report = |services| ClientReport {
+        client: [10, 0, 0, 1].into(),
+        services,
+        omitted_services: 0,
+        flows: Vec::new(),
+        has_more_flows: false,
+        missing_nodes: [("n3".to_owned(), "timed out".to_owned())].into(),
+    };
+    let served = ask(&at_owner(), &web(true));
+    let text = report(vec![served.clone(), served.clone()]).text(Output::default());
+    let answer = ["10.0.0.1 is accepted by all 2 services.", "It has no tracked flow. No response from n3."];
+    assert_eq!(first_two_lines(&text), answer);
+
+    let tables = at_owner();
+    tables.neighbours.borrow_mut().clear();
+    let text = report(vec![served, ask(&tables, &web(true))]).text(Output::default());
+    let failure = "10.0.0.1 cannot reach web: the next hop's MAC address is unknown (next-hop-unresolved).";
+    assert_eq!(first_two_lines(&text)[0], failure);
 }

@@ -12,6 +12,7 @@ use socket2::{Domain, Socket, Type};
 use crate::harness::agents::restart_all_agents;
 use crate::harness::backends::route_replies_through_n1;
 use crate::harness::consensus::wait_until_redundant;
+use crate::harness::views::flows_of_node;
 use crate::harness::views::values_of;
 use crate::harness::{Cluster, REPLY_TIMEOUT, ensure_for, shell, wait_at_most, wait_until};
 
@@ -139,8 +140,8 @@ impl Site {
 
     /// Returns the flows of both nodes.
     fn flows(&self) -> Result<Vec<Flow>> {
-        let mut flows: Vec<Flow> = self.cluster.lab.ask("n1", &["get", "flows"])?;
-        flows.append(&mut self.cluster.lab.ask("n2", &["get", "flows"])?);
+        let mut flows = flows_of_node(&self.cluster, "n1")?;
+        flows.append(&mut flows_of_node(&self.cluster, "n2")?);
         Ok(flows)
     }
 }

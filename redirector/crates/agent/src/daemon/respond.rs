@@ -224,6 +224,7 @@ pub(super) async fn respond_to_peer(agent: &mut Agent, handle: &Handle, request:
     let cluster = &agent.config.running.cluster;
     match request {
         PeerRequest::Status(status) => handle.serve_status(status, caller),
+        PeerRequest::Inspect(request) => handle.serve_inspection(request, caller),
         PeerRequest::Config(request) => {
             let response = agent.config_response();
             agent.proposer().serve_config_request(request, caller, response).await;

@@ -11,6 +11,7 @@ use redirector_types::node::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
 use super::clocks::Clocks;
+use super::inspect::Inspections;
 use super::peer::Caller;
 use super::survey::{PeerResponse, ask_all};
 use super::{
@@ -51,13 +52,22 @@ pub struct Handle {
     /// Stays empty on a witness.
     pub last_scan: LastScan,
     meter: RateMeter,
+    pub(super) inspections: Inspections,
 }
 
 impl Handle {
     /// Returns a handle, and the queue of its requests.
     pub fn new(cache: StatusCache) -> (Self, mpsc::Receiver<Message>) {
         let (messages, queue) = mpsc::channel(QUEUE_MAX);
-        (Self { messages, cache, peers: None, last_scan: LastScan::default(), meter: RateMeter::default() }, queue)
+        let handle = Self {
+            messages,
+            cache,
+            peers: None,
+            last_scan: LastScan::default(),
+            meter: RateMeter::default(),
+            inspections: Inspections::default(),
+        };
+        (handle, queue)
     }
 
     /// Asks all other nodes and witnesses for a part of their state, within two seconds. It does not wait for this agent.

@@ -8,6 +8,7 @@ pub(crate) mod config;
 pub(crate) mod drill;
 pub mod floating;
 mod handle;
+pub mod inspect;
 pub(crate) mod liveness_status;
 pub mod managed;
 mod operation;

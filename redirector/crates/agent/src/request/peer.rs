@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 
 pub use super::config::{ConfigRequest, ConfigResponse};
 pub use super::drill::{DrillRequest, DrillResponse};
+use super::inspect::InspectRequest;
 use super::{Status, StatusResponse};
 use crate::event_log::EventLog;
 
@@ -41,6 +42,8 @@ pub enum PeerRequest {
     CaKey(CaKeyRequest),
     /// For the keys that it accepts.
     MemberKeys(MemberKeysRequest),
+    /// For what its maps hold, or for a trace.
+    Inspect(InspectRequest),
 }
 
 /// A signing request (RFC 2986), in PEM.
@@ -58,7 +61,7 @@ pub struct MemberKeysRequest;
 impl PeerRequest {
     fn permission(&self) -> Permission {
         match self {
-            Self::Status(_) | Self::Config(ConfigRequest::Version) => Permission::ReadStatus,
+            Self::Status(_) | Self::Inspect(_) | Self::Config(ConfigRequest::Version) => Permission::ReadStatus,
             Self::Config(ConfigRequest::Check { .. }) => Permission::CheckConfig,
             Self::Drill(_) => Permission::StartDrill,
             Self::Signing(_) => Permission::RenewCertificate,

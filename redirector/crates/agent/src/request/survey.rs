@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::peer::call;
+use super::peer::{PeerQuery, call};
 use super::{Rejection, Status, StatusPart, StatusResponse};
 
 /// How long a peer may take to respond. A busy agent sends its last known state after one second.
@@ -82,20 +82,26 @@ async fn read_clock(transport: &Transport, node: NodeId) -> PeerResponse {
 /// Returns a response, and how long it took.
 async fn ask_timed(transport: &Transport, node: NodeId, status: Status) -> (PeerResponse, Duration) {
     let asked_at = now();
-    let response = ask_one(transport, node, status).await;
+    let response = call_if_alive(transport, node, status, RESPONSE_TIMEOUT).await;
     let answered_at = now();
     let midway_ms = asked_at.midpoint(answered_at) / 1_000_000;
     (PeerResponse { node, name: name(node), response, midway_ms }, Duration::from_nanos(answered_at - asked_at))
 }
 
-async fn ask_one(transport: &Transport, node: NodeId, status: Status) -> Result<StatusResponse, String> {
+/// As [`call`], but does not wait for a peer that sends nothing at all.
+pub(super) async fn call_if_alive<Q: PeerQuery>(
+    transport: &Transport,
+    node: NodeId,
+    query: Q,
+    timeout: Duration,
+) -> Result<Q::Reply, String> {
     let received = transport.datagrams_from(node);
     let is_dead = async {
         sleep(ACK_TIMEOUT).await;
         transport.datagrams_from(node) == received
     };
     tokio::select! {
-        response = call(transport, node, status, RESPONSE_TIMEOUT) => response.map_err(|error| error.to_string()),
+        response = call(transport, node, query, timeout) => response.map_err(|error| error.to_string()),
         true = is_dead => Err("its agent does not run, or cannot be reached".to_owned()),
     }
 }

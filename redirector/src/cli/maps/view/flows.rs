@@ -54,7 +54,7 @@ impl Flows {
         let mut by_state = BTreeMap::new();
         let mut by_owner = BTreeMap::new();
         let mut flows = Vec::new();
-        for (_, flow) in reader.flows(&self.filter)? {
+        for flow in reader.flows(&self.filter)? {
             *by_state.entry(flow.state.clone()).or_default() += 1;
             *by_owner.entry(flow.owner.clone()).or_default() += 1;
             flows.push(flow);
@@ -141,6 +141,7 @@ mod tests {
             idle_s: 0,
             since_s: 12,
             translated_source: address.parse().ok(),
+            nodes: vec!["n1".into()],
         };
         let text = table(&[flow], Output::default());
         assert!(text.lines().all(|line| line.len() <= LINE_MAX), "{text}");

@@ -28,9 +28,13 @@ impl<T: Pod> Records<T> {
         while ring.next().is_some() {}
         Ok(Self { ring, of: PhantomData })
     }
+}
+
+impl<T: Pod> Iterator for Records<T> {
+    type Item = T;
 
     /// Returns the oldest unread record. Skips records that do not have the size of `T`.
-    pub(super) fn next(&mut self) -> Option<T> {
+    fn next(&mut self) -> Option<T> {
         loop {
             if let Some(record) = read_pod(&self.ring.next()?) {
                 return Some(record);

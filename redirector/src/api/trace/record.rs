@@ -9,20 +9,22 @@ use redirector_ebpf::reason::XdpAction;
 use redirector_ebpf::tables::trace::PackedTrace;
 use redirector_tables::address::ip;
 use redirector_types::node::NodeId;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::api::view::names::{Names, protocol};
 
 /// A decision about one packet.
-#[derive(Debug, Serialize)]
-pub(super) struct TraceRecord {
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TraceRecord {
     /// Time at which the decision was read, shortly after XDP made it.
     time: String,
+    /// The node that made it.
+    node: String,
     /// Addresses and protocol. `None` for packets that were not parsed.
     client: Option<SocketAddr>,
     vip: Option<SocketAddr>,
-    protocol: Option<&'static str>,
-    reason: &'static str,
+    protocol: Option<String>,
+    reason: String,
     service: Option<String>,
     /// Slot and owner, if the packet needed an owner.
     slot: Option<u32>,
@@ -42,17 +44,18 @@ pub(super) struct TraceRecord {
 }
 
 impl TraceRecord {
-    pub(super) fn new(traced: &PackedTrace, names: &Names, time: SystemTime) -> Self {
+    pub(super) fn new(traced: &PackedTrace, names: &Names, node: &str, time: SystemTime) -> Self {
         let tuple = traced.tuple();
         let is_parsed = tuple != Tuple::default();
         let (pool, backend) = (traced.backend() != 0).then(|| names.backend(traced.backend())).unzip();
         let is_sent = traced.reason().is_some_and(|reason| reason.action() == XdpAction::Transmit);
         Self {
             time: humantime::format_rfc3339_millis(time).to_string(),
+            node: node.to_owned(),
             client: is_parsed.then(|| SocketAddr::new(ip(&tuple.src, traced.v6()), u16::from_be(tuple.sport))),
             vip: is_parsed.then(|| SocketAddr::new(ip(&tuple.dst, traced.v6()), u16::from_be(tuple.dport))),
-            protocol: is_parsed.then(|| protocol(tuple.protocol)),
-            reason: traced.reason().map_or("unknown", |reason| reason.name()),
+            protocol: is_parsed.then(|| protocol(tuple.protocol).to_owned()),
+            reason: traced.reason().map_or("unknown", |reason| reason.name()).to_owned(),
             service: traced.service().map(|id| names.service(id)),
             slot: (traced.owner() != 0).then(|| traced.slot()),
             owner: names.node_if(NodeId(traced.owner())),
@@ -70,12 +73,12 @@ impl TraceRecord {
 
 impl Display for TraceRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { time, reason, length, .. } = self;
-        match (self.protocol, self.client, self.vip) {
+        let Self { time, node, reason, length, .. } = self;
+        match (&self.protocol, self.client, self.vip) {
             (Some(protocol), Some(client), Some(vip)) => {
-                write!(f, "{time} {protocol} {client} → {vip} {length} B: {reason}")?
+                write!(f, "{time} {node} {protocol} {client} → {vip} {length} B: {reason}")?
             }
-            _ => write!(f, "{time} {reason}")?,
+            _ => write!(f, "{time} {node} {reason}")?,
         }
         if let Some(from) = &self.from {
             write!(f, ", from {from}")?;
@@ -139,10 +142,10 @@ mod tests {
 
     #[test]
     fn decision_is_printed_in_one_line() {
-        let record = TraceRecord::new(&PackedTrace::of(&context()), &names(), SystemTime::UNIX_EPOCH);
+        let record = TraceRecord::new(&PackedTrace::of(&context()), &names(), "n1", SystemTime::UNIX_EPOCH);
         assert_eq!(
             record.to_string(),
-            "1970-01-01T00:00:00.000Z tcp 10.0.0.1:1234 → 10.77.0.1:80 60 B: served, from n3, service web, \
+            "1970-01-01T00:00:00.000Z n1 tcp 10.0.0.1:1234 → 10.77.0.1:80 60 B: served, from n3, service web, \
              slot 777 of n1, tracked, backend ipip4/b1 on path 2, egress eth0"
         );
     }
@@ -150,7 +153,7 @@ mod tests {
     #[test]
     fn redispatched_flow_names_its_first_backend() {
         let context = PacketContext { backend: 6, redispatched_from: 5, has_flow_entry: false, ..context() };
-        let record = TraceRecord::new(&PackedTrace::of(&context), &names(), SystemTime::UNIX_EPOCH);
+        let record = TraceRecord::new(&PackedTrace::of(&context), &names(), "n1", SystemTime::UNIX_EPOCH);
         assert!(record.to_string().contains(" on path 2, redispatched from b1, egress eth0"), "{record}");
     }
 
@@ -162,10 +165,11 @@ mod tests {
         context.backend = 0;
         context.forwarded_by = ForwardedBy::NONE;
         context.verdict = Verdict { reason: Reason::NoServiceDrop, interface: 0 };
-        let record = TraceRecord::new(&PackedTrace::of(&context), &names(), SystemTime::UNIX_EPOCH);
+        let record = TraceRecord::new(&PackedTrace::of(&context), &names(), "n1", SystemTime::UNIX_EPOCH);
         assert!(record.to_string().ends_with("60 B: no-service-drop"), "{record}");
         assert!(record.service.is_none() && record.slot.is_none() && record.port.is_none());
-        let record = TraceRecord::new(&PackedTrace::of(&PacketContext::default()), &names(), SystemTime::UNIX_EPOCH);
-        assert_eq!(record.to_string(), "1970-01-01T00:00:00.000Z tables-missing");
+        let record =
+            TraceRecord::new(&PackedTrace::of(&PacketContext::default()), &names(), "n1", SystemTime::UNIX_EPOCH);
+        assert_eq!(record.to_string(), "1970-01-01T00:00:00.000Z n1 tables-missing");
     }
 }
