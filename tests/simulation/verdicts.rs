@@ -167,6 +167,24 @@ fn short_outage_resets_nothing_on_a_node_that_has_long_had_no_path() -> Result {
 }
 
 #[test]
+fn clients_are_rejected_only_while_all_hosts_of_the_pool_are_off() -> Result {
+    let mut site = stateful_tier(3, 2)?;
+    for (healths, seconds, is_rejected) in [
+        ([Health::Dead, Health::Dead], 4, false),
+        ([Health::Dead, Health::Dead], 5, true),
+        ([Health::Dead, Health::FailsProbe], 9, false),
+        ([Health::Filtered, Health::Filtered], 9, false),
+    ] {
+        (1..).zip(healths).for_each(|(server, health)| site.set_health(server, health));
+        site.run_for(seconds)?;
+        for flow in [0; 12].map(|service| site.new_flow(service)) {
+            assert_eq!(site.send(flow, Segment::Syn) == Outcome::Rejected, is_rejected, "{healths:?}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn status_claims_an_outage_only_if_no_client_can_be_served() -> Result {
     let mut site = tier(1, 1)?;
     for (health, expected) in [

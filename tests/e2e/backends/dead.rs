@@ -1,5 +1,6 @@
 //! What clients notice when a backend fails, with the default settings for its flows.
 
+use std::io::ErrorKind;
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::harness::clients::{
 };
 use crate::harness::servers::{connect_from, forget};
 use crate::harness::traffic::{Idle, ensure_unbroken};
-use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, ensure_for};
+use crate::harness::{Cluster, REPLY_TIMEOUT, all_service_kinds, ensure_for, wait_until};
 
 #[test]
 fn clients_leave_backends_that_die_or_refuse() -> Result<()> {
@@ -81,6 +82,13 @@ fn only_host_that_returns_gets_all_new_flows(cluster: &Cluster) -> Result<()> {
     cluster.lab.unplug("b2")?;
     cluster.lab.unplug("b3")?;
     wait_for_state(cluster, "b1", "panic")?;
+    for vip in cluster.config.targets(HTTP_PORT) {
+        wait_until(&format!("{vip} refuses its clients"), || {
+            let connected =
+                cluster.lab.client().run(|| TcpStream::connect_timeout(&vip, Duration::from_millis(500)))?;
+            Ok(connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
+        })?;
+    }
     cluster.lab.plug("b1")?;
     wait_for_backends(cluster, &["b1"])?;
     wait_for_state(cluster, "b3", "down")

@@ -92,6 +92,7 @@ impl Decision {
             self.pool_modes.insert(view.id, pool_mode);
         }
 
+        let are_all_hosts_off = !is_local && view.are_all_hosts_off(input.catalog, findings);
         let needs_roles = committed.one_active.is_some() || view.state.awaits_role(&pool.name);
         for (id, backend) in input.catalog.backends_of(view.id) {
             let name = &backend.name.backend;
@@ -115,6 +116,7 @@ impl Decision {
             let action = if backend.admin == AdminState::Out { DownAction::Reset } else { pool.rules.on_drain_timeout };
             let eviction = (drain::is_over(backend, view.state) && action != DownAction::Keep).then_some(action);
             let mut record = BackendRecord { rotation, pool_mode, eviction, ..record_in(pool, id, backend, findings) };
+            record.are_all_hosts_off = are_all_hosts_off;
             record.is_only_path_lost = !is_local
                 && !pool.rules.has_one_active
                 && record.verdict().is_unreachable()
@@ -184,6 +186,21 @@ impl CommittedPool<'_> {
     fn are_all_down(&self, catalog: &Catalog) -> bool {
         let mut weighted = catalog.backends_of(self.id).filter(|(_, backend)| self.weight(backend) > 0).peekable();
         weighted.peek().is_some() && weighted.all(|(_, backend)| self.committed.down.contains(&backend.name.backend))
+    }
+
+    /// Returns whether the hosts of all backends with a weight are off, for this node and for a majority.
+    fn are_all_hosts_off(&self, catalog: &Catalog, findings: &Findings) -> bool {
+        // A firewall that drops only the checks looks the same to a probe, and behind a tunnel, where ARP and ND do not
+        // reach. Such pools fail open.
+        if self.pool.rules.lacks_l4_checks || matches!(self.pool.rules.mode, Mode::Ipip | Mode::Gue) {
+            return false;
+        }
+        let is_off = |(id, backend): (BackendId, &BackendSpec)| {
+            findings.failures.get(&id).is_some_and(|failure| failure.is_lasting)
+                && self.committed.unreachable.contains(&backend.name.backend)
+        };
+        let mut weighted = catalog.backends_of(self.id).filter(|(_, backend)| self.weight(backend) > 0).peekable();
+        weighted.peek().is_some() && weighted.all(is_off)
     }
 
     /// Decides as the leader would if all nodes had this node's findings.
@@ -289,6 +306,7 @@ fn default_record(id: BackendId, backend: &BackendSpec, findings: &Findings) -> 
         admin: backend.admin,
         rotation: Rotation::In,
         pool_mode: PoolMode::Normal,
+        are_all_hosts_off: false,
         failure: findings.failures.get(&id).copied(),
         is_only_path_lost: false,
         keeps_only_tcp: false,

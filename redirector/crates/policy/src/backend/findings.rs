@@ -25,7 +25,8 @@ pub(super) const RESET_AFTER: Duration = Duration::from_secs(5);
 /// The cluster confirms within this time that a dead backend is unreachable, and takes it out.
 pub(super) const EJECTION_TIME: Duration = Duration::from_millis(500);
 
-/// How long the resets take. A pool that fails open uses the backend again afterwards, since the checks may be wrong.
+/// How long the resets take. A pool that fails open passes the backend's packets again afterwards, since the checks may
+/// be wrong.
 const RESET_TIME: Duration = Duration::from_secs(3);
 
 /// After a fault of this node, its paths recover within this time of each other.
@@ -110,6 +111,8 @@ pub struct Failure {
     /// True for a few seconds once it has been unreachable for that long. Unlike `is_dead`, it may also hold if this
     /// node reaches no other host, provided that the cluster confirms the failure.
     pub is_reset_due: bool,
+    /// Whether its host has been unreachable for longer than a switch takes to fail over, whoever is to blame.
+    pub is_lasting: bool,
     /// Whether the last decision found it unreachable from this node, but not from a majority.
     pub is_unconfirmed: bool,
     /// When the last path failed.
@@ -372,7 +375,8 @@ impl CheckHistory {
         let can_be_confirmed = is_down && self.cut_off_at < since && verdict_since < since + RESET_AFTER;
         let is_reset_due =
             (is_dead || can_be_confirmed) && (RESET_AFTER..RESET_AFTER + RESET_TIME).contains(&(now - verdict_since));
-        Failure { verdict, is_dead, is_reset_due, is_unconfirmed, since, verdict_since }
+        let is_lasting = is_down && now >= verdict_since + RESET_AFTER;
+        Failure { verdict, is_dead, is_reset_due, is_lasting, is_unconfirmed, since, verdict_since }
     }
 
     /// Returns the services whose new flows must avoid a backend.

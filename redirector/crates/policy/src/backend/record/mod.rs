@@ -39,6 +39,8 @@ pub struct BackendRecord {
     pub rotation: Rotation,
     /// Whether its pool has enough healthy backends.
     pub pool_mode: PoolMode,
+    /// Whether the hosts of all backends that get the pool's new flows are off. Panic mode cannot serve a client then.
+    pub are_all_hosts_off: bool,
     /// `None` while a path from this node works.
     pub failure: Option<Failure>,
     /// Whether it is unreachable from this node, but not from a majority. Its server may still work then.
@@ -165,6 +167,7 @@ impl BackendRecord {
     /// Returns the state that packets follow; see [`redirector_ebpf::pipeline::old_flow`].
     pub(crate) fn packet_state(&self) -> BackendState {
         let when_down = self.state_for(self.on_down);
+        let is_reset_due = self.failure.is_some_and(|failure| failure.is_dead && failure.is_reset_due);
         // The first matching arm wins: the role with `one_active`, an eviction, faults, and last the admin state.
         match (self.rotation, self.eviction, self.pool_mode) {
             (Rotation::Active, ..) => BackendState::Active,
@@ -185,8 +188,12 @@ impl BackendRecord {
             // Reject new flows, and end the open connections too, as `on_down` demands.
             (.., PoolMode::Rejecting) if self.admin.is_active() => BackendState::Fenced,
             _ if self.rotation == Rotation::Out || self.has_failed_with_its_pool() => when_down,
+            // Clients are rejected as by closed ports, instead of waiting for their timeouts.
+            (.., PoolMode::Panic { .. }) if self.are_all_hosts_off && self.admin.is_active() => {
+                if is_reset_due && !when_down.keeps_connections() { BackendState::Fenced } else { BackendState::Closed }
+            }
             // Panic mode keeps using a dead backend. But `on_down` applies briefly, or its connections would hang.
-            (.., PoolMode::Panic { .. }) if self.failure.is_some_and(|it| it.is_dead && it.is_reset_due) => when_down,
+            (.., PoolMode::Panic { .. }) if is_reset_due => when_down,
             _ if self.admin.is_active() => BackendState::Active,
             // All nodes would reroute the packets of a draining backend, perhaps to one that has lost its path.
             (.., PoolMode::Panic { .. }) if self.failure.is_some() => BackendState::Unhealthy,
