@@ -196,19 +196,37 @@ fn drain_does_not_inherit_the_result_of_the_previous_state() -> Result {
 
             site.begin_change(|layout| interrupt(&mut layout.pools[0]))?;
             site.run_for(pause_s)?;
+            let has_connections = name == "active" && site.connect(0, 24, Habit::Idle).contains(&1);
             site.begin_change(|layout| {
                 layout.pools[0].draining = [1].into();
                 layout.pools[0].takes_out = false;
             })?;
-            // The backend may have connections, and only a new scan can rule that out.
-            for second in 0..5 {
+            // Only a new scan on each node can rule out that the backend has connections.
+            for second in 0..if has_connections { 7 } else { 1 } {
                 let phase = site.phase(0, 1);
                 assert_eq!(phase, Some(BackendPhase::Draining), "{name} for {pause_s} s, after {second} s");
                 site.run_for(1)?;
             }
-            site.run_for(20)?;
+            site.connections.clear();
+            site.run_for(70)?;
             assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn backend_without_flows_is_drained_within_a_second_unless_it_serves_udp() -> Result {
+    for (protocol, expected) in [(Protocol::Tcp, BackendPhase::Drained), (Protocol::Udp, BackendPhase::Draining)] {
+        let mut site = start(Kind::Tier, 3, 2, |layout| {
+            layout.services[0].protocol = protocol;
+            layout.services[0].is_stateful = true;
+        })?;
+        site.begin_change(|layout| layout.pools[0].draining = [1].into())?;
+        site.run_for(1)?;
+        assert_eq!(site.phase(0, 1), Some(expected), "{protocol:?}");
+        site.run_for(6)?;
+        assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained), "{protocol:?}");
     }
     Ok(())
 }

@@ -107,6 +107,9 @@ impl Agent {
             Output::Measure(due) => return Some(Input::Measured(Box::new(self.measure(due, plane, now)))),
             Output::SendPings(pings) => return Some(Input::PingsSent(self.links.send(pings))),
             Output::Timer(Timer::Repair) => return Some(self.scan_flows(plane, now)),
+            Output::Timer(Timer::Tick) if self.node.backends().drains.needs_scan(now) => {
+                return Some(self.scan_flows(plane, now));
+            }
 
             Output::Timer(Timer::Check) => {
                 let is_due = now - self.scanned_at >= URGENT_SCAN_INTERVAL;
@@ -249,7 +252,7 @@ impl Agent {
         let synced = self.replication.delivered().map(|status| status.to).unwrap_or_default();
         let task = task.with_unsynced_peer(self.desired.peers.keys().any(|peer| !synced.contains(peer)));
         let is_replicated = self.desired.peers.keys().all(|peer| !alive.is_alive(peer.0) || synced.contains(peer));
-        let task = task.with_alive(alive).with_replicated(is_replicated);
+        let task = task.with_alive(alive).with_replicated(is_replicated).with_time(now);
         let scan = FlowScan::run_with(task, &plane.tables, &memory.flows, &mut self.inquiries);
         let scan = scan.expect("reads from memory do not fail");
         for flow in scan.idle.iter().chain(&scan.unanswered) {

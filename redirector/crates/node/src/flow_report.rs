@@ -3,11 +3,13 @@
 //! Health check results are put to a vote. These observations cannot be, since a single node may see all flows of a
 //! service, or all its replies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use redirector_policy::backend::catalog::{BackendId, BackendName, Catalog, ServiceId};
+use redirector_policy::backend::drain::FlowCount;
+use redirector_policy::state::LogIndex;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
@@ -24,6 +26,12 @@ const DELAY_MAX: Duration = Duration::from_secs(5);
 pub struct FlowReport {
     /// Number of its flows on each draining backend, by pool and backend. The sum of all nodes is the cluster's count.
     pub draining: BTreeMap<String, BTreeMap<String, u64>>,
+    /// Those on which it has a copy of another node's flow that may be open, by pool.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub with_copies: BTreeMap<String, BTreeSet<String>>,
+    /// Log index of the state in its maps. `None` without any count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub installed: Option<LogIndex>,
     /// For how many more seconds these backends may have connections without a flow entry, by pool and backend.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub untracked_for_s: BTreeMap<String, BTreeMap<String, u32>>,
@@ -74,9 +82,12 @@ impl PeerFlowReports {
         self.0.insert(peer, (now, Arc::new(report)));
     }
 
-    /// Returns the number of flows that a peer has lately reported for a draining backend.
-    pub fn draining_flows(&self, peer: NodeId, backend: &BackendName, now: Time) -> Option<u64> {
-        self.recent(peer, now)?.draining.get(&backend.pool)?.get(&backend.backend).copied()
+    /// Returns the count that a peer has lately reported for a draining backend, if it had installed the log index `since`.
+    pub fn draining_flows(&self, peer: NodeId, backend: &BackendName, since: LogIndex, now: Time) -> Option<FlowCount> {
+        let BackendName { pool, backend } = backend;
+        let report = self.recent(peer, now).filter(|report| report.installed.unwrap_or_default() >= since)?;
+        let own = *report.draining.get(pool)?.get(backend)?;
+        Some(FlowCount { own, has_copies: report.with_copies.get(pool).is_some_and(|names| names.contains(backend)) })
     }
 
     /// Returns for how long a peer has lately expected untracked connections on a draining backend.

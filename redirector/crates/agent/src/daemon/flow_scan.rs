@@ -6,7 +6,7 @@ use std::time::Duration;
 use redirector_base::clock::TimeExt as _;
 use redirector_config::Config;
 use redirector_dataplane::flows::scan::ScanTask;
-use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan};
+use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan, Pace};
 use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_health::backend::tickle::Tickler;
 use redirector_policy::state::MigrationPhase;
@@ -37,10 +37,18 @@ impl FlowScans {
                 .inspect_err(|error| tracing::error!("cannot scan the flow tables, will retry: {error:#}"))
                 .ok();
         }
-        let draining: BTreeSet<u16> = cluster.node.backends().drains.countable(Time::now()).map(|id| id.0).collect();
-        let is_urgent =
-            has_short_migration(desired, cluster) || !draining.is_empty() || maps.flows.has_many_closed_flows();
-        let mut scan = self.scanner.as_ref()?.exchange(is_urgent, || next_task(config, desired, cluster, draining))?;
+        let now = Time::now();
+        let drains = &cluster.node.backends().drains;
+        let draining: BTreeSet<u16> = drains.countable(now).map(|id| id.0).collect();
+        let pace = if drains.needs_scan(now) {
+            Pace::AtOnce
+        } else if has_short_migration(desired, cluster) || !draining.is_empty() || maps.flows.has_many_closed_flows() {
+            Pace::Fast
+        } else {
+            Pace::Slow
+        };
+        let task = || next_task(config, desired, cluster, draining).with_time(now);
+        let mut scan = self.scanner.as_ref()?.exchange(pace, task)?;
 
         if let Err(error) = Tickler::reset(directory, desired, std::mem::take(&mut scan.resets)) {
             tracing::error!(%error, "cannot send TCP resets for ended source NAT connections");

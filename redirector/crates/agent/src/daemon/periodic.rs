@@ -23,6 +23,9 @@ impl Agent {
                 let DataPlane { directory, maps, desired, .. } = &self.data_plane;
                 self.table_growth.update(directory, &maps.flows, desired, |event| self.event_log.record(event));
                 self.update_last_resorts();
+                if self.cluster.node.backends().drains.awaits_first_counts(Time::now()) {
+                    self.poll_flow_scan();
+                }
                 self.host_repair.run(&mut self.data_plane, self.vips.as_mut()).await;
             }
             Timer::Check => self.run_checks().await,
@@ -86,11 +89,15 @@ impl Agent {
         self.host_watch.update(&self.config.running, desired, maps, self.data_plane.mode()).await;
         self.port_usage.update(&self.config.running, desired, &self.flow_scans.last);
         self.data_plane.check_host_filter().await;
-        if let Some(scan) = self.flow_scans.poll(&self.config.running, &self.data_plane, &self.cluster) {
-            self.cluster.handle(Input::FlowsScanned(Box::new(scan)));
-        }
+        self.poll_flow_scan();
         if let Some(frames) = self.host.frames() {
             self.data_plane.check_programs(&frames, &self.event_log).await;
+        }
+    }
+
+    fn poll_flow_scan(&mut self) {
+        if let Some(scan) = self.flow_scans.poll(&self.config.running, &self.data_plane, &self.cluster) {
+            self.cluster.handle(Input::FlowsScanned(Box::new(scan)));
         }
     }
 

@@ -49,6 +49,7 @@ mod tests {
     use redirector_golden::Golden;
     use redirector_node::flow_report::{Ejection, FlowReport};
     use redirector_policy::backend::catalog::BackendName;
+    use redirector_policy::state::LogIndex;
 
     use super::*;
 
@@ -79,9 +80,14 @@ mod tests {
         for (peer, backend, now, flows) in
             [(2, &a, last, Some(300)), (2, &a, late, None), (2, &b, start, None), (4, &a, start, None)]
         {
-            assert_eq!(reports.draining_flows(NodeId(peer), backend, now), flows);
+            assert_eq!(reports.draining_flows(NodeId(peer), backend, LogIndex::NONE, now).map(|it| it.own), flows);
         }
+        assert_eq!(reports.draining_flows(NodeId(2), &a, LogIndex(7), last), None, "it is older than the drain");
         receive(&mut reports, 3, NodeId(2), &empty, last);
-        assert_eq!(reports.draining_flows(NodeId(2), &a, last), None, "the backend does not drain there");
+        assert_eq!(
+            reports.draining_flows(NodeId(2), &a, LogIndex::NONE, last),
+            None,
+            "the backend does not drain there"
+        );
     }
 }

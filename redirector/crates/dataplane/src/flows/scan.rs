@@ -22,6 +22,7 @@ use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::{Flow, Reset};
 use redirector_tables::scan_result::{MigratingPool, ScanResult};
+use redirector_types::time::Time;
 
 use super::expiry::SnatExpiry;
 use super::idle::IdleConnections;
@@ -59,6 +60,7 @@ pub struct ScanTask {
     /// Whether each slot has a previous owner. That node serves the packets that it receives, so this one misses them.
     has_previous_owner: Vec<bool>,
     is_replicated: bool,
+    began_at: Time,
 }
 
 impl ScanTask {
@@ -81,7 +83,14 @@ impl ScanTask {
             serves,
             has_previous_owner: desired.slots.iter().map(|slot| slot.previous != 0).collect(),
             is_replicated: false,
+            began_at: Time::ZERO,
         }
+    }
+
+    /// Sets the time at which the task was made. A drain accepts only the count of a scan that began after it.
+    #[must_use]
+    pub fn with_time(self, began_at: Time) -> Self {
+        Self { began_at, ..self }
     }
 
     /// Sets the nodes that are alive now, in place of those of the desired tables.
@@ -219,7 +228,11 @@ impl ScanTask {
             self.count_hashed(flow, tables, result);
         }
         if let Some(served) = result.drains.served.get_mut(&BackendId(backend)) {
-            *served += u64::from(is_open && self.serves(flow));
+            if self.serves(flow) {
+                *served += u64::from(is_open);
+            } else if is_open || self.may_be_half_closed(flow) {
+                result.drains.with_copies.insert(BackendId(backend));
+            }
         }
     }
 
@@ -359,6 +372,7 @@ impl FlowScan {
                 }
             }
         }
+        scan.result.drains.began_at = scan.task.began_at;
         for &backend in &scan.task.draining {
             scan.is_counted[usize::from(backend)] = true;
             scan.result.drains.served.insert(BackendId(backend), 0);

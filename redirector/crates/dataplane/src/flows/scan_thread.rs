@@ -24,8 +24,7 @@ use crate::maps::Maps;
 
 /// Pause between two parts of a scan. A whole scan takes 5 s.
 const PAUSE: Duration = Duration::from_millis(40);
-/// The pause while a short migration runs, a backend drains, closed flows fill the table, or a client must soon be tickled
-/// again. A whole scan takes 1 s.
+/// The pause at [`Pace::Fast`], or if a client must soon be tickled again. A whole scan takes 1 s.
 const SHORT_PAUSE: Duration = Duration::from_millis(8);
 
 /// Pauses accumulate up to this length while the parts take little time, so that an idle agent seldom wakes up.
@@ -36,6 +35,18 @@ const LONGEST_BURST: Duration = Duration::from_millis(2);
 
 /// Interval at which the claims on source ports are aged.
 const CLAIM_AGEING_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// How soon the agent needs the result of a scan.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pace {
+    /// Nothing waits for it.
+    #[default]
+    Slow,
+    /// A short migration runs, a backend drains, or closed flows fill the table.
+    Fast,
+    /// A drain waits for its first count, so the scan does not pause.
+    AtOnce,
+}
 
 /// Handle of the scan thread. Dropping it stops the thread.
 pub struct FlowScanner {
@@ -75,7 +86,7 @@ struct Shared {
     is_idle: bool,
     /// Result of the last scan.
     result: Option<ScanResult>,
-    is_urgent: bool,
+    pace: Pace,
 }
 
 impl FlowScanner {
@@ -88,14 +99,14 @@ impl FlowScanner {
         Ok(Self { thread, shared })
     }
 
-    /// Takes the result of the last scan, and starts the next one if none runs. If `is_urgent`, scans are faster.
-    pub fn exchange(&self, is_urgent: bool, task: impl FnOnce() -> ScanTask) -> Option<ScanResult> {
+    /// Takes the result of the last scan, and starts the next one if none runs. The `pace` also applies to a
+    /// scan that runs.
+    pub fn exchange(&self, pace: Pace, task: impl FnOnce() -> ScanTask) -> Option<ScanResult> {
         let mut shared = self.shared.lock();
-        let becomes_urgent = is_urgent && !shared.is_urgent;
-        if shared.is_idle || becomes_urgent {
+        if shared.is_idle || pace > shared.pace {
             self.thread.unpark();
         }
-        shared.is_urgent = is_urgent;
+        shared.pace = pace;
         if std::mem::take(&mut shared.is_idle) {
             shared.task = Some(task());
         }
@@ -161,8 +172,12 @@ fn scan(
         if let Some(result) = scan.step(maps, &maps.flows, inquiries, now()) {
             return Ok(Some(result));
         }
-        let is_urgent = shared.lock().is_urgent || inquiries.is_urgent(now().into());
+        let pace = shared.lock().pace;
         drop(shared);
+        if pace == Pace::AtOnce {
+            continue;
+        }
+        let is_urgent = pace == Pace::Fast || inquiries.is_urgent(now().into());
         pause += PAUSE;
         if is_urgent || pause >= LONGEST_PAUSE || woke_at.elapsed() >= LONGEST_BURST {
             thread::park_timeout(if is_urgent { SHORT_PAUSE } else { pause });

@@ -18,6 +18,7 @@ use redirector_types::time::Time;
 use super::Node;
 use super::context::{Context, MapTypes, RaftView};
 use super::output::Output;
+use super::steps::Step;
 use crate::eligibility::Verdict;
 use crate::flow_report::{Ejection, FlowReport};
 use crate::heartbeats::detector::PeerState;
@@ -114,6 +115,9 @@ impl Node {
             tracing::error!("cannot check migrating Maglev entries for old flows: {:#}", Error::from(error));
         }
         self.backends.handle_scan(&scan, now);
+        if !scan.drains.served.is_empty() {
+            self.steps.schedule(Step::Drains);
+        }
         self.outputs.push_back(Output::CollectGarbage(scan));
     }
 
@@ -129,9 +133,10 @@ impl Node {
             catalog: &context.desired.catalog,
             overlay: &context.desired.overlay,
             state: &state,
+            installed: self.reconciler.installed(),
             me,
             peers: &peers,
-            peer_flows: &|peer, backend: &BackendName| reports.draining_flows(peer, backend, now),
+            peer_flows: &|peer, backend: &BackendName, since| reports.draining_flows(peer, backend, since, now),
             peer_untracked_for: &|peer, backend: &BackendName| reports.untracked_for(peer, backend, now),
         };
         // A restarted agent must not call a backend drained that may still have untracked connections.
@@ -156,8 +161,12 @@ impl Node {
             let pool = report.nat_replies.entry(name.pool.clone()).or_default();
             pool.extend((count > 0).then(|| (name.backend.clone(), count)));
         }
-        for (name, flows) in self.backends.drains.own_counts() {
-            report.draining.entry(name.pool.clone()).or_default().insert(name.backend.clone(), flows);
+        for (name, count) in self.backends.drains.own_counts() {
+            report.installed = Some(self.reconciler.installed());
+            report.draining.entry(name.pool.clone()).or_default().insert(name.backend.clone(), count.own);
+            if count.has_copies {
+                report.with_copies.entry(name.pool.clone()).or_default().insert(name.backend.clone());
+            }
         }
         for (name, time) in self.backends.drains.own_untracked_times(now) {
             let pool = report.untracked_for_s.entry(name.pool.clone()).or_default();

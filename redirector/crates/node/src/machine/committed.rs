@@ -5,6 +5,7 @@
 //! applied.
 
 use anyhow::{Context as _, Result, anyhow};
+use redirector_policy::backend::catalog::AdminState;
 use redirector_policy::event::Event;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::time::Time;
@@ -146,6 +147,10 @@ impl Node {
             self.reconciler.apply_state(&state, is_complete, context.desired, context.tables, context.liveness);
         if result.is_ok() {
             self.outputs.push_back(Output::StateApplied(self.problem().filter(|_| !is_complete).cloned()));
+        }
+        // The state may have switched a pool away from a draining backend.
+        if context.desired.catalog.backends.values().any(|backend| backend.admin == AdminState::Draining) {
+            self.steps.schedule(Step::Drains);
         }
         self.steps.record(Step::Slots, result.context("cannot write slots and Maglev entries"));
     }

@@ -240,7 +240,12 @@ impl Node {
             }
             self.steps.schedule(Step::Timer(timer));
             match timer {
-                Timer::Tick => self.steps.schedule(Step::Measure),
+                Timer::Tick => {
+                    self.steps.schedule(Step::Measure);
+                    if self.backends.drains.awaits_first_counts(now) {
+                        self.steps.schedule(Step::Drains);
+                    }
+                }
                 Timer::Check => {
                     self.steps.schedule(Step::Quorum);
                     self.steps.schedule(Step::Events);

@@ -90,6 +90,8 @@ pub struct PoolRules {
     pub on_drain_timeout: DownAction,
     /// Whether a stateless TCP service may use it. No flow table has the idle connections of such a service.
     pub has_untracked_connections: bool,
+    /// Whether a service of another protocol than TCP may use it. Such flows show neither their start nor their end.
+    pub has_datagrams: bool,
     /// Whether L4 checks are off. If so, no check takes the same path as the clients' packets.
     pub lacks_l4_checks: bool,
     /// Whether its backends are DNS servers, by their port or their probe.
@@ -201,6 +203,8 @@ impl PoolRules {
         if service.is_tcp {
             self.idle_time = self.tcp_idle_time;
             self.has_untracked_connections |= !service.is_stateful;
+        } else {
+            self.has_datagrams = true;
         }
         self
     }

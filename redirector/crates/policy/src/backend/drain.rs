@@ -1,7 +1,11 @@
 //! Progress of draining backends: flows left on this node and on all nodes, and the timeout.
 //!
-//! A count of zero is not enough: an idle connection may be *untracked*, in no node's flow table, because its service
-//! is stateless or its entry was lost. A drain then also waits for the pool's migration time.
+//! Each node counts its own flows in a scan that begins after its Maglev table has left the backend. The backend is drained
+//! as soon as all live nodes report zero, if that count is *exact*: all its flows are tracked TCP connections, and no node
+//! has a copy of one. Otherwise the count must stay at zero for some seconds.
+//!
+//! Even that may not be enough: an idle connection may be *untracked*, in no node's flow table, because its service is
+//! stateless or its entry was lost. A drain then also waits for the pool's migration time.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
@@ -16,15 +20,20 @@ use super::catalog::{AdminState, BackendId, BackendName, BackendSpec, Catalog, P
 use super::overlay::Overlay;
 use super::record::BackendPhase;
 use crate::event::{DrainState, Event};
-use crate::state::{ClusterState, DRAIN_PARTS, MigrationPhase};
+use crate::state::{ClusterState, DRAIN_PARTS, LogIndex};
 
-/// Delay between the change of a pool and the first count of a draining backend's flows. A slot's owner can count a
-/// flow only after it has seen one of its packets.
-const COUNTED_AFTER: Duration = Duration::from_secs(2);
+/// Delay between the switch of a pool and the first count, in which XDP completes the entries of the last new flows.
+const COUNTED_AFTER: Duration = Duration::from_millis(100);
 
-/// How long the count must stay at zero before a backend is drained. While a slot moves, its flows may briefly be
-/// counted by neither owner.
-const EMPTY_FOR: Duration = Duration::from_secs(3);
+/// The first counts of all nodes arrive within this time after the switch, unless their tables are huge.
+const FIRST_COUNT_TIME: Duration = Duration::from_secs(2);
+
+/// Time in which the other nodes take over the flows of a peer that has failed.
+const TAKEOVER_TIME: Duration = Duration::from_secs(2);
+
+/// How long a count that is not exact must stay at zero. An untracked flow is counted only after its next packet, and a
+/// flow that changes its node may briefly be counted by neither.
+const EMPTY_FOR: Duration = Duration::from_secs(5);
 
 /// Progress of one draining backend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -64,16 +73,20 @@ struct Drain {
     timeout: Option<Duration>,
     end_action: DownAction,
     is_over: bool,
-    /// When this node learned that the pool's Maglev table has switched away from the backend.
+    /// The first state that this node has seen in which the pool's Maglev table has switched away from the backend.
+    switch_index: Option<LogIndex>,
+    /// When this node installed that state.
     switched_at: Option<Time>,
     /// Flows on this node. `None` before they are counted.
-    local_flows: Option<u64>,
+    local_flows: Option<FlowCount>,
     /// Until when idle connections that no node tracks may show up, as far as this node knows.
     own_untracked_until: Option<Time>,
     /// The latest such time of all nodes. A peer may have had a full table, or have run for longer.
     untracked_until: Option<Time>,
     /// Since when no flow was found.
     empty_since: Option<Time>,
+    /// Whether a count of zero proves that the backend has no flow.
+    is_exact: bool,
     /// Flows on this node and on the peers that have reported a count.
     flows: u64,
     unreported: Vec<NodeId>,
@@ -86,8 +99,6 @@ struct Drain {
 pub struct BackendDrains {
     all: BTreeMap<BackendId, Drain>,
     scan: DrainScan,
-    /// When `scan` ended.
-    scanned_at: Time,
     /// When open connections may last have lost their only entry, on any node.
     lost_flows_at: Option<Time>,
     /// When each pool last had a stateless TCP service. Its idle connections stay untracked if it becomes stateful.
@@ -103,8 +114,12 @@ pub struct BackendDrains {
 /// What a scan of this node's flow tables has found out about draining backends.
 #[derive(Clone, Debug, Default)]
 pub struct DrainScan {
+    /// When the scan began.
+    pub began_at: Time,
     /// Number of flows that this node serves, for each [countable](BackendDrains::countable) backend.
     pub served: BTreeMap<BackendId, u64>,
+    /// Those on which this node has a copy of another node's flow that may be open.
+    pub with_copies: BTreeSet<BackendId>,
     /// The draining backends that are the previous backend of a Maglev entry, and so get the packets of unknown
     /// connections.
     pub in_maglev_tables: BTreeSet<BackendId>,
@@ -113,15 +128,26 @@ pub struct DrainScan {
     pub has_expired_pickups: bool,
 }
 
+/// What one node has found on a draining backend.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FlowCount {
+    /// The flows that the node serves.
+    pub own: u64,
+    /// Whether it has a copy of another node's flow that may be open.
+    pub has_copies: bool,
+}
+
 pub struct DrainInput<'a> {
     pub catalog: &'a Catalog,
     pub overlay: &'a Overlay,
     pub state: &'a ClusterState,
+    /// Log index of the state in this node's maps.
+    pub installed: LogIndex,
     pub me: NodeId,
     /// The other nodes that are alive.
     pub peers: &'a [NodeId],
-    /// Returns the number of flows that a peer has lately reported for a backend.
-    pub peer_flows: &'a dyn Fn(NodeId, &BackendName) -> Option<u64>,
+    /// Returns the count that a peer has lately reported for a backend, if that peer had installed this log index.
+    pub peer_flows: &'a dyn Fn(NodeId, &BackendName, LogIndex) -> Option<FlowCount>,
     /// Returns for how long a peer expects untracked connections on a backend.
     pub peer_untracked_for: &'a dyn Fn(NodeId, &BackendName) -> Option<Duration>,
 }
@@ -134,6 +160,20 @@ pub(crate) fn is_over(backend: &BackendSpec, state: &ClusterState) -> bool {
     has_timed_out && state.pools.get(pool).is_some_and(|pool| pool.unreferenced(iter::once(name)).next().is_some())
 }
 
+/// Returns whether each flow of a backend has an entry from its first packet on, and is counted by the node that serves it.
+fn has_only_tracked_flows(backend: &BackendSpec, input: &DrainInput<'_>) -> bool {
+    let rules = backend.pool.and_then(|pool| input.overlay.pool_rules(input.catalog, pool));
+    // A peer that has not counted a removed backend looks like one that has forgotten it.
+    backend.admin != AdminState::Removed
+        && rules.is_some_and(|rules| !rules.has_datagrams && !rules.has_untracked_connections)
+}
+
+impl DrainScan {
+    fn count(&self, backend: BackendId) -> Option<FlowCount> {
+        Some(FlowCount { own: *self.served.get(&backend)?, has_copies: self.with_copies.contains(&backend) })
+    }
+}
+
 impl Drain {
     fn new(backend: &BackendSpec, now: Time) -> Self {
         Self {
@@ -144,11 +184,13 @@ impl Drain {
             timeout: None,
             end_action: DownAction::Keep,
             is_over: false,
+            switch_index: None,
             switched_at: None,
             local_flows: None,
             own_untracked_until: None,
             untracked_until: None,
             empty_since: None,
+            is_exact: false,
             flows: 0,
             unreported: Vec::new(),
             reported_state: DrainState::Draining,
@@ -178,24 +220,31 @@ impl Drain {
             self.parts_since = now;
         }
         self.is_over = is_over(backend, input.state);
-        if input.state.pools.get(pool).is_none_or(|pool| pool.phase() != MigrationPhase::Announced) {
-            self.switched_at.get_or_insert(now);
-        }
+
+        let has_switched =
+            input.state.pools.get(pool).is_none_or(|pool| pool.unreferenced(iter::once(name)).next().is_some());
+        self.switch_index = has_switched.then(|| self.switch_index.unwrap_or(input.state.index));
+        let is_installed = self.switch_index.is_some_and(|index| input.installed >= index);
+        self.switched_at = is_installed.then(|| self.switched_at.unwrap_or(now));
     }
 
-    /// Returns whether a scan at this time can count the backend's flows.
+    /// Returns whether a scan that begins at this time can count the backend's flows.
     fn is_countable(&self, at: Time) -> bool {
         !self.is_over && self.switched_at.is_some_and(|switched_at| at >= switched_at + COUNTED_AFTER)
     }
 
     /// Adds up the flows on all nodes. `local_flows` is the count of this node.
-    fn count(&mut self, local_flows: Option<u64>, input: &DrainInput<'_>, now: Time) {
-        self.local_flows = if self.is_over { Some(0) } else { local_flows };
+    fn count(&mut self, local_flows: Option<FlowCount>, input: &DrainInput<'_>, now: Time) {
+        self.local_flows = if self.is_over { Some(FlowCount::default()) } else { local_flows };
         self.unreported.clear();
-        let mut sum = self.local_flows.unwrap_or(0);
+        let FlowCount { own: mut sum, mut has_copies } = self.local_flows.unwrap_or_default();
         for &peer in input.peers {
-            match (input.peer_flows)(peer, &self.name) {
-                Some(flows) => sum = sum.saturating_add(flows),
+            // A report from before the switch may have the count of the backend's previous drain.
+            match (input.peer_flows)(peer, &self.name, self.switch_index.unwrap_or(input.state.index)) {
+                Some(count) => {
+                    sum = sum.saturating_add(count.own);
+                    has_copies |= count.has_copies;
+                }
                 // A node forgets a removed backend when it has no flows on it.
                 None if self.admin == AdminState::Removed => {}
                 None => self.unreported.push(peer),
@@ -208,6 +257,7 @@ impl Drain {
 
         let has_none = sum == 0 && self.unreported.is_empty() && self.untracked_until.is_none();
         self.empty_since = has_none.then(|| self.empty_since.unwrap_or(now));
+        self.is_exact = !has_copies;
         self.flows = sum;
     }
 
@@ -216,6 +266,7 @@ impl Drain {
         self.flows = self.flows.saturating_add(removed.flows);
         self.untracked_until = self.untracked_until.max(removed.untracked_until);
         self.empty_since = self.empty_since.filter(|_| removed.empty_since.is_some());
+        self.is_exact &= removed.is_exact;
     }
 
     fn status(&self, now: Time) -> DrainStatus {
@@ -224,7 +275,7 @@ impl Drain {
         let action = if self.end_action == DownAction::Reset { "reset" } else { "rehash" };
         DrainStatus {
             flows: self.flows,
-            flows_here: self.local_flows.unwrap_or(0),
+            flows_here: self.local_flows.unwrap_or_default().own,
             unreported_nodes: self.unreported.clone(),
             is_empty: self.is_empty(now),
             untracked_for_ms: untracked_for.map(millis),
@@ -244,7 +295,7 @@ impl Drain {
 
     /// Returns whether all flows have ended.
     fn is_empty(&self, now: Time) -> bool {
-        self.empty_since.is_some_and(|since| now - since >= EMPTY_FOR)
+        self.empty_since.is_some_and(|since| self.is_exact || now - since >= EMPTY_FOR)
     }
 
     fn state(&self, now: Time) -> DrainState {
@@ -316,8 +367,8 @@ impl BackendDrains {
             self.lost_peer_at = Some(now);
         }
         self.peers = input.peers.to_vec();
-        // A lost peer's flows are in no count until the new owners of its slots have scanned again.
-        let is_count_outdated = self.lost_peer_at.is_some_and(|at| self.scanned_at < at + COUNTED_AFTER);
+        // A lost peer's flows are in no count until the nodes that take them over have scanned again.
+        let is_count_outdated = self.lost_peer_at.is_some_and(|at| self.scan.began_at < at + TAKEOVER_TIME);
 
         self.update_stateless_pools(input.catalog, now);
 
@@ -334,8 +385,9 @@ impl BackendDrains {
             drain.own_untracked_until = self.untracked_until(id, &drain, input).filter(|until| now < *until);
             let had_flows = drain.empty_since.is_none();
             // An older scan may have the count of the backend's previous drain.
-            let local_flows = self.scan.served.get(&id).copied().filter(|_| drain.is_countable(self.scanned_at));
+            let local_flows = self.scan.count(id).filter(|_| drain.is_countable(self.scan.began_at));
             drain.count(local_flows, input, now);
+            drain.is_exact &= has_only_tracked_flows(backend, input);
             if had_flows && is_count_outdated {
                 drain.empty_since = None;
             }
@@ -423,7 +475,6 @@ impl BackendDrains {
             self.lost_flows_at = Some(now);
         }
         self.scan = scan;
-        self.scanned_at = now;
     }
 
     /// Returns the progress of a backend, or `None` if it does not drain.
@@ -436,13 +487,30 @@ impl BackendDrains {
         self.all.iter().filter(move |(_, drain)| drain.is_countable(now)).map(|(id, _)| *id)
     }
 
+    /// Returns whether a drain has just begun, and lacks the count of a node. An operator may be waiting, so scans and
+    /// reports must be looked at often.
+    pub fn awaits_first_counts(&self, now: Time) -> bool {
+        self.of_operators().any(|drain| {
+            !drain.unreported.is_empty() && drain.switched_at.is_some_and(|at| now < at + FIRST_COUNT_TIME)
+        })
+    }
+
+    /// Returns whether a drain waits for the first count of this node, so that a scan must run at once.
+    pub fn needs_scan(&self, now: Time) -> bool {
+        self.of_operators().any(|drain| drain.local_flows.is_none() && drain.is_countable(now))
+    }
+
+    fn of_operators(&self) -> impl Iterator<Item = &Drain> {
+        self.all.values().filter(|drain| drain.admin == AdminState::Draining)
+    }
+
     /// Returns for how long this node expects untracked connections on each backend, for its peers.
     pub fn own_untracked_times(&self, now: Time) -> impl Iterator<Item = (&BackendName, Duration)> {
         self.all.values().filter_map(move |drain| Some((&drain.name, drain.own_untracked_until? - now)))
     }
 
     /// Returns the flows that this node has counted, for its peers.
-    pub fn own_counts(&self) -> impl Iterator<Item = (&BackendName, u64)> {
+    pub fn own_counts(&self) -> impl Iterator<Item = (&BackendName, FlowCount)> {
         self.all.values().filter_map(|drain| Some((&drain.name, drain.local_flows?)))
     }
 }

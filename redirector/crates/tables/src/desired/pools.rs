@@ -112,6 +112,7 @@ fn pool_rules(config: &Config, pool: &PoolConfig, services: &[&ServiceConfig]) -
         on_drain_timeout: pool.health.on_drain_timeout,
         has_untracked_connections: services.is_empty()
             || services.iter().any(|service| service.protocol == Protocol::Tcp && !service.stateful),
+        has_datagrams: services.iter().any(|service| service.protocol != Protocol::Tcp),
         lacks_l4_checks: pool.health.l4_check.is_none(),
         serves_dns: services.iter().any(|service| service.is_dns())
             || pool.probes().any(|probe| matches!(probe.request, ProbeKind::Dns { .. })),

@@ -210,6 +210,7 @@ mod tests {
             drain_timeout: None,
             on_drain_timeout: DownAction::Keep,
             has_untracked_connections: false,
+            has_datagrams: false,
             lacks_l4_checks: false,
             serves_dns: false,
             settle: Duration::ZERO,
