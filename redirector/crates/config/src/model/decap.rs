@@ -65,9 +65,7 @@ pub(crate) fn decap(r: &mut Reader<'_>) -> DecapConfig {
 fn decap_interfaces(r: &mut Reader<'_>) -> Vec<String> {
     let fix = "add the interface that receives tunnel packets, or a list of interfaces";
     r.require("interface", fix);
-    r.item("interface")
-        .and_then(|item| item.one_or_list(fix, |name| name.parsed(values::interface)))
-        .unwrap_or_default()
+    r.item("interface").and_then(|item| item.list(fix, |name| name.parsed(values::interface))).unwrap_or_default()
 }
 
 fn prefixes(r: &mut Reader<'_>, name: &'static str, fix: &str) -> Vec<Prefix> {

@@ -75,9 +75,9 @@ pub(crate) fn health(r: &mut Reader<'_>) -> HealthConfig {
 }
 
 fn tracked(r: &mut Reader<'_>) -> Vec<IpAddr> {
-    let fix = "write a few addresses that answer pings, as in [\"192.0.2.254\"]";
-    let items = r.elements("track", fix);
+    let items = r.elements("track");
     if items.len() > TRACKED_MAX {
+        let fix = "write a few addresses that answer pings, as in [\"192.0.2.254\"]";
         r.report("track", format!("at most {TRACKED_MAX} addresses can be tracked"), fix);
     }
     items.iter().filter_map(|item| item.parsed(values::address)).collect()

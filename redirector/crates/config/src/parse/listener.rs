@@ -9,8 +9,7 @@ use super::values::InvalidValue;
 pub(super) const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4202);
 
 pub(super) fn host_names(r: &mut Reader<'_>) -> Vec<String> {
-    let fix = "write a list of host names, as in [\"lb1.example.com\"]";
-    r.elements("http_names", fix).iter().filter_map(|item| item.parsed(host_name)).collect()
+    r.elements("http_names").iter().filter_map(|item| item.parsed(host_name)).collect()
 }
 
 pub(super) fn address(text: &str) -> Result<Option<SocketAddr>, InvalidValue> {

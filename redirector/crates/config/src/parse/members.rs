@@ -75,7 +75,7 @@ fn member(r: &mut Reader<'_>) -> MemberConfig {
 
 fn sources(r: &mut Reader<'_>) -> Vec<IpAddr> {
     let fix = "write an unused address, or a list as in source = [\"192.0.2.101\", \"2001:db8::101\"]";
-    let sources = r.item("source").and_then(|item| item.one_or_list(fix, |source| source.parsed(values::address)));
+    let sources = r.item("source").and_then(|item| item.list(fix, |source| source.parsed(values::address)));
     let mut sources = sources.unwrap_or_default();
     // The sort must be stable: a flow stores the position of its address within the family.
     sources.sort_by_key(IpAddr::is_ipv6);

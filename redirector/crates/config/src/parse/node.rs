@@ -43,11 +43,17 @@ fn host_name() -> String {
 
 fn check_commands(r: &mut Reader<'_>) -> Vec<Vec<String>> {
     let fix = "write a list of whole commands, as in [[\"/usr/local/bin/check\", \"web\"]]";
-    r.elements("check_commands", fix).iter().filter_map(|item| check_command(item, fix)).collect()
+    let Some(item) = r.item("check_commands") else { return Vec::new() };
+    let mut commands = item.elements();
+    // A list of texts is one command. Taken as several, its arguments would become programs that probes may run.
+    if commands.first().is_some_and(Item::is_text) {
+        commands = vec![item];
+    }
+    commands.iter().filter_map(|command| check_command(command, fix)).collect()
 }
 
 fn check_command(item: &Item<'_>, fix: &str) -> Option<Vec<String>> {
-    let words = item.list(fix, |word| word.parsed(probe::plain))?;
+    let words = probe::command_words(item, fix)?;
     if !words.first()?.starts_with('/') {
         return item.report(InvalidValue::new("the command does not begin with an absolute path", fix));
     }

@@ -188,12 +188,22 @@ fn step(r: &mut Reader<'_>) -> TcpStep {
 /// Reads `command`: a program and its arguments.
 pub(crate) fn command(r: &mut Reader<'_>) -> Vec<String> {
     let fix = "write an absolute path and arguments, as in command = [\"/usr/local/bin/check\", \"web\"]";
-    let words: Vec<String> = r.elements("command", fix).iter().filter_map(|word| word.parsed(plain)).collect();
     r.require("command", fix);
-    if r.has("command") && !words.first().is_some_and(|first| first.starts_with('/')) {
+    let Some(words) = r.item("command").and_then(|item| command_words(&item, fix)) else { return Vec::new() };
+    if !words.first().is_some_and(|first| first.starts_with('/')) {
         r.report("command", "the command does not begin with an absolute path", fix);
     }
     words
+}
+
+/// Reads a program and its arguments. A single text is a program without any.
+pub(super) fn command_words(item: &Item<'_>, fix: &str) -> Option<Vec<String>> {
+    let words = item.list(fix, |word| word.parsed(plain))?;
+    // No shell splits the text, so the whole of it would be taken for the path of the program.
+    if item.is_text() && words.first()?.contains(char::is_whitespace) {
+        return item.report(InvalidValue::new("a command with arguments must be a list", fix));
+    }
+    Some(words)
 }
 
 fn http(r: &mut Reader<'_>, default_port: u16) -> ProbeKind {
@@ -236,7 +246,7 @@ fn port(r: &mut Reader<'_>, default: Option<u16>) -> u16 {
 /// Reads a status, a range of statuses, or a list of these.
 fn statuses(r: &mut Reader<'_>, default: &[StatusRange]) -> Statuses {
     let fix = "write a status, a range or a list of these, as in status = [200, \"400-499\"]";
-    let ranges = r.item("status").and_then(|item| item.one_or_list(fix, status_item));
+    let ranges = r.item("status").and_then(|item| item.list(fix, status_item));
     Statuses(ranges.unwrap_or_else(|| default.to_vec()))
 }
 

@@ -191,8 +191,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the elements of a list. It may be empty or missing.
-    pub(crate) fn elements(&mut self, name: &'static str, fix: &str) -> Vec<Item<'a>> {
-        self.item(name).and_then(|item| item.elements(fix)).unwrap_or_default()
+    pub(crate) fn elements(&mut self, name: &'static str) -> Vec<Item<'a>> {
+        self.item(name).map(|item| item.elements()).unwrap_or_default()
     }
 
     /// Reports an error at one of this table's fields.
@@ -261,10 +261,6 @@ impl<'a> Item<'a> {
 
     pub(super) fn is_zero(&self) -> bool {
         self.value.as_integer().is_some_and(|number| number.as_str() == "0")
-    }
-
-    pub(crate) fn is_list(&self) -> bool {
-        self.value.is_array()
     }
 
     /// Returns the value as a text without quotes, whatever its type is. A list of one stands for its element.
@@ -368,27 +364,21 @@ impl<'a> Item<'a> {
         })
     }
 
-    /// Returns the elements of a list.
-    pub(crate) fn elements(&self, fix: &str) -> Option<Vec<Self>> {
-        let Some(array) = self.value.as_array() else { return self.report_type("a list", fix) };
-        Some((0..).zip(array).map(|(index, value)| self.element(index, value)).collect())
+    /// Returns the elements of a list. A single value counts as a list of one.
+    pub(crate) fn elements(&self) -> Vec<Self> {
+        match self.value.as_array() {
+            Some(array) => (0..).zip(array).map(|(index, value)| self.element(index, value)).collect(),
+            None => vec![Self { table: self.table.clone(), takes_list: true, ..*self }],
+        }
     }
 
     /// Reads each element of a list. An empty list is an error.
     pub(crate) fn list<T>(&self, fix: &str, read: impl Fn(&Self) -> Option<T>) -> Option<Vec<T>> {
-        let elements = self.elements(fix)?;
+        let elements = self.elements();
         if elements.is_empty() {
             return self.report(InvalidValue::new("the list is empty", fix));
         }
         Some(elements.iter().filter_map(read).collect())
-    }
-
-    /// As [`Item::list`], and accepts a single value as a list of one.
-    pub(crate) fn one_or_list<T>(&self, fix: &str, read: impl Fn(&Self) -> Option<T>) -> Option<Vec<T>> {
-        if self.is_list() {
-            return self.list(fix, read);
-        }
-        Some(vec![read(&Self { table: self.table.clone(), takes_list: true, ..*self })?])
     }
 
     fn table<T>(&self, fix: impl Fn() -> String, read: impl FnOnce(&mut Reader<'a>) -> T) -> Option<T> {

@@ -83,7 +83,7 @@ fn ports_of(r: &mut Reader<'_>, protocol: Option<Protocol>) -> Vec<PortRange> {
     if protocol.is_some() {
         r.require("ports", fix);
     }
-    let mut ports = item.and_then(|item| item.one_or_list(fix, port_range)).unwrap_or_default();
+    let mut ports = item.and_then(|item| item.list(fix, port_range)).unwrap_or_default();
     ports.sort();
     if let Some(pair) = ports.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
         let message = format!("ports {} and {} of this service overlap", pair[0], pair[1]);

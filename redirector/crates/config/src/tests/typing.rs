@@ -12,6 +12,23 @@ fn case_of_a_choice_does_not_matter() {
 }
 
 #[test]
+fn key_that_takes_a_list_also_takes_one_value() {
+    let service = "ports = 80\n";
+    for (line, after, one) in [
+        (service, "clients = ", "'10.9.0.0/16'"),
+        ("[node]\n", "http_names = ", "'lb1.example.com'"),
+        ("[node]\n", "check_commands = ", "['/bin/check', '/etc/web']"),
+        ("[node]\n", "check_commands = ", "'/bin/check'"),
+    ] {
+        let read = |value: &str| parse("sound.toml", &changed(line, &format!("{line}{after}{value}\n"))).unwrap();
+        assert_eq!(read(one), read(&format!("[{one}]")), "{after}");
+        assert_ne!(read(one), sound(), "{after}");
+    }
+    let found = errors(&changed("[node]\n", "[node]\ncheck_commands = '/bin/check web'\n"));
+    assert!(found[0].1.contains("must be a list"), "{found:?}");
+}
+
+#[test]
 fn error_shows_the_clean_form() {
     let (protocol, ports, time) = ("protocol = \"tcp\"", "ports = 80\n", "min_migration_time = \"10s\"");
     for (line, typed, clean) in [
