@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use toml_edit::{ArrayOfTables, DocumentMut, InlineTable, Item, Table, TableLike, TomlError, Value};
 
 use super::text::{self, Part};
+use crate::{Config, Prefix, configured_name};
 
 /// Kinds of objects that can be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema)]
@@ -38,9 +39,9 @@ pub struct ObjectEdit {
 pub enum EditAction {
     /// These fields change.
     Set(Vec<String>),
-    /// It is added with these fields.
+    /// It is added with these fields. The agent also accepts an object that has them already.
     Add(Vec<String>),
-    /// It is removed.
+    /// It is removed. The agent also accepts that there is none.
     Remove,
     /// It is removed if there is one.
     Forget,
@@ -51,7 +52,7 @@ pub enum EditAction {
 pub enum EditError {
     #[error("there is no {} {name}: `redirector get config` shows each {}", kind.name(), kind.key())]
     Unknown { kind: ObjectKind, name: String },
-    #[error("there is a {} {name} already", kind.name())]
+    #[error("there is a {0} {name} already, with other fields: `redirector set {0}` changes them", kind.name())]
     Exists { kind: ObjectKind, name: String },
     #[error("{0:?} is not POOL/BACKEND")]
     NotABackend(String),
@@ -78,6 +79,21 @@ impl ObjectEdit {
             _ => known,
         };
         edit_part(text, part, std::slice::from_ref(self))
+    }
+
+    /// Returns whether a configuration has the edit's object. It may have it from DNS or a controller, and not in its text.
+    pub fn has_object_in(&self, config: &Config) -> bool {
+        let name = &self.name;
+        match self.kind {
+            ObjectKind::Backend => name.split_once('/').is_some_and(|(pool, name)| {
+                let mut backends = config.pools.iter().filter(|one| one.name == pool).flat_map(|pool| &pool.backends);
+                backends.any(|backend| configured_name(&backend.name) == configured_name(name))
+            }),
+            ObjectKind::Pool => config.pools.iter().any(|pool| pool.name == *name),
+            ObjectKind::Service => config.services.iter().any(|service| service.name == *name),
+            ObjectKind::Vip => name.parse().is_ok_and(|vip: Prefix| config.vips.iter().any(|one| one.address == vip)),
+            ObjectKind::Member | ObjectKind::Witness => config.id_of(name).is_some(),
+        }
     }
 
     fn unknown_object(&self) -> EditError {
@@ -182,7 +198,8 @@ fn end_of_fields(text: &str) -> usize {
 }
 
 impl ObjectKind {
-    fn name(self) -> &'static str {
+    /// Returns the word for it in commands and files.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Backend => "backend",
             Self::Pool => "pool",

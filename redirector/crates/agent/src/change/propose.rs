@@ -7,7 +7,7 @@ use redirector_base::netlink;
 use redirector_cluster::raft::commands;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
-use redirector_config::{Config, ConfigFiles, ConfigVersion, ObjectEdit, ParsedText, text};
+use redirector_config::{Config, ConfigFiles, ConfigVersion, EditAction, EditError, ObjectEdit, ParsedText, text};
 use redirector_dataplane::host_addresses;
 use redirector_dataplane::network::routes;
 use redirector_health::backend::probe::files;
@@ -87,7 +87,10 @@ impl Proposer<'_> {
         let version = self.config.check_version(expect)?;
         let running = self.config.saved.content.parsed();
         let resolved = &self.config.saved.resolved;
-        let apply = |text: String, edit| running.edit_for_dns(edit, resolved).apply(&text);
+        let apply = |text: String, edit| match running.edit_for_dns(edit, resolved).apply(&text) {
+            Err(EditError::Exists { .. } | EditError::Unknown { .. }) if self.is_done_already(edit) => Ok(text),
+            edited => edited,
+        };
         let text = edits.iter().try_fold(running.text.to_owned(), apply)?;
         // A text without any `[[member]]` keeps the current members, so the edit would not remove the last one.
         if !self.config.running.members.is_empty() && !text::has_table(&text, "member") {
@@ -97,6 +100,21 @@ impl Proposer<'_> {
         let text = ParsedText { text: &text, objects: next.named() }.after_command(running, resolved);
         let warnings = self.warnings(&next).await?;
         Ok((self.apply(&next, &text, Some(version), Consent { force, edits }, by).await?, warnings))
+    }
+
+    /// Returns whether an edit adds an object that runs with the same fields, or removes one that does not exist.
+    fn is_done_already(&self, edit: &ObjectEdit) -> bool {
+        match &edit.action {
+            EditAction::Add(fields) => {
+                // Compare the parsed values, since they have several spellings, and defaults.
+                let set = ObjectEdit { action: EditAction::Set(fields.clone()), ..edit.clone() };
+                let Ok(text) = set.apply(&self.config.saved.content.text) else { return false };
+                let next = self.config.parse("the changed configuration", &text);
+                next.is_ok_and(|next| self.config.changes_to(&next).is_empty())
+            }
+            EditAction::Remove => !edit.has_object_in(&self.config.with_resolved()),
+            EditAction::Set(_) | EditAction::Forget => false,
+        }
     }
 
     /// Reads the certificates again, and proposes the operator's file if it has edits that are not applied. Also returns
