@@ -5,13 +5,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use redirector_agent::LaggingNode;
 use redirector_agent::config::store;
 use redirector_agent::request::NodesStatus;
 use redirector_config::{ConfigVersion, NodeConfig, ObjectEdit, text};
 use redirector_status::consensus::ConsensusStatus;
 
-use super::output::{self, print_warnings};
+use super::outcome::Outcome;
 use super::wait::poll;
 use crate::api::{self, Changed, Client, ClientError, Configuration, Edits, Problem, Replacement};
 
@@ -41,15 +40,6 @@ pub(super) struct Force {
     /// Allow the change to stop what is served, or to leave it without redundancy.
     #[arg(long)]
     pub(super) force: bool,
-}
-
-/// A change is committed, but some live nodes do not use it.
-#[derive(Debug, thiserror::Error)]
-#[error("version {version} is not applied everywhere:{nodes}")]
-pub(super) struct NotApplied {
-    version: ConfigVersion,
-    /// A line for each such node.
-    nodes: String,
 }
 
 /// Asks an agent for the state of consensus.
@@ -82,21 +72,28 @@ impl NodeAgent {
     }
 
     /// Asks what a text would change, and which version is running. Prints warnings.
-    pub(super) fn diff(&self, name: &str, text: &str) -> Result<Changed> {
+    pub(super) fn diff(&self, name: &str, text: &str, outcome: &mut Outcome) -> Result<Changed> {
         let done = self.client().diff(name, text)?;
-        print_warnings(&done.warnings);
+        outcome.warn(&done.warnings);
         Ok(done)
     }
 
     /// Applies a text if `version` is running, and prints the changes.
-    pub(super) fn apply(&self, name: &str, text: &str, version: ConfigVersion, options: ApplyOptions) -> Result<()> {
-        self.diff(name, text)?;
-        print_changes(self.try_apply(name, text, version, options)?)
+    pub(super) fn apply(
+        &self,
+        name: &str,
+        text: &str,
+        version: ConfigVersion,
+        options: ApplyOptions,
+        outcome: &mut Outcome,
+    ) -> Result<()> {
+        self.diff(name, text, outcome)?;
+        outcome.commit(self.try_apply(name, text, version, options)?)
     }
 
     /// Changes objects of the running configuration, and prints the changes. If a concurrent change is committed
     /// first, retries on the new version.
-    pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool) -> Result<()> {
+    pub(super) fn edit(&self, edits: Vec<ObjectEdit>, force: bool, outcome: &mut Outcome) -> Result<()> {
         let edits = Edits { edits, expect: None, force };
         let mut last_conflict = None;
         let done = loop {
@@ -113,19 +110,25 @@ impl NodeAgent {
                 break done;
             }
         };
-        print_changes(done.context("nothing was changed: another change came first each time, so try again")?)
+        outcome.commit(done.context("nothing was changed: another change came first each time, so try again")?)
     }
 
     /// Applies a text on top of the running version. If a concurrent change is committed first, this succeeds only if
     /// the configuration already equals the text.
-    pub(super) fn apply_reviewed(&self, name: &str, text: &str, options: ApplyOptions) -> Result<()> {
-        let now = self.diff(name, text)?;
+    pub(super) fn apply_reviewed(
+        &self,
+        name: &str,
+        text: &str,
+        options: ApplyOptions,
+        outcome: &mut Outcome,
+    ) -> Result<()> {
+        let now = self.diff(name, text, outcome)?;
         self.check_base(name, text, &now)?;
         match self.try_apply(name, text, now.version, options) {
             Err(ClientError::Rejected(Problem { present: Some(present), .. })) => {
-                print_changes(self.handle_conflict(name, text, present)?)
+                outcome.commit(self.handle_conflict(name, text, present)?)
             }
-            done => print_changes(done?),
+            done => outcome.commit(done?),
         }
     }
 
@@ -186,31 +189,4 @@ impl NodeAgent {
              `redirector apply {name} --dry-run`, then apply again"
         )
     }
-}
-
-/// Prints the changes of a dry run.
-pub(super) fn print_preview(changed: &Changed) -> Result<()> {
-    output::print(output::changes(
-        &changed.changes,
-        format_args!("to version {} on {}", changed.version, changed.node),
-    ))?;
-    output::print(changed.losses.iter().map(|loss| format!("needs --force: {loss}\n")).collect::<String>())
-}
-
-/// Prints the changes, and where they are not applied.
-pub(super) fn print_changes(changed: Changed) -> Result<()> {
-    print_warnings(changed.warnings.iter().chain(&changed.losses));
-    let Changed { version, changes, lagging, .. } = changed;
-    let (down, lagging): (Vec<_>, Vec<_>) = lagging.into_iter().partition(|node| node.is_down);
-    let applied_note = if lagging.is_empty() { " is applied on all live nodes" } else { "" };
-    let mut lines: String = changes.iter().map(|change| format!("{change}\n")).collect();
-    let count = output::counted(changes.len(), "change");
-    lines += &format!("committed: {count}, version {version}{applied_note}\n");
-    lines.extend(down.iter().map(|LaggingNode { node, .. }| format!("{node} is down, and gets it when it is back\n")));
-    output::print(lines)?;
-    if lagging.is_empty() {
-        return Ok(());
-    }
-    let nodes = lagging.iter().map(|LaggingNode { node, reason, .. }| format!("\n  {node}: {reason}")).collect();
-    Err(NotApplied { version, nodes }.into())
 }

@@ -8,6 +8,7 @@ use redirector_base::file;
 use redirector_base::file::SECRET;
 use redirector_policy::state::backup::{self, BackupError};
 
+use super::outcome::Outcome;
 use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
@@ -21,12 +22,15 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let sealed = self.node.agent()?.client().backup()?;
         let backup = backup::Backup::open(&sealed)?;
         ensure_replaceable(&self.file, &backup)?;
         let name = self.file.display();
+        let is_new = !fs::read(&self.file).is_ok_and(|old| old == sealed);
         file::replace(&self.file, &sealed, SECRET).with_context(|| format!("cannot write {name}"))?;
+        outcome.changed = is_new;
+        outcome.set("version", backup.version.0);
         println!("{name}: cluster {}, version {}, {} members", backup.cluster, backup.version, backup.members.len());
         Ok(())
     }

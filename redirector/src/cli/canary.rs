@@ -7,7 +7,8 @@ use clap::ArgGroup;
 use redirector_config::{CanaryShare, EditAction, ObjectEdit, ObjectKind, Prefix};
 use redirector_status::backend_state;
 
-use super::agent::{NodeAgent, print_changes};
+use super::agent::NodeAgent;
+use super::outcome::{Outcome, WithOutput};
 use super::target::NodeArgs;
 use super::wait::poll;
 use crate::api::view::{self, Service};
@@ -19,11 +20,11 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Canary {
     /// Send some new flows of a service to another pool. Run it again to change the share or the clients.
-    Start(Start),
+    Start(WithOutput<Start>),
     /// Make the canary's pool the service's pool. Open connections stay where they are.
-    Promote(ServiceArgs),
+    Promote(WithOutput<ServiceArgs>),
     /// Send all new flows to the service's own pool again. Open connections stay where they are.
-    Abort(ServiceArgs),
+    Abort(WithOutput<ServiceArgs>),
 }
 
 #[derive(Debug, clap::Args)]
@@ -53,17 +54,18 @@ pub(super) struct Start {
 impl Canary {
     pub(super) fn run(self) -> Result<()> {
         match self {
-            Self::Start(start) => start.target.node.agent()?.edit(start.target.edits(vec![start.field()]), false),
-            Self::Promote(target) => target.end(|agent, pool| {
-                wait_for_healthy_backend(agent, &target.service, pool)?;
-                Ok(vec![format!("pool={pool:?}")])
-            }),
-            Self::Abort(target) => target.end(|_, _| Ok(Vec::new())),
+            Self::Start(command) => command.run(Start::run),
+            Self::Promote(command) => command.run(ServiceArgs::promote),
+            Self::Abort(command) => command.run(ServiceArgs::abort),
         }
     }
 }
 
 impl Start {
+    fn run(self, outcome: &mut Outcome) -> Result<()> {
+        self.target.node.agent()?.edit(self.target.edits(vec![self.field()]), false, outcome)
+    }
+
     /// Returns the canary as a `canary={ … }` assignment for its service, with the value in TOML.
     fn field(&self) -> String {
         let mut fields = vec![format!("pool = {:?}", self.pool)];
@@ -75,19 +77,38 @@ impl Start {
 }
 
 impl ServiceArgs {
+    fn promote(self, outcome: &mut Outcome) -> Result<()> {
+        self.end(outcome, |agent, pool| {
+            wait_for_healthy_backend(agent, &self.service, pool)?;
+            Ok(vec![format!("pool={pool:?}")])
+        })
+    }
+
+    fn abort(self, outcome: &mut Outcome) -> Result<()> {
+        self.end(outcome, |_, _| Ok(Vec::new()))
+    }
+
     fn edits(&self, fields: Vec<String>) -> Vec<ObjectEdit> {
         vec![ObjectEdit { kind: ObjectKind::Service, name: self.service.clone(), action: EditAction::Set(fields) }]
     }
 
     /// Removes the canary, and sets the fields that `fields_for` returns for its pool.
-    fn end(&self, fields_for: impl FnOnce(&NodeAgent, &str) -> Result<Vec<String>>) -> Result<()> {
+    fn end(
+        &self,
+        outcome: &mut Outcome,
+        fields_for: impl FnOnce(&NodeAgent, &str) -> Result<Vec<String>>,
+    ) -> Result<()> {
         let agent = self.node.agent()?;
         // The edit expects this version, so that it cannot promote a canary that the leader has aborted since.
         let Version { version, .. } = agent.client().get("/v1/version")?;
         let mut fields = fields_for(&agent, &self.canary_pool(&agent)?)?;
         // An empty value removes the field.
         fields.push("canary=".to_owned());
-        print_changes(agent.client().edit(&Edits { edits: self.edits(fields), expect: Some(version), force: false })?)
+        outcome.commit(agent.client().edit(&Edits {
+            edits: self.edits(fields),
+            expect: Some(version),
+            force: false,
+        })?)
     }
 
     fn canary_pool(&self, agent: &NodeAgent) -> Result<String> {

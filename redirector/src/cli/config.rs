@@ -15,7 +15,8 @@ use redirector_health::backend::probe::{account_advice, files};
 use redirector_health::doctor::latency_check;
 use redirector_transport::quic::Identity;
 
-use super::agent::{ApplyOptions, Force, NodeAgent, print_changes, print_preview};
+use super::agent::{ApplyOptions, Force, NodeAgent};
+use super::outcome::{Outcome, WouldChange};
 use super::output::{self, Output, counted};
 use super::set;
 use super::target::NodeArgs;
@@ -178,6 +179,9 @@ pub(super) struct Apply {
     /// Show what the file would change, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// With --dry-run: exit with status 6 if the file would change anything.
+    #[arg(long, requires = "dry_run")]
+    exit_code: bool,
     /// Apply only if this version is running, as shown by --dry-run [default: the version when this command starts].
     #[arg(long, value_name = "VERSION")]
     expect_version: Option<ConfigVersion>,
@@ -191,36 +195,39 @@ pub(super) struct Apply {
 }
 
 impl Apply {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         match &self.file {
-            Some(file) if self.dry_run => self.preview(file),
-            Some(file) => self.apply(file),
+            Some(file) if self.dry_run => self.preview(file, outcome),
+            Some(file) => self.apply(file, outcome),
             None if self.edit => {
                 self.announce_revert();
-                set::edit(&self.node, self.options())
+                set::edit(&self.node, self.options(), outcome)
             }
             None => {
                 let confirmation = Confirmation { expect: self.expect_version };
-                print_changes(self.node.agent()?.client().post_json("/v1/config/confirm", &confirmation)?)
+                outcome.commit(self.node.agent()?.client().post_json("/v1/config/confirm", &confirmation)?)
             }
         }
     }
 
-    fn preview(&self, file: &Path) -> Result<()> {
+    fn preview(&self, file: &Path, outcome: &mut Outcome) -> Result<()> {
         let files = ConfigFiles::read(file)?;
         let NamedText { name, text } = files.shared();
-        print_preview(&self.agent(file)?.diff(name, text)?)
+        let changed = self.agent(file)?.diff(name, text, outcome)?;
+        let would_change = !changed.changes.is_empty();
+        outcome.preview(changed)?;
+        if self.exit_code && would_change { Err(WouldChange.into()) } else { Ok(()) }
     }
 
-    fn apply(&self, file: &Path) -> Result<()> {
+    fn apply(&self, file: &Path, outcome: &mut Outcome) -> Result<()> {
         let agent = self.agent(file)?;
         let files = ConfigFiles::read(file)?;
         files.check_not_empty()?;
         let NamedText { name, text } = files.shared();
         self.announce_revert();
         match self.expect_version {
-            Some(version) => agent.apply(name, text, version, self.options()),
-            None => agent.apply_reviewed(name, text, self.options()),
+            Some(version) => agent.apply(name, text, version, self.options(), outcome),
+            None => agent.apply_reviewed(name, text, self.options(), outcome),
         }
     }
 

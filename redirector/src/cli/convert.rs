@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use redirector_config::{CLUSTER_FILE, named_file};
 use redirector_convert::{Converted, Source, node_file, node_name};
 
+use super::outcome::Outcome;
 use super::output::{self, wrap};
 
 #[derive(Debug, clap::Args)]
@@ -27,7 +28,7 @@ pub(super) struct Convert {
 }
 
 impl Convert {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let sources: Vec<Source> = self.files.iter().map(|path| read(path)).collect::<Result<_>>()?;
         sources.iter().try_for_each(ensure_of_keepalived)?;
         let mut key = [0; 16];
@@ -39,6 +40,9 @@ impl Convert {
         output::print(&converted.report)?;
         ensure!(converted.has_vips, "nothing is written: no vrrp_instance and no virtual_server can be carried over");
         let names = self.write(&converted)?;
+        outcome.changed = true;
+        outcome.set("files", names.clone());
+        outcome.set("lost_lines", converted.losses);
         let losses = match converted.losses {
             0 if converted.differences > 0 => format!("lines that behave differently: {}", converted.differences),
             0 if !converted.has_all_files => "all lines are carried over, but a node's file is missing".to_owned(),
@@ -165,7 +169,9 @@ mod tests {
         File::create(path("disk.img")).unwrap().set_len(1 << 40).unwrap();
         fs::write(path("log"), "Jan  9 22:47:01 lb1 Keepalived_vrrp[7]: vrrp_instance a is up\n".repeat(200)).unwrap();
         for (name, why) in [("disk.img", "larger than 64 MiB"), ("log", "does not start like a keepalived.conf")] {
-            let error = Convert { files: vec![path(name)], nodes: Vec::new(), dir: path("new") }.run().unwrap_err();
+            let error = Convert { files: vec![path(name)], nodes: Vec::new(), dir: path("new") }
+                .run(&mut Outcome::default())
+                .unwrap_err();
             assert!(format!("{error:#}").contains(why), "{error:#}");
         }
         let error = read_matching(&path("*"), &Cell::new(0)).err().unwrap();
@@ -179,7 +185,10 @@ mod tests {
         fs::create_dir(path("conf.d")).unwrap();
         fs::write(path("keepalived.conf"), b"# caf\xe9\ninclude conf.d/*.conf\ninclude missing.conf\n").unwrap();
         fs::write(path("conf.d/web.conf"), "vrrp_instance a { virtual_ipaddress { 192.0.2.10 } }\n").unwrap();
-        let run = || Convert { files: vec![path("keepalived.conf")], nodes: Vec::new(), dir: path("new") }.run();
+        let run = || {
+            Convert { files: vec![path("keepalived.conf")], nodes: Vec::new(), dir: path("new") }
+                .run(&mut Outcome::default())
+        };
         run().unwrap();
         let cluster = fs::read_to_string(path("new/cluster.toml")).unwrap();
         assert!(cluster.contains("192.0.2.10") && cluster.contains(":3: `include missing.conf`: no file"), "{cluster}");

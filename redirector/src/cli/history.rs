@@ -7,7 +7,8 @@ use redirector_agent::config::store;
 use redirector_config::ConfigVersion;
 use redirector_policy::change::rollback::{self, Target};
 
-use super::agent::{Force, print_changes, print_preview};
+use super::agent::Force;
+use super::outcome::Outcome;
 use super::output::{self, Output, cells};
 use super::target::NodeArgs;
 use crate::api;
@@ -82,21 +83,23 @@ fn row(Revision { version, at_ms, changed_by, summary }: &Revision) -> Vec<Strin
 }
 
 impl Rollback {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         if self.dry_run {
-            return preview_rollback(&self.node, self.version);
+            return preview_rollback(&self.node, self.version, outcome);
         }
         let rollback = api::Rollback { version: self.version, expect: None, force: self.force.force };
-        print_changes(self.node.agent()?.client().post_json("/v1/config/rollback", &rollback)?)
+        outcome.commit(self.node.agent()?.client().post_json("/v1/config/rollback", &rollback)?)
     }
 }
 
 /// Prints what the return to a version would change.
-fn preview_rollback(node: &NodeArgs, version: Option<ConfigVersion>) -> Result<()> {
+fn preview_rollback(node: &NodeArgs, version: Option<ConfigVersion>, outcome: &mut Outcome) -> Result<()> {
     let agent = node.agent()?;
     let saved = store::peek(&agent.settings.data_dir).context("cannot read the history")?;
     let Target { version, text, warnings } = rollback::select(&saved, &node.config()?, version)?;
-    output::print_warnings(warnings);
+    outcome.warn(warnings);
     // The text has the drains that the rollback would leave, so the agent must not decide on them again.
-    print_preview(&agent.diff(&format!("version {version}"), &redirector_config::without_drain_comments(&text))?)
+    let changed =
+        agent.diff(&format!("version {version}"), &redirector_config::without_drain_comments(&text), outcome)?;
+    outcome.preview(changed)
 }

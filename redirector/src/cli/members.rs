@@ -8,6 +8,7 @@ use redirector_policy::state::MemberState;
 use redirector_status::consensus::MemberStatus;
 use redirector_types::node::NodeId;
 
+use super::outcome::Outcome;
 use super::target::NodeArgs;
 use super::wait::poll;
 
@@ -26,19 +27,25 @@ pub(super) fn find_member<'a>(members: &'a [MemberStatus], name: &str) -> Result
 }
 
 /// Removes a node or witness from the configuration, and waits until it has left the cluster.
-pub(super) fn remove(node: &NodeArgs, name: &str) -> Result<()> {
+pub(super) fn remove(node: &NodeArgs, name: &str, outcome: &mut Outcome) -> Result<()> {
     let agent = node.agent()?;
     let members = agent.consensus()?.members;
     let id = match find_member(&members, name) {
-        Ok(member) => member.node,
-        Err(error) => find_in_configuration(node, name)?.ok_or(error)?,
+        Ok(member) => Some(member.node),
+        Err(_) => find_in_configuration(node, name)?,
     };
-    if id == agent.settings.id {
+    if id == Some(agent.settings.id) {
         bail!("{name} cannot remove itself: run the command on another node");
     }
+    // The edit is sent for an unknown name too, since only a quorum can confirm that there is no such member.
     let kinds = [ObjectKind::Member, ObjectKind::Witness];
-    agent
-        .edit(kinds.map(|kind| ObjectEdit { kind, name: name.to_owned(), action: EditAction::Forget }).into(), false)?;
+    agent.edit(
+        kinds.map(|kind| ObjectEdit { kind, name: name.to_owned(), action: EditAction::Forget }).into(),
+        false,
+        outcome,
+    )?;
+    let Some(id) = id else { return Ok(()) };
+    outcome.changed = true;
     poll(LEAVE_TIMEOUT, || Ok(member(&agent.consensus()?.members, id).is_none().then_some(())))?.with_context(
         || format!("{name} is still a voter after {LEAVE_TIMEOUT:?}: `redirector get nodes` shows the leader"),
     )?;
@@ -47,13 +54,13 @@ pub(super) fn remove(node: &NodeArgs, name: &str) -> Result<()> {
 }
 
 /// As [`remove`], but fails for a node: an operator who expects a witness would remove a host that has traffic.
-pub(super) fn remove_witness(node: &NodeArgs, name: &str) -> Result<()> {
+pub(super) fn remove_witness(node: &NodeArgs, name: &str, outcome: &mut Outcome) -> Result<()> {
     if let Ok(member) = find_member(&node.agent()?.consensus()?.members, name)
         && member.state != MemberState::Witness
     {
         bail!("{name} is a node, and no witness: `redirector remove member {name}` removes it");
     }
-    remove(node, name)
+    remove(node, name, outcome)
 }
 
 /// Returns the id of a host that has joined, but whose agent has never started. Only the configuration knows it.

@@ -2,7 +2,8 @@
 //! result. They make no decisions.
 //!
 //! Exit status: 0 success, 1 failure, 2 wrong arguments, 3 a change is committed but not applied on all live nodes.
-//! `status` also returns 4 the cluster is degraded, 5 a service is down.
+//! `status` also returns 4 the cluster is degraded, 5 a service is down. `apply --dry-run --exit-code` returns 6 if the
+//! file would change anything.
 
 mod agent;
 mod backup;
@@ -22,6 +23,7 @@ mod help;
 mod history;
 mod maps;
 mod members;
+mod outcome;
 mod output;
 mod pki;
 mod prepare_backend;
@@ -49,8 +51,13 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
+use self::outcome::WithOutput;
+
 /// Exit status if a committed change is not applied on all live nodes.
 const NOT_APPLIED: u8 = 3;
+
+/// Exit status if a dry run has found changes.
+const WOULD_CHANGE: u8 = 6;
 
 /// Balance TCP, UDP and ICMP flows in XDP, with connections that survive the death of a node.
 #[derive(Debug, Parser)]
@@ -66,44 +73,44 @@ enum Command {
     /// takes over a loaded one.
     Run(run::Run),
     /// Apply the edits of cluster.toml, unless they undo other changes.
-    Reload(target::NodeArgs),
+    Reload(WithOutput<target::NodeArgs>),
     /// Load and attach the data plane without an agent.
-    Load(run::Load),
+    Load(WithOutput<run::Load>),
     /// Detach the data plane and remove its BPF maps.
-    Unload(run::Unload),
+    Unload(WithOutput<run::Unload>),
     /// Generate man pages, or completions for a shell. The packaging runs this.
     #[command(subcommand, hide = true)]
     Generate(generate::Generate),
     /// Check a configuration file and report all errors.
     Check(config::Check),
     /// Convert the configuration of keepalived. Each line that is not carried over is named.
-    Convert(convert::Convert),
+    Convert(WithOutput<convert::Convert>),
     /// Apply a new configuration to the cluster: all changes or none.
-    Apply(config::Apply),
+    Apply(WithOutput<config::Apply>),
     /// Change fields of a backend, service, pool, VIP or member: `set backend web/b1 weight=3`.
-    Set(set::Set),
+    Set(WithOutput<set::Set>),
     /// Add a backend, service, pool, VIP or member: `add backend web/b4 address=10.0.0.14`.
-    Add(set::Add),
+    Add(WithOutput<set::Add>),
     /// Remove a backend, service, pool, VIP or member: `remove member lb3`. A member also leaves the cluster.
-    Remove(set::Remove),
+    Remove(WithOutput<set::Remove>),
     /// Try another pool with some new flows of a service.
     #[command(subcommand)]
     Canary(canary::Canary),
     /// Return to an earlier version of the configuration, as a new version.
-    Rollback(history::Rollback),
+    Rollback(WithOutput<history::Rollback>),
     /// Create a cluster on its first node, and print the command by which other hosts join. A node that serves alone keeps
     /// its connections. It is safe to repeat.
-    Init(setup::Init),
+    Init(WithOutput<setup::Init>),
     /// Make this host a node or witness of a cluster, with a join token of `init` or `pki token`. It is safe to repeat.
-    Join(setup::Join),
+    Join(WithOutput<setup::Join>),
     /// Save the cluster's committed state to a file.
-    Backup(backup::Backup),
+    Backup(WithOutput<backup::Backup>),
     /// DANGER: make this node the only voter, because the quorum is lost for good.
-    UnsafeRecover(unsafe_recover::UnsafeRecover),
-    /// Take a node or backend out of service, and wait until it is safe to stop. Open connections continue.
-    Drain(drain::Drain),
-    /// Let a drained node or backend serve again.
-    Undrain(drain::Undrain),
+    UnsafeRecover(WithOutput<unsafe_recover::UnsafeRecover>),
+    /// Take servers, backends or nodes out of service, and wait until they are safe to stop. Open connections continue.
+    Drain(WithOutput<drain::Drain>),
+    /// Let drained servers, backends or nodes serve again.
+    Undrain(WithOutput<drain::Undrain>),
     /// Drain this node until `at-boot`. The init system runs this.
     #[command(hide = true)]
     AtShutdown(target::NodeArgs),
@@ -120,7 +127,7 @@ enum Command {
     /// Move a floating VIP, or the active role of a standby group, to another node.
     ///
     /// A VIP moves with its VIP group, and their connections break. A standby group loses no acknowledged or timed change.
-    Move(relocate::Move),
+    Move(WithOutput<relocate::Move>),
     /// Show the whole cluster and its problems. Exit status: 0 all is well, 4 degraded, 5 a service is down, 1 unknown.
     Status(status::Status),
     /// Show nodes, services, backends, flows, events, incidents and more.
@@ -136,7 +143,7 @@ enum Command {
     /// Check this host for settings that break or slow down XDP forwarding.
     Doctor(doctor::Doctor),
     /// Put VIPs on this backend's lo without answering ARP for them, now and at each boot.
-    PrepareBackend(prepare_backend::PrepareBackend),
+    PrepareBackend(WithOutput<prepare_backend::PrepareBackend>),
     /// Run an application and restart it if it fails. If it keeps failing, take its node or backend out of service. With
     /// --group, one of several hosts runs it at a time.
     Supervise(supervise::Supervise),
@@ -153,47 +160,48 @@ pub fn main(arguments: Arguments) -> ExitCode {
 
     let result = match arguments.command {
         Command::Run(command) => command.run(),
-        Command::Reload(node) => run::reload(&node),
-        Command::Load(command) => command.run(),
-        Command::Unload(command) => command.run(),
+        Command::Reload(command) => command.run(|node, outcome| run::reload(&node, outcome)),
+        Command::Load(command) => command.run(run::Load::run),
+        Command::Unload(command) => command.run(run::Unload::run),
         Command::Generate(command) => command.run(Arguments::command()),
         Command::Check(command) => command.run(),
-        Command::Convert(command) => command.run(),
-        Command::Apply(command) => command.run(),
-        Command::Init(command) => command.run(),
-        Command::Set(command) => command.run(),
-        Command::Add(command) => command.run(),
-        Command::Remove(command) => command.run(),
+        Command::Convert(command) => command.run(convert::Convert::run),
+        Command::Apply(command) => command.run(config::Apply::run),
+        Command::Init(command) => command.run(setup::Init::run),
+        Command::Set(command) => command.run(set::Set::run),
+        Command::Add(command) => command.run(set::Add::run),
+        Command::Remove(command) => command.run(set::Remove::run),
         Command::Canary(command) => command.run(),
-        Command::Rollback(command) => command.run(),
-        Command::Backup(command) => command.run(),
-        Command::UnsafeRecover(command) => command.run(),
-        Command::Join(command) => command.run(),
-        Command::Drain(command) => command.run(),
-        Command::Undrain(command) => command.run(),
+        Command::Rollback(command) => command.run(history::Rollback::run),
+        Command::Backup(command) => command.run(backup::Backup::run),
+        Command::UnsafeRecover(command) => command.run(unsafe_recover::UnsafeRecover::run),
+        Command::Join(command) => command.run(setup::Join::run),
+        Command::Drain(command) => command.run(drain::Drain::run),
+        Command::Undrain(command) => command.run(drain::Undrain::run),
         Command::AtShutdown(node) => shutdown::at_shutdown(&node),
         Command::AtBoot(node) => shutdown::at_boot(&node),
         Command::WatchEvictions(target) => target.pins().and_then(|pins| redirector_agent::watch_evictions(&pins)),
         Command::Upgrade(command) => command.run(),
         Command::Drill(command) => command.run(),
-        Command::Move(command) => command.run(),
+        Command::Move(command) => command.run(relocate::Move::run),
         Command::Status(command) => command.run(),
         Command::Get(command) => command.run(),
         Command::Maps(command) => command.run(),
         Command::Why(command) => command.run(),
         Command::Trace(command) => command.run(),
         Command::Doctor(command) => command.run(),
-        Command::PrepareBackend(command) => command.run(),
+        Command::PrepareBackend(command) => command.run(prepare_backend::PrepareBackend::run),
         Command::Supervise(command) => command.run(),
         Command::Pki(command) => command.run(),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.is::<outcome::WouldChange>() => ExitCode::from(WOULD_CHANGE),
         Err(error) => {
             eprintln!("redirector: {}", crate::advice::adapt(&format!("{error:#}")));
             if let Some(not_well) = error.downcast_ref::<status::NotWell>() {
                 not_well.exit_code()
-            } else if error.is::<agent::NotApplied>() {
+            } else if error.is::<outcome::NotApplied>() {
                 ExitCode::from(NOT_APPLIED)
             } else {
                 ExitCode::FAILURE

@@ -10,6 +10,7 @@ use redirector_transport::pki::Certificate;
 use redirector_types::node::NodeId;
 use serde::Serialize;
 
+use super::outcome::{Outcome, WithOutput};
 use super::output::{Output, cell, cells};
 use super::rotate_keys::RotateKeys;
 use super::setup::NewToken;
@@ -19,36 +20,13 @@ const HEADER: &str = "FILE [SUBJECT] NODE CLUSTER [NOT-BEFORE] NOT-AFTER STATE [
 #[derive(Debug, Subcommand)]
 pub(super) enum Pki {
     /// Print the command by which a host joins, with a new join token.
-    Token(NewToken),
+    Token(WithOutput<NewToken>),
     /// Replace the CA, all certificates, the heartbeat key and the join tokens, without an interruption.
-    Rotate(RotateKeys),
+    Rotate(WithOutput<RotateKeys>),
     /// Create a CA for files that are written by hand: ca.crt, which every node needs, and ca.key, which no node needs.
-    Init {
-        /// Directory for the CA's files.
-        #[arg(long)]
-        dir: PathBuf,
-        /// The cluster's id, as in [cluster].
-        #[arg(long, value_name = "ID")]
-        cluster: u32,
-        /// Replace an existing CA. All certificates that it has issued become invalid.
-        #[arg(long)]
-        force: bool,
-    },
+    Init(WithOutput<NewAuthority>),
     /// Issue or renew a node's certificate: node-NAME.crt and node-NAME.key.
-    Issue {
-        /// Directory with the CA's files.
-        #[arg(long)]
-        dir: PathBuf,
-        /// The name of the node or witness, as in its [[member]] or [[witness]].
-        #[arg(long, value_name = "NAME")]
-        node: String,
-        /// Directory for the node's files [default: the CA's directory].
-        #[arg(long, value_name = "DIR")]
-        out: Option<PathBuf>,
-        /// How long the certificate is valid, in whole days.
-        #[arg(long = "valid-for", value_name = "TIME", default_value = "365d", value_parser = days)]
-        days: u32,
-    },
+    Issue(WithOutput<NewCertificate>),
     /// Show the node, validity and fingerprint of certificates.
     Show {
         /// Certificates in PEM format.
@@ -59,24 +37,60 @@ pub(super) enum Pki {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub(super) struct NewAuthority {
+    /// Directory for the CA's files.
+    #[arg(long)]
+    dir: PathBuf,
+    /// The cluster's id, as in [cluster].
+    #[arg(long, value_name = "ID")]
+    cluster: u32,
+    /// Replace an existing CA. All certificates that it has issued become invalid.
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct NewCertificate {
+    /// Directory with the CA's files.
+    #[arg(long)]
+    dir: PathBuf,
+    /// The name of the node or witness, as in its [[member]] or [[witness]].
+    #[arg(long, value_name = "NAME")]
+    node: String,
+    /// Directory for the node's files [default: the CA's directory].
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// How long the certificate is valid, in whole days.
+    #[arg(long = "valid-for", value_name = "TIME", default_value = "365d", value_parser = days)]
+    days: u32,
+}
+
+impl NewAuthority {
+    fn run(self, outcome: &mut Outcome) -> Result<()> {
+        let Self { dir, cluster, force } = self;
+        let issued = pki::init(&dir, cluster, force)?;
+        print_files(&issued, outcome);
+        println!("keep {} secret: it allows anyone to act as any node of cluster {cluster}", issued.key.display());
+        Ok(())
+    }
+}
+
+impl NewCertificate {
+    fn run(self, outcome: &mut Outcome) -> Result<()> {
+        let Self { dir, node, out, days } = self;
+        print_files(&pki::issue(&dir, &node, out.as_deref().unwrap_or(&dir), days)?, outcome);
+        Ok(())
+    }
+}
+
 impl Pki {
     pub(super) fn run(self) -> Result<()> {
         match self {
-            Self::Token(command) => command.run(),
-            Self::Rotate(command) => command.run(),
-            Self::Init { dir, cluster, force } => {
-                let issued = pki::init(&dir, cluster, force)?;
-                print_files(&issued);
-                println!(
-                    "keep {} secret: it allows anyone to act as any node of cluster {cluster}",
-                    issued.key.display()
-                );
-                Ok(())
-            }
-            Self::Issue { dir, node, out, days } => {
-                print_files(&pki::issue(&dir, &node, out.as_deref().unwrap_or(&dir), days)?);
-                Ok(())
-            }
+            Self::Token(command) => command.run(NewToken::run),
+            Self::Rotate(command) => command.run(RotateKeys::run),
+            Self::Init(command) => command.run(NewAuthority::run),
+            Self::Issue(command) => command.run(NewCertificate::run),
             Self::Show { files, output } => {
                 let now = SystemTime::now();
                 let mut lines = Vec::new();
@@ -99,8 +113,11 @@ fn days(text: &str) -> Result<u32> {
     Ok(u32::try_from(seconds / DAY_S)?)
 }
 
-fn print_files(issued: &pki::Issued) {
-    println!("wrote {} and {}", issued.certificate.display(), issued.key.display());
+fn print_files(issued: &pki::Issued, outcome: &mut Outcome) {
+    let files = [&issued.certificate, &issued.key].map(|file| file.display().to_string());
+    println!("wrote {}", files.join(" and "));
+    outcome.changed = true;
+    outcome.set("files", files.to_vec());
 }
 
 /// A certificate in the list.

@@ -20,6 +20,7 @@ use redirector_types::net::route::Destination;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
+use super::outcome::Outcome;
 use super::setup::systemctl;
 
 /// The file that the unit reads.
@@ -48,17 +49,18 @@ struct Saved {
 }
 
 impl PrepareBackend {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         ensure!(
             has_capabilities(CapabilitySet::NET_ADMIN),
             "this needs root or CAP_NET_ADMIN: try `sudo redirector …`"
         );
         let saved = self.read()?;
-        if self.undo { self.remove(saved) } else { self.add(saved) }
+        if self.undo { self.remove(saved, outcome) } else { self.add(saved, outcome) }
     }
 
-    fn add(&self, mut saved: Saved) -> Result<()> {
-        if !self.vips.is_empty() && self.vips.iter().all(|vip| saved.vips.contains(vip)) {
+    fn add(&self, mut saved: Saved, outcome: &mut Outcome) -> Result<()> {
+        let are_saved = self.vips.iter().all(|vip| saved.vips.contains(vip));
+        if !self.vips.is_empty() && are_saved {
             println!("these VIPs were saved already");
         }
         runtime()?.block_on(ensure_host_stays_reachable(&self.vips))?;
@@ -69,8 +71,9 @@ impl PrepareBackend {
             // The file comes first, so that `--undo` also works after a failure.
             host_setup::note_backend_settings(&saved.vips, &mut saved.former_settings)?;
             self.write(&saved)?;
+            outcome.changed = !are_saved;
         }
-        host_setup::add_backend_vips(&saved.vips)?;
+        outcome.changed |= host_setup::add_backend_vips(&saved.vips)?;
         saved.vips.iter().for_each(|vip| println!("{vip} is on lo, and this host answers no ARP or ND for it"));
         if is_new {
             match self.switch_unit("enable") {
@@ -79,22 +82,25 @@ impl PrepareBackend {
                 Err(_) if self.file == Path::new(FILE) && !Path::new("/run/systemd/system").is_dir() => {
                     println!("this host has no systemd: run `redirector prepare-backend` at each boot")
                 }
-                Err(error) => eprintln!(
-                    "warning: {error:#}. Run `redirector prepare-backend --file {}` at each boot",
+                Err(error) => outcome.warn([format!(
+                    "{error:#}. Run `redirector prepare-backend --file {}` at each boot",
                     self.file.display()
-                ),
+                )]),
             }
         }
         Ok(())
     }
 
-    fn remove(&self, mut saved: Saved) -> Result<()> {
+    fn remove(&self, mut saved: Saved, outcome: &mut Outcome) -> Result<()> {
         let name = self.file.display();
-        ensure!(!saved.vips.is_empty(), "there is nothing to undo: {name} lists no VIP");
-        let removed = if self.vips.is_empty() { saved.vips.clone() } else { self.vips.iter().copied().collect() };
-        for vip in &removed {
-            ensure!(saved.vips.remove(vip), "nothing was changed: {name} does not list {vip}");
+        self.vips.iter().filter(|vip| !saved.vips.contains(vip)).for_each(|vip| println!("{name} does not list {vip}"));
+        let removed: BTreeSet<Prefix> =
+            saved.vips.extract_if(.., |vip| self.vips.is_empty() || self.vips.contains(vip)).collect();
+        if removed.is_empty() {
+            println!("there is nothing to undo");
+            return Ok(());
         }
+        outcome.changed = true;
         host_setup::remove_backend_vips(&removed, &saved.vips, &mut saved.former_settings)?;
         removed.iter().for_each(|vip| println!("{vip} is removed from lo"));
         if !saved.vips.is_empty() {

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 use redirector_policy::state::MemberState;
 
 use super::agent::{NodeAgent, read_consensus};
+use super::outcome::Outcome;
 use super::output::duration;
 use super::target::NodeArgs;
 use super::wait::poll_agent;
@@ -32,7 +33,7 @@ impl RotateKeys {
         })
     }
 
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let agent = self.node.agent()?;
         let cluster = self.node.config()?.cluster;
         if let Err(error) = agent.client().post("/v1/cluster/keys") {
@@ -43,6 +44,7 @@ impl RotateKeys {
             self.wait_for_end(&agent).context("an earlier rotation has not ended: run this command again after it")?;
             agent.client().post("/v1/cluster/keys")?;
         }
+        outcome.changed = true;
         self.wait_for_end(&agent)?;
         let members = agent.consensus()?.members;
         let down = members.iter().filter(|member| member.state == MemberState::Down);

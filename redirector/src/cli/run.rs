@@ -21,7 +21,7 @@ use redirector_dataplane::program::offloads::Restored;
 use redirector_dataplane::program::{attach, load};
 use redirector_transport::quic::Identity;
 
-use super::agent::print_changes;
+use super::outcome::Outcome;
 use super::target::{NodeArgs, Target, interface_pins, require_capabilities};
 use super::{config_link, decap, output, setup};
 use crate::api;
@@ -78,14 +78,15 @@ impl Run {
 }
 
 /// Does what `SIGHUP` does, and fails if a file cannot be used.
-pub(super) fn reload(node: &NodeArgs) -> Result<()> {
+pub(super) fn reload(node: &NodeArgs, outcome: &mut Outcome) -> Result<()> {
     // The agent only logs an error in a certificate, and a witness does not read the other files.
     Identity::load(&node.config()?.cluster)?;
     let done = node.agent()?.client().post("/v1/config/reload")?;
     if !done.changes.is_empty() {
-        return print_changes(done);
+        return outcome.commit(done);
     }
-    output::print_warnings(&done.warnings);
+    outcome.warn(&done.warnings);
+    outcome.set("version", done.version.0);
     println!("nothing to apply: version {} stays", done.version);
     Ok(())
 }
@@ -104,15 +105,17 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         require_capabilities()?;
         let prefer = if self.node.is_named() { Prefer::File } else { Prefer::EditedFile };
         let node = self.node.prefer_default();
         let _log = logging::start(node.log_format());
         match self.pass {
-            Some(interface) => attach_pass(&interface, self.mode.unwrap_or(XdpMode::Auto)),
-            None => load_data_plane(node.path(), self.mode, prefer),
+            Some(interface) => attach_pass(&interface, self.mode.unwrap_or(XdpMode::Auto))?,
+            None => load_data_plane(node.path(), self.mode, prefer)?,
         }
+        outcome.changed = true;
+        Ok(())
     }
 }
 
@@ -171,17 +174,18 @@ pub(super) struct Unload {
 }
 
 impl Unload {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         require_capabilities()?;
         // Read first, to fail for a misspelt `--config`. `--forget` would otherwise act on the default directories.
         let settings = self.target.settings()?;
         if self.forget {
-            return setup::forget(&self.target.node);
+            return setup::forget(&self.target.node, outcome);
         }
         let pins = self.target.pins()?;
         let flag = self.target.node.flag();
         let advice = format!("to start over, run `redirector unload --forget{flag}`");
         ensure!(detach(&pins, settings.as_ref())?, "nothing is loaded at {}; {advice}", pins.display());
+        outcome.changed = true;
         if settings.is_some_and(|settings| store::peek(&settings.data_dir).is_ok()) {
             println!("the saved configuration stays: {advice}");
         }

@@ -9,6 +9,7 @@ use redirector_config::{EditAction, ObjectEdit, ObjectKind, text};
 
 use super::agent::{ApplyOptions, Force};
 use super::members;
+use super::outcome::Outcome;
 use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
@@ -55,36 +56,44 @@ pub(super) struct Remove {
 }
 
 impl Object {
-    fn edit(self, node: &NodeArgs, action: EditAction, force: bool) -> Result<()> {
-        let Self { kind, name } = self;
-        node.agent()?.edit(vec![ObjectEdit { kind, name, action }], force)
+    fn edit(&self, node: &NodeArgs, action: EditAction, force: bool, outcome: &mut Outcome) -> Result<()> {
+        node.agent()?.edit(vec![ObjectEdit { kind: self.kind, name: self.name.clone(), action }], force, outcome)
     }
 }
 
 impl Set {
-    pub(super) fn run(self) -> Result<()> {
-        self.object.edit(&self.node, EditAction::Set(self.fields), self.force.force)
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
+        self.object.edit(&self.node, EditAction::Set(self.fields), self.force.force, outcome)
     }
 }
 
 impl Add {
-    pub(super) fn run(self) -> Result<()> {
-        self.object.edit(&self.node, EditAction::Add(self.fields), false)
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
+        self.object.edit(&self.node, EditAction::Add(self.fields), false, outcome)?;
+        if !outcome.changed {
+            println!("nothing was changed: {} {} exists already", self.object.kind.name(), self.object.name);
+        }
+        Ok(())
     }
 }
 
 impl Remove {
-    pub(super) fn run(self) -> Result<()> {
-        match self.object.kind {
-            ObjectKind::Member => members::remove(&self.node, &self.object.name),
-            ObjectKind::Witness => members::remove_witness(&self.node, &self.object.name),
-            _ => self.object.edit(&self.node, EditAction::Remove, self.force.force),
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
+        let Object { kind, name } = &self.object;
+        match kind {
+            ObjectKind::Member => members::remove(&self.node, name, outcome)?,
+            ObjectKind::Witness => members::remove_witness(&self.node, name, outcome)?,
+            _ => self.object.edit(&self.node, EditAction::Remove, self.force.force, outcome)?,
         }
+        if !outcome.changed {
+            println!("nothing was changed: there is no {} {name}", kind.name());
+        }
+        Ok(())
     }
 }
 
 /// Applies what the user makes of the running configuration in an editor.
-pub(super) fn edit(node: &NodeArgs, options: ApplyOptions) -> Result<()> {
+pub(super) fn edit(node: &NodeArgs, options: ApplyOptions, outcome: &mut Outcome) -> Result<()> {
     let agent = node.agent()?;
     let (version, text) = agent.configuration()?;
     // The text names its version. So a later `apply` of this file cannot undo another operator's changes.
@@ -103,7 +112,9 @@ pub(super) fn edit(node: &NodeArgs, options: ApplyOptions) -> Result<()> {
         println!("nothing was changed");
     } else {
         let name = path.display().to_string();
-        agent.apply(&name, &edited, version, options).with_context(|| format!("your text is kept in {name}"))?;
+        agent
+            .apply(&name, &edited, version, options, outcome)
+            .with_context(|| format!("your text is kept in {name}"))?;
     }
     fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
 }

@@ -68,6 +68,21 @@ fn json_has_one_spelling() {
 }
 
 #[test]
+fn each_command_that_ends_has_json() {
+    // These run until they are stopped, or print a file.
+    const WITHOUT: [&str; 3] = ["run", "supervise", "config"];
+    let program = Arguments::command();
+    for command in program.get_subcommands().filter(|command| !command.is_hide_set()).flat_map(tree) {
+        let has_json = command.get_arguments().any(|flag| flag.get_long() == Some("output"));
+        assert!(
+            has_json || command.has_subcommands() || WITHOUT.contains(&command.get_name()),
+            "{}",
+            command.get_name()
+        );
+    }
+}
+
+#[test]
 fn times_have_a_unit() {
     for_each_argument(|name, argument| {
         let value_name = argument.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());

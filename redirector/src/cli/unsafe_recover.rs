@@ -10,6 +10,7 @@ use redirector_types::node::NodeId;
 
 use super::agent::NodeAgent;
 use super::members::find_member;
+use super::outcome::Outcome;
 use super::setup::edit_vip_nodes;
 use super::target::NodeArgs;
 use crate::api::Recovery;
@@ -27,7 +28,7 @@ pub(super) struct UnsafeRecover {
 }
 
 impl UnsafeRecover {
-    pub(super) fn run(self) -> Result<()> {
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let agent = self.node.agent()?;
         let status = agent.consensus()?;
         // A removed node knows no members. The names are not checked then, so that the user gets the agent's error.
@@ -52,6 +53,7 @@ impl UnsafeRecover {
             return Ok(());
         }
 
+        outcome.changed = true;
         println!("{node} is the only voter now: changes are possible again");
         if status.members.len() > self.lost.len() + 1 {
             println!("the other members that are left vote again soon");
@@ -62,19 +64,19 @@ impl UnsafeRecover {
         if gone.is_empty() {
             return Ok(());
         }
-        remove_from_configuration(&agent, &gone)
+        remove_from_configuration(&agent, &gone, outcome)
             .context("the quorum is back. If `redirector get config` still lists a lost member, run `redirector remove member NAME`")?;
         println!("to add hosts, run `redirector pki token`");
         Ok(())
     }
 }
 
-fn remove_from_configuration(agent: &NodeAgent, gone: &[&MemberStatus]) -> Result<()> {
+fn remove_from_configuration(agent: &NodeAgent, gone: &[&MemberStatus], outcome: &mut Outcome) -> Result<()> {
     let (_, text) = agent.configuration()?;
     let mut edits = edit_vip_nodes(&text, |nodes| nodes.retain(|node| gone.iter().all(|member| member.name != *node)))?;
     for member in gone {
         let kind = if member.state == MemberState::Witness { ObjectKind::Witness } else { ObjectKind::Member };
         edits.push(ObjectEdit { kind, name: member.name.clone(), action: EditAction::Forget });
     }
-    agent.edit(edits, false)
+    agent.edit(edits, false, outcome)
 }

@@ -11,6 +11,7 @@ use redirector_status::upgrade::{MemberStep, UpgradeState, UpgradeStatus};
 use redirector_types::time::Time;
 
 use super::agent::NodeAgent;
+use super::outcome::{Outcome, WithOutput};
 use super::output::{self, Output, wrap};
 use super::target::NodeArgs;
 use crate::api::{Changed, Client, ClientError, UpgradeOptions};
@@ -27,7 +28,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
-#[command(args_conflicts_with_subcommands = true, mut_arg("format", |format| format.requires("dry_run")))]
+#[command(args_conflicts_with_subcommands = true)]
 pub(super) struct Upgrade {
     #[command(subcommand)]
     action: Option<Action>,
@@ -45,13 +46,13 @@ pub(super) struct Upgrade {
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// Show the progress of the upgrade until it ends.
-    Follow(NodeArgs),
+    Follow(WithOutput<NodeArgs>),
     /// Start a stopped or aborted upgrade again. Members that run the new binary are not restarted.
-    Resume(NodeArgs),
+    Resume(WithOutput<NodeArgs>),
     /// End the upgrade. The member whose turn it is returns to its old binary, and the others stay as they are.
-    Abort(NodeArgs),
+    Abort(WithOutput<NodeArgs>),
     /// Raise the cluster version. Afterwards, releases that do not support it cannot return.
-    Finish(NodeArgs),
+    Finish(WithOutput<NodeArgs>),
 }
 
 impl Upgrade {
@@ -63,25 +64,24 @@ impl Upgrade {
                 check_protocol(&node.agent()?)?;
                 output.print(&build)
             }
-            None => {
+            None => Outcome::report(output, |outcome| {
                 let agent = node.agent()?;
                 // Without `--binary`, this command runs the new binary.
                 if options.binary.is_none() {
                     check_protocol(&agent)?;
                 }
-                start(&agent, |client| client.post_json("/v1/upgrade/start", &options))
+                start(&agent, outcome, |client| client.post_json("/v1/upgrade/start", &options))
+            }),
+            Some(Action::Resume(command)) => {
+                command.run(|node, outcome| start(&node.agent()?, outcome, |client| client.post("/v1/upgrade/resume")))
             }
-            Some(Action::Resume(node)) => start(&node.agent()?, |client| client.post("/v1/upgrade/resume")),
-            Some(Action::Follow(node)) => {
+            Some(Action::Follow(command)) => command.run(|node, _| {
                 let agent = node.agent()?;
                 let first = read(&agent)?;
                 print_outcome(&follow(&agent, |status| status.since >= first.since)?)
-            }
-            Some(Action::Abort(node)) => abort(&node.agent()?),
-            Some(Action::Finish(node)) => {
-                let changed = node.agent()?.client().post("/v1/upgrade/finish")?;
-                output::print(format!("{}\n", changed.changes.join("\n")))
-            }
+            }),
+            Some(Action::Abort(command)) => command.run(|node, outcome| abort(&node.agent()?, outcome)),
+            Some(Action::Finish(command)) => command.run(|node, outcome| finish(&node.agent()?, outcome)),
         }
     }
 }
@@ -99,16 +99,31 @@ fn read(agent: &NodeAgent) -> Result<UpgradeStatus> {
     Ok(agent.client().within(RESPONSE_TIMEOUT).get("/v1/upgrade")?)
 }
 
-fn start(agent: &NodeAgent, request: impl FnOnce(Client) -> Result<Changed, ClientError>) -> Result<()> {
+fn start(
+    agent: &NodeAgent,
+    outcome: &mut Outcome,
+    request: impl FnOnce(Client) -> Result<Changed, ClientError>,
+) -> Result<()> {
     let before = read(agent)?;
     request(agent.client())?;
+    outcome.changed = true;
     output::print("the upgrade has started, and goes on without this command\n")?;
-    print_outcome(&follow(agent, |status| status.id > before.id)?)
+    let last = follow(agent, |status| status.id > before.id)?;
+    outcome.changed = last.members.iter().any(|member| member.step != MemberStep::Unchanged);
+    print_outcome(&last)
 }
 
-fn abort(agent: &NodeAgent) -> Result<()> {
+fn finish(agent: &NodeAgent, outcome: &mut Outcome) -> Result<()> {
+    let before = read(agent)?;
+    let changed = agent.client().post("/v1/upgrade/finish")?;
+    outcome.changed = before.next_cluster_version.is_some();
+    output::print(format!("{}\n", changed.changes.join("\n")))
+}
+
+fn abort(agent: &NodeAgent, outcome: &mut Outcome) -> Result<()> {
     let before = read(agent)?;
     agent.client().post("/v1/upgrade/abort")?;
+    outcome.changed = true;
     let last = follow(agent, |status| status.since > before.since)?;
     output::print(format!("the upgrade is aborted: {}\n", count(&last)))
 }

@@ -179,11 +179,12 @@ fn drain_command_waits_and_says_what_it_cannot_know(cluster: &Cluster) -> Result
 
     let stateless = format!("{}/b1", cluster.config.pool[0].name);
     cluster.ensure_fails("n1", &["drain", &stateless, "--wait", "1m"], "idle connections that no node tracks")?;
+    cluster.run_ok("n1", &["drain", &stateless, "--timeout", "100ms"])?;
+    cluster.run_ok("n1", &["drain", &stateless, "--force"])?;
 
-    cluster.run_ok("n1", &["undrain", "ipip-stateful-v4/b1"])?;
-    cluster.run_ok("n2", &["undrain", &stateless])?;
+    cluster.run_ok("n2", &["undrain", "b1"])?;
     wait_until("no backend drains", || Ok(drains(cluster, "n1")?.is_empty()))?;
-    cluster.ensure_fails("n1", &["drain", "b1"], "POOL/NAME")?;
+    cluster.ensure_fails("n1", &["drain", "b9"], "no node and no backend")?;
     cluster.ensure_fails("n1", &["drain", "ipip-stateful-v4/b9"], "there is no backend")
 }
 

@@ -51,7 +51,7 @@ fn backend_is_prepared_and_restored() -> Result<()> {
         ensure!(!output.status.success() && output_text(&output).contains(why), "{output:?}");
     }
     let again = prepare("--undo")?.output()?;
-    ensure!(!again.status.success() && output_text(&again).contains("nothing to undo"), "{again:?}");
+    ensure!(again.status.success() && output_text(&again).contains("nothing to undo"), "{again:?}");
     Ok(())
 }
 

@@ -57,6 +57,11 @@ impl Drain {
         self.is_from_dns
     }
 
+    /// Returns the drains that the comments of a text list. In a committed text, all of them are in effect.
+    pub fn listed_in(text: &str) -> impl Iterator<Item = Self> {
+        text.lines().filter_map(Self::parse)
+    }
+
     fn parse(line: &str) -> Option<Self> {
         let mut words = line.strip_prefix(COMMENT)?.split_whitespace();
         let (pool, backend) = words.next()?.split_once('/')?;
@@ -97,8 +102,9 @@ impl<'a> ParsedText<'a> {
         if !self.text.contains(COMMENT) {
             return Vec::new();
         }
-        let listed = self.text.lines().filter_map(Drain::parse);
-        listed.filter(|drain| self.backend(drain).is_some_and(|backend| backend.state == drain.state)).collect()
+        Drain::listed_in(self.text)
+            .filter(|drain| self.backend(drain).is_some_and(|backend| backend.state == drain.state))
+            .collect()
     }
 
     /// Returns this text, which is to replace `running`, with the drains that go on and without those that have ended.

@@ -2,43 +2,51 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use redirector_policy::state::MemberState;
 use redirector_status::consensus::{ConsensusStatus, MemberStatus};
 use redirector_types::node::NodeId;
 
+use super::Deadline;
 use crate::api::DrainOptions;
 use crate::cli::agent::{NodeAgent, read_consensus};
-use crate::cli::members::{find_member, member};
-use crate::cli::output::{duration, print_line};
+use crate::cli::members::member;
+use crate::cli::outcome::Outcome;
+use crate::cli::output::print_line;
 use crate::cli::wait::poll_agent;
 
-pub(super) fn drain(agent: &NodeAgent, which: &str, wait: Duration) -> Result<()> {
-    let MemberStatus { node, name, .. } = find(agent, which)?;
-    agent.client().drain(node, DrainOptions { unless_last: false })?;
-    println!("moving all traffic off {name}");
-    if wait.is_zero() {
-        return Ok(());
-    }
-    wait_until_drained(agent, node, &name, wait)
-}
-
-pub(super) fn undrain(agent: &NodeAgent, which: &str) -> Result<()> {
-    let MemberStatus { node, name, .. } = find(agent, which)?;
-    agent.client().undrain(node)?;
-    println!("{name} serves again as soon as it has caught up with the other nodes");
+pub(super) fn drain(agent: &NodeAgent, member: &MemberStatus, outcome: &mut Outcome) -> Result<()> {
+    let before = agent.client().drain_state(member.node)?;
+    agent.client().drain(member.node, DrainOptions { unless_last: false })?;
+    outcome.changed |= !before.drains;
+    println!("moving all traffic off {}", member.name);
     Ok(())
 }
 
-fn find(agent: &NodeAgent, which: &str) -> Result<MemberStatus> {
-    match find_member(&agent.consensus()?.members, which) {
-        Ok(member) => Ok(member.clone()),
-        Err(error) => bail!("{error}. For a backend, write POOL/NAME"),
-    }
+pub(super) fn undrain(agent: &NodeAgent, member: &MemberStatus, outcome: &mut Outcome) -> Result<()> {
+    let before = agent.client().drain_state(member.node)?;
+    agent.client().undrain(member.node)?;
+    outcome.changed |= before.drains;
+    println!("{} serves again as soon as it has caught up with the other nodes", member.name);
+    Ok(())
+}
+
+pub(super) fn wait_until_it_serves(agent: &NodeAgent, target: &MemberStatus, deadline: Deadline) -> Result<()> {
+    let check = |status: ConsensusStatus| {
+        Ok(member(&status.members, target.node).filter(|member| member.state == MemberState::Up).map(drop))
+    };
+    let is_up = poll_agent(agent.client(), deadline.time_left(), read_consensus, check)?.is_some();
+    ensure!(is_up, "{} does not serve after {}: `redirector get nodes` shows why", target.name, deadline.limit_text());
+    print_line(format!("{} is up", target.name))
 }
 
 /// Waits until a draining node is safe to stop, and says so.
 pub(in crate::cli) fn wait_until_drained(agent: &NodeAgent, id: NodeId, name: &str, timeout: Duration) -> Result<()> {
+    wait(agent, id, name, Deadline::after(timeout), &mut Outcome::default())
+}
+
+/// As [`wait_until_drained`], with the deadline of a command.
+pub(super) fn wait(agent: &NodeAgent, id: NodeId, name: &str, deadline: Deadline, outcome: &mut Outcome) -> Result<()> {
     let mut draining_at = None;
     let check = |ConsensusStatus { members, applied, .. }| {
         match member(&members, id).map(|member| member.state) {
@@ -58,14 +66,11 @@ pub(in crate::cli) fn wait_until_drained(agent: &NodeAgent, id: NodeId, name: &s
         }
         Ok(None)
     };
-    if let Some(members) = poll_agent(agent.client(), timeout, read_consensus, check)? {
+    if let Some(members) = poll_agent(agent.client(), deadline.time_left(), read_consensus, check)? {
         return print_line(format!("{name} is drained: {}", if_stopped(&members, id)));
     }
-    bail!(
-        "{name} is not drained after {}, and continues: `redirector get nodes` shows the progress. The active \
-         instance of a group waits for a standby",
-        duration(timeout.as_millis() as u64)
-    )
+    let why = "`redirector get nodes` shows the progress. The active instance of a group waits for a standby";
+    deadline.expire(name, why, outcome)
 }
 
 /// Returns what happens if a drained node stops.

@@ -149,6 +149,10 @@ pub(super) enum Reader {
 
 /// Prints the result of a command. Unlike `print!`, it fails if the text is lost, as on a full disk.
 pub(super) fn print(text: impl Display) -> Result<()> {
+    if crate::print::is_on_standard_error() {
+        eprint!("{text}");
+        return Ok(());
+    }
     to_stdout(|out| write!(out, "{text}")).map(drop)
 }
 

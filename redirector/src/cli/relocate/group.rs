@@ -12,6 +12,7 @@ use crate::api::Switchover;
 use crate::api::view::{GroupStatus, InstanceRole, InstanceStatus};
 use crate::cli::agent::NodeAgent;
 use crate::cli::members::find_member;
+use crate::cli::outcome::Outcome;
 
 /// How long to wait while no application stops or starts. A fence hook may take 60 s.
 const TIMEOUT: Duration = Duration::from_secs(70);
@@ -21,7 +22,7 @@ const TIMEOUT_LEASES: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Move {
-    pub(super) fn switch_over(self) -> Result<()> {
+    pub(super) fn switch_over(self, outcome: &mut Outcome) -> Result<()> {
         let agent = self.node.agent()?;
         let name = &self.what;
         let members = agent.consensus()?.members;
@@ -41,6 +42,7 @@ impl Move {
 
         let switchover = Switchover { group: name.clone(), force: self.force, accept_damage: self.accept_damage };
         agent.client().post_json(&format!("/v1/nodes/{}/groups", target.node), &switchover)?;
+        outcome.changed = true;
         wait_until_active(&agent, &before, node)
     }
 

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::outcome::Outcome;
 use super::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
@@ -30,10 +31,10 @@ pub(super) struct Move {
 }
 
 impl Move {
-    pub(super) fn run(self) -> Result<()> {
-        let Ok(vip) = self.what.parse::<IpAddr>() else { return self.switch_over() };
+    pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
+        let Ok(vip) = self.what.parse::<IpAddr>() else { return self.switch_over(outcome) };
         ensure!(!self.force, "--force is only for standby groups, and {vip} is a VIP");
         let to = self.to.with_context(|| format!("a VIP needs a node: write `redirector move {vip} NODE`"))?;
-        vip::move_to(&self.node.agent()?, vip, &to)
+        vip::move_to(&self.node.agent()?, vip, &to, outcome)
     }
 }

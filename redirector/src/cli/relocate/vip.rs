@@ -9,12 +9,13 @@ use crate::api::MovedVip;
 use crate::api::view::{FloatingVip, Vip};
 use crate::cli::agent::NodeAgent;
 use crate::cli::members::find_member;
+use crate::cli::outcome::Outcome;
 use crate::cli::wait::poll;
 
 /// How long the node may take to hold the VIP. The nodes give up on a move after three seconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn move_to(agent: &NodeAgent, vip: IpAddr, to: &str) -> Result<()> {
+pub(super) fn move_to(agent: &NodeAgent, vip: IpAddr, to: &str, outcome: &mut Outcome) -> Result<()> {
     let members = agent.consensus()?.members;
     let target = find_member(&members, to)?;
     let name = &target.name;
@@ -27,6 +28,7 @@ pub(super) fn move_to(agent: &NodeAgent, vip: IpAddr, to: &str) -> Result<()> {
         bail!("nothing was moved, since {name} cannot hold {vip}: {why}");
     }
     agent.client().post_json(&format!("/v1/nodes/{}/vips", target.node), &MovedVip { address: vip })?;
+    outcome.changed = true;
     if let Some(moved) =
         poll(TIMEOUT, || Ok(Some(look_up(agent, vip)?).filter(|now| now.holder.as_ref() == Some(name))))?
     {

@@ -123,9 +123,10 @@ impl NodeFiles {
     }
 
     /// Undoes what `init` or `join` has written. Each file stays as `FILE.old`. Files with the operator's own CA stay.
-    pub(super) fn leave_cluster(&mut self) -> Result<()> {
+    /// Returns whether there was anything to undo.
+    pub(super) fn leave_cluster(&mut self) -> Result<bool> {
         if !self.cluster_has("ca_key") && !self.cluster_has("certificate_lifetime") {
-            return Ok(());
+            return Ok(false);
         }
         let files = [CA, CA_KEY, CERTIFICATE, PRIVATE_KEY, CLUSTER_KEY, CLUSTER_FILE].map(|name| self.beside(name));
         for file in files.iter().filter(|file| file.exists()) {
@@ -136,7 +137,8 @@ impl NodeFiles {
         if let Some(node) = self.own.get_mut("node").and_then(Item::as_table_like_mut) {
             node.remove("id");
         }
-        self.write("")
+        self.write("")?;
+        Ok(true)
     }
 
     /// Sets the paths of the CA, the agent's certificate and its private key in `[cluster]`.

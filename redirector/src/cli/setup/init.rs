@@ -29,7 +29,7 @@ use super::token::{self, Validity};
 use super::{live_cluster, restore, service};
 use crate::api::{Changed, ClientError, duration_text};
 use crate::cli::agent::NodeAgent;
-use crate::cli::output::print_warnings;
+use crate::cli::outcome::Outcome;
 use crate::cli::target::NodeArgs;
 
 #[derive(Debug, clap::Args)]
@@ -55,7 +55,7 @@ pub(in crate::cli) struct Init {
 }
 
 impl Init {
-    pub(in crate::cli) fn run(self) -> Result<()> {
+    pub(in crate::cli) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let backup = self.from.as_deref().map(restore::read).transpose()?;
         let files = NodeFiles::read(self.node.path())?;
         store::check_format(&files.node()?.data_dir)?;
@@ -64,26 +64,27 @@ impl Init {
                 live_cluster::ensure_none(files.agent_port())?;
             }
             self.write_files(files, backup.as_ref())?;
+            outcome.changed = true;
         } else if !files.cluster_has("ca_key") {
-            return self.start_without_ca(backup);
+            return self.start_without_ca(backup, outcome);
         }
 
         let config = self.load_config()?;
-        self.start(&config, backup.as_ref())?;
-        token::print_commands(&config, self.validity)
+        self.start(&config, backup.as_ref(), outcome)?;
+        token::print_commands(&config, self.validity, outcome)
     }
 
     /// Creates the cluster from files that the operator has written for all members. No host can join by a token.
-    fn start_without_ca(&self, backup: Option<Backup>) -> Result<()> {
+    fn start_without_ca(&self, backup: Option<Backup>, outcome: &mut Outcome) -> Result<()> {
         let config = self.node.config()?;
         // This would enable a node's systemd unit, which would then start beside the witness's at each boot.
         ensure!(!config.is_witness(), "{} is a witness, which only votes: run this on a node", config.node.name);
 
-        service::start(&self.node, MemberRole::Node)?;
+        service::start(&self.node, MemberRole::Node, outcome)?;
         let agent = self.node.agent()?;
         match backup {
-            Some(backup) => restore::create_cluster(&agent, backup),
-            None => bootstrap_once(&agent),
+            Some(backup) => restore::create_cluster(&agent, backup, outcome),
+            None => bootstrap_once(&agent, outcome),
         }
     }
 
@@ -201,9 +202,9 @@ impl Init {
     }
 
     /// Starts the agent with the new files, creates the cluster, and waits until it can commit changes.
-    fn start(&self, config: &Config, backup: Option<&Backup>) -> Result<()> {
+    fn start(&self, config: &Config, backup: Option<&Backup>, outcome: &mut Outcome) -> Result<()> {
         let agent = self.node.agent()?;
-        let is_running = service::start(&self.node, MemberRole::Node)?;
+        let is_running = service::start(&self.node, MemberRole::Node, outcome)?;
         if !is_running {
             if !is_alone(config) || !self.node.config()?.accepts_joins() {
                 println!("then run this command again, which creates the cluster");
@@ -211,19 +212,21 @@ impl Init {
             return Ok(());
         }
 
-        ensure_certificate_in_use(&agent)?;
+        ensure_certificate_in_use(&agent, outcome)?;
         if agent.consensus()?.version == ConfigVersion::NONE {
             match backup.filter(|_| !is_alone(config)) {
-                Some(backup) => {
-                    restore::create_cluster(&agent, Backup { text: agent.configuration()?.1, ..backup.clone() })?
-                }
-                None => bootstrap_once(&agent)?,
+                Some(backup) => restore::create_cluster(
+                    &agent,
+                    Backup { text: agent.configuration()?.1, ..backup.clone() },
+                    outcome,
+                )?,
+                None => bootstrap_once(&agent, outcome)?,
             }
         }
         wait_until_committed(&agent)?;
 
         if let Some(backup) = backup {
-            restore::apply_if_blank(&agent, config, backup)?;
+            restore::apply_if_blank(&agent, config, backup, outcome)?;
         }
         println!("{} is ready", config.node.name);
         Ok(())
@@ -239,11 +242,11 @@ fn default_route_interface(interfaces: &[Interface]) -> Result<Option<String>> {
 }
 
 /// Restarts an agent that was started before its certificate existed.
-fn ensure_certificate_in_use(agent: &NodeAgent) -> Result<()> {
+fn ensure_certificate_in_use(agent: &NodeAgent, outcome: &mut Outcome) -> Result<()> {
     if service::wait("the agent does not respond", || has_certificate(agent))? {
         return Ok(());
     }
-    service::restart(agent)?;
+    service::restart(agent, outcome)?;
     reload(agent)?;
     service::wait("the agent does not use its certificate", || has_certificate(agent)?.then_some(()))
 }
@@ -275,7 +278,7 @@ fn has_certificate(agent: &NodeAgent) -> Option<bool> {
 
 /// Creates the cluster of the members that the files list, unless this node is in one. A node without peers may do that
 /// by itself at the same time.
-fn bootstrap_once(agent: &NodeAgent) -> Result<()> {
+fn bootstrap_once(agent: &NodeAgent, outcome: &mut Outcome) -> Result<()> {
     let Changed { node, version, warnings, .. } = match agent.client().post("/v1/cluster") {
         Ok(done) => done,
         Err(_) if service::is_member(agent) => {
@@ -284,7 +287,8 @@ fn bootstrap_once(agent: &NodeAgent) -> Result<()> {
         }
         Err(error) => return Err(error.into()),
     };
-    print_warnings(warnings);
+    outcome.changed = true;
+    outcome.warn(warnings);
     println!("created a cluster with {node} and its configuration, version {version}");
     Ok(())
 }

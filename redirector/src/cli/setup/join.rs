@@ -21,6 +21,7 @@ use super::forget::forget_data;
 use super::network::Network;
 use super::service;
 use crate::cli::agent::NodeAgent;
+use crate::cli::outcome::Outcome;
 use crate::cli::target::NodeArgs;
 
 const DAY_S: u64 = 24 * 3600;
@@ -61,7 +62,7 @@ enum PriorState {
 }
 
 impl Join {
-    pub(in crate::cli) fn run(self) -> Result<()> {
+    pub(in crate::cli) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let token: Token = match self.token.as_str() {
             "-" => {
                 let bytes = redirector_config::named_file::read_from(io::stdin()).context("cannot read the token")?;
@@ -81,16 +82,17 @@ impl Join {
             Ok(response) => response,
             // A script that runs again may have an expired token.
             Err(error) if id.is_some() && service::is_member(&agent) => {
-                eprintln!("warning: {error:#}");
+                outcome.warn([format!("{error:#}")]);
                 println!("{} is a member of this cluster already", agent.settings.name);
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
+        outcome.changed = true;
         println!("this host is {} {} of the cluster", self.role(), welcome.name);
 
         if prior_state == PriorState::Alone {
-            forget_data(&files)?;
+            forget_data(&files, outcome)?;
         }
         files.write_member_keys(&welcome.member_keys)?;
         match id {
@@ -104,9 +106,9 @@ impl Join {
         }
 
         if id.is_none() && !self.witness && service::is_running(&agent) {
-            service::restart(&agent)?;
+            service::restart(&agent, outcome)?;
         }
-        if service::start(&self.node, self.role())? {
+        if service::start(&self.node, self.role(), outcome)? {
             wait_until_member(&self.node.agent()?)?;
         }
         Ok(())

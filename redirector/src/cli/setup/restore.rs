@@ -12,6 +12,7 @@ use toml_edit::{DocumentMut, Item};
 
 use super::files::{NodeFiles, field, tables};
 use crate::cli::agent::{ApplyOptions, NodeAgent};
+use crate::cli::outcome::Outcome;
 
 /// Name of the configuration in error messages.
 const NAME: &str = "the backup";
@@ -88,8 +89,11 @@ pub(in crate::cli) fn edit_vip_nodes(text: &str, change: impl Fn(&mut Vec<String
 
 /// Returns `None` if the VIP has no `nodes`, or `change` leaves them as they are.
 fn edit_nodes(vip: &Item, change: impl Fn(&mut Vec<String>)) -> Option<ObjectEdit> {
-    let listed = vip.get("nodes")?.as_array()?.iter().filter_map(|node| node.as_str());
-    let before: Vec<String> = listed.map(str::to_owned).collect();
+    let listed = vip.get("nodes")?;
+    let before: Vec<String> = match listed.as_array() {
+        Some(nodes) => nodes.iter().filter_map(|node| node.as_str()).map(str::to_owned).collect(),
+        None => vec![listed.as_str()?.to_owned()],
+    };
     let mut nodes = before.clone();
     change(&mut nodes);
     let value = if nodes.is_empty() { String::new() } else { format!("{nodes:?}") };
@@ -98,10 +102,11 @@ fn edit_nodes(vip: &Item, change: impl Fn(&mut Vec<String>)) -> Option<ObjectEdi
 }
 
 /// Creates the cluster, with a version after that of the backup.
-pub(super) fn create_cluster(agent: &NodeAgent, backup: Backup) -> Result<()> {
+pub(super) fn create_cluster(agent: &NodeAgent, backup: Backup, outcome: &mut Outcome) -> Result<()> {
     let old = backup.version;
     let drained = backup.members.iter().any(|member| member.role == "drained");
     let done = agent.client().restore(&backup)?;
+    outcome.changed = true;
     println!("created a cluster with {} from version {old} of the backup, as version {}", done.node, done.version);
     if drained {
         println!("the backup has drained nodes: they are not drained any more");
@@ -110,9 +115,14 @@ pub(super) fn create_cluster(agent: &NodeAgent, backup: Backup) -> Result<()> {
 }
 
 /// Applies a backup to a cluster that an earlier `init` has created, unless that would replace its services.
-pub(super) fn apply_if_blank(agent: &NodeAgent, running: &Config, backup: &Backup) -> Result<()> {
+pub(super) fn apply_if_blank(
+    agent: &NodeAgent,
+    running: &Config,
+    backup: &Backup,
+    outcome: &mut Outcome,
+) -> Result<()> {
     let text = text::without_members(&with_vips_on(&running.node.name, &backup.text)?);
-    let compared = agent.diff(NAME, &text)?;
+    let compared = agent.diff(NAME, &text, outcome)?;
     if compared.changes.is_empty() {
         return Ok(());
     }
@@ -121,7 +131,7 @@ pub(super) fn apply_if_blank(agent: &NodeAgent, running: &Config, backup: &Backu
         "nothing was changed: this host is in a cluster that has VIPs already. The backup would change:\n{}",
         compared.changes.join("\n")
     );
-    agent.apply(NAME, &text, compared.version, ApplyOptions::default())
+    agent.apply(NAME, &text, compared.version, ApplyOptions::default(), outcome)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use redirector_transport::pki::MemberRole;
 use crate::api::{ClientError, Version};
 use crate::cli::agent::NodeAgent;
 use crate::cli::config_link::CONFIG;
+use crate::cli::outcome::Outcome;
 use crate::cli::target::NodeArgs;
 use crate::cli::wait::poll;
 
@@ -31,7 +32,8 @@ pub(super) fn is_member(agent: &NodeAgent) -> bool {
 }
 
 /// Lets a running agent start again with its new files.
-pub(super) fn restart(agent: &NodeAgent) -> Result<()> {
+pub(super) fn restart(agent: &NodeAgent, outcome: &mut Outcome) -> Result<()> {
+    outcome.changed = true;
     println!("restarting the agent; forwarding continues");
     match agent.client().post("/internal/restart") {
         // The agent may restart before it has sent its response.
@@ -41,7 +43,7 @@ pub(super) fn restart(agent: &NodeAgent) -> Result<()> {
 }
 
 /// Enables the unit, and starts it unless an agent runs. Without a unit, prints what to type. Returns whether an agent runs.
-pub(super) fn start(node: &NodeArgs, role: MemberRole) -> Result<bool> {
+pub(super) fn start(node: &NodeArgs, role: MemberRole, outcome: &mut Outcome) -> Result<bool> {
     let (unit, command) = match role {
         MemberRole::Node => ("redirector.service", "run"),
         MemberRole::Witness => ("redirector-witness.service", "run --witness"),
@@ -51,10 +53,12 @@ pub(super) fn start(node: &NodeArgs, role: MemberRole) -> Result<bool> {
     // sd_booted(3) looks for this directory too.
     let has_unit = is_default && Path::new("/run/systemd/system").is_dir() && systemctl("cat", unit).is_ok();
     if has_unit {
+        outcome.changed |= systemctl("is-enabled", unit).is_err();
         systemctl("enable", unit)?;
     }
     if has_unit && !was_running {
         systemctl("start", unit).with_context(|| format!("{unit} does not start: `journalctl -u {unit}` says why"))?;
+        outcome.changed = true;
         println!("started {unit}");
     } else if !was_running {
         println!("start the agent:\n  redirector {command}{}", node.flag());

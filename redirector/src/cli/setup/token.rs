@@ -9,6 +9,7 @@ use redirector_transport::pki;
 use redirector_transport::pki::{Authority, MemberRole, Token};
 
 use super::files::DEFAULT_PORT;
+use crate::cli::outcome::Outcome;
 use crate::cli::output;
 use crate::cli::target::NodeArgs;
 
@@ -44,19 +45,31 @@ pub(in crate::cli) struct NewToken {
 }
 
 impl NewToken {
-    pub(in crate::cli) fn run(self) -> Result<()> {
+    pub(in crate::cli) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let config = self.node.config()?;
         if self.revoke {
-            pki::revoke_tokens(&config.node.data_dir)?;
+            outcome.changed = pki::revoke_tokens(&config.node.data_dir)?;
             return output::print(format!("all tokens of {} are revoked\n", config.node.name));
         }
         let role = if self.witness { MemberRole::Witness } else { MemberRole::Node };
-        output::print(format!("{}\n", join_command(&config, role, self.validity)?))
+        let Invitation { server, token, command } = invite(&config, role, self.validity)?;
+        outcome.set("server", server);
+        outcome.set("token", token);
+        print_secret(format!("{command}\n"))
     }
 }
 
-/// Returns the command by which a host joins through this node, with a new join token.
-pub(super) fn join_command(config: &Config, role: MemberRole, validity: Validity) -> Result<String> {
+/// What a host needs to join through this node.
+struct Invitation {
+    /// The address of this node, as `join` takes it.
+    server: String,
+    token: String,
+    /// The `join` command with both.
+    command: String,
+}
+
+/// Makes a new join token.
+fn invite(config: &Config, role: MemberRole, validity: Validity) -> Result<Invitation> {
     let cluster = &config.cluster;
     let own = config.members.iter().find(|member| member.id == config.node.id);
     let (Some(own), Some(files), Some(ca_key)) = (own, &cluster.identity, &cluster.ca_key) else {
@@ -67,20 +80,28 @@ pub(super) fn join_command(config: &Config, role: MemberRole, validity: Validity
         );
     };
     let ca = Authority::read(&files.ca, ca_key)?;
-    let token = Token::new(&config.node.data_dir, role, cluster.id, &ca, validity.valid_for)?;
-    let address = match cluster.agent_port {
+    let token = Token::new(&config.node.data_dir, role, cluster.id, &ca, validity.valid_for)?.to_string();
+    let server = match cluster.agent_port {
         DEFAULT_PORT => own.address.to_string(),
         port => SocketAddr::new(own.address, port).to_string(),
     };
     let flag = if role == MemberRole::Witness { " --witness" } else { "" };
-    Ok(format!("redirector join {address}{flag} --token {token}"))
+    Ok(Invitation { command: format!("redirector join {server}{flag} --token {token}"), server, token })
+}
+
+/// Prints a text with join tokens for people. A script has them in the outcome, and may log its standard error.
+fn print_secret(text: String) -> Result<()> {
+    if crate::print::is_on_standard_error() { Ok(()) } else { output::print(text) }
 }
 
 /// Prints the join commands for a node and for a witness, each with a new join token.
-pub(super) fn print_commands(config: &Config, validity: Validity) -> Result<()> {
-    let node = join_command(config, MemberRole::Node, validity)?;
-    let witness = join_command(config, MemberRole::Witness, validity)?;
-    output::print(format!(
+pub(super) fn print_commands(config: &Config, validity: Validity, outcome: &mut Outcome) -> Result<()> {
+    let Invitation { server, token, command: node } = invite(config, MemberRole::Node, validity)?;
+    let Invitation { token: witness_token, command: witness, .. } = invite(config, MemberRole::Witness, validity)?;
+    outcome.set("server", server);
+    outcome.set("token", token);
+    outcome.set("witness_token", witness_token);
+    print_secret(format!(
         "\nto add a node, run on its host:\n  {node}\nto add a witness:\n  {witness}\n\
          keep the tokens secret. They expire in {}; `redirector pki token` makes a new one\n",
         output::duration(validity.valid_for.as_millis() as u64)

@@ -176,11 +176,12 @@ impl FromStr for Token {
     }
 }
 
-/// Makes all tokens invalid that the node with this data directory has made.
-pub fn revoke_tokens(data: &Path) -> Result<(), Error> {
+/// Makes all tokens invalid that the node with this data directory has made. Returns whether there could be any.
+pub fn revoke_tokens(data: &Path) -> Result<bool, Error> {
     match fs::remove_file(salt_file(data)) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::File { path: salt_file(data), source }),
-        _ => Ok(()),
+        Ok(()) => Ok(true),
+        Err(source) if source.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(source) => Err(Error::File { path: salt_file(data), source }),
     }
 }
 

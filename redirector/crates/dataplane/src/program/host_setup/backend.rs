@@ -28,12 +28,15 @@ pub fn note_backend_settings(vips: &BTreeSet<Prefix>, former: &mut FormerSetting
     Ok(())
 }
 
-/// Lets the kernel of a backend accept these VIPs, without answering ARP for them.
-pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<(), HostSetupError> {
-    for setting in missing_sysctls(vips)? {
+/// Lets the kernel of a backend accept these VIPs, without answering ARP for them. Returns whether that has changed the host.
+pub fn add_backend_vips(vips: &BTreeSet<Prefix>) -> Result<bool, HostSetupError> {
+    let missing = missing_sysctls(vips)?;
+    for setting in &missing {
         setting.write(setting.values[0])?;
     }
-    sync_prefixes(PROTOCOL_BACKEND, vips)
+    let before = local_prefixes()?;
+    sync_prefixes(PROTOCOL_BACKEND, vips)?;
+    Ok(!missing.is_empty() || local_prefixes()? != before)
 }
 
 /// Removes VIPs of a backend. Restores the settings if neither the `remaining` VIPs nor those of an agent need them.
