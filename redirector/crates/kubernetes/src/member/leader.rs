@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use serde::Deserialize;
 
 use super::network::Uplink;
 use super::roster::Invitation;
@@ -15,6 +16,12 @@ const INVITATION_INTERVAL: Duration = Duration::from_secs(20 * 60);
 
 /// How long a member may drain before it is removed. A drain never ends if all other members are drained.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The output of `redirector pki token`.
+#[derive(Deserialize)]
+struct NewToken {
+    token: String,
+}
 
 impl Member<'_> {
     pub(super) async fn lead(&mut self) -> Result<()> {
@@ -34,8 +41,9 @@ impl Member<'_> {
         }
 
         let subnet = Uplink::find(server)?.subnet;
-        let command = process::run(&["pki", "token"]).await?;
-        let token = command.split_whitespace().last().context("`redirector pki token` has printed nothing")?.to_owned();
+        let output = process::run(&["pki", "token", "--output=json"]).await?;
+        let NewToken { token } =
+            serde_json::from_str(&output).context("`redirector pki token` has printed no token")?;
         self.store.update(|roster| roster.invitation = Some(Invitation { server, token, subnet })).await?;
         self.invited_at = Some(Instant::now());
         Ok(())
