@@ -4,8 +4,19 @@
 #
 # A second run changes nothing. After a host was reinstalled, a run returns it to the cluster.
 
+# With NAT or source NAT, the backends need nothing.
+- name: Find the backends with direct server return
+  hosts: backends
+  gather_facts: false
+  tasks:
+    - name: Group them
+      ansible.builtin.group_by:
+        key: direct_backends
+      when: redirector_vips | default([]) | length > 0
+      changed_when: false
+
 - name: Install the package
-  hosts: nodes:backends
+  hosts: nodes:direct_backends
   become: true
   gather_facts: false
   vars:
@@ -29,15 +40,15 @@
       when: package_file.endswith('.rpm')
 
 - name: Prepare the backends
-  hosts: backends
+  hosts: direct_backends
   become: true
   gather_facts: false
   tasks:
     - name: Put the VIPs on lo
       ansible.builtin.command:
-        argv: "{{ ['redirector', 'prepare-backend'] + redirector_vips }}"
+        argv: "{{ ['redirector', 'prepare-backend', '--output=json', redirector_vips] | flatten }}"
       register: prepared
-      changed_when: "'saved already' not in prepared.stdout"
+      changed_when: (prepared.stdout | from_json).changed
 
 - name: Form the cluster
   hosts: nodes
@@ -48,6 +59,7 @@
     members: "{{ ansible_play_hosts | map('extract', hostvars) | selectattr('certificate.stat.exists') | map(attribute='inventory_hostname') | list }}"
     # Any member can admit the others. So the first host of the inventory may be reinstalled too.
     first: "{{ (members + ansible_play_hosts) | first }}"
+    sources: "{{ [redirector_source | default([])] | flatten }}"
   tasks:
     - name: Find the members
       ansible.builtin.stat:
@@ -69,7 +81,7 @@
       when: created.rc | default(0) != 0
 
     - name: Make a join token
-      ansible.builtin.command: redirector pki token --valid-for 10m
+      ansible.builtin.command: redirector pki token --valid-for 10m --output=json
       delegate_to: "{{ first }}"
       when: inventory_hostname not in members + [first]
       register: token
@@ -79,8 +91,10 @@
     # The token goes to standard input, so that other users of the host do not see it.
     - name: Join the cluster
       ansible.builtin.command:
-        cmd: redirector join {{ token.stdout.split()[2] }} --token - --replace
-        stdin: "{{ token.stdout.split() | last }}"
+        cmd: >-
+          redirector join {{ (token.stdout | from_json).server }} --token - --replace
+          {% for source in sources %} --source {{ source }} {% endfor %}
+        stdin: "{{ (token.stdout | from_json).token }}"
       when: token is not skipped
       throttle: 1
 
@@ -90,6 +104,22 @@
         enabled: true
         state: started
 
+    - name: Find the name of the node
+      ansible.builtin.command: redirector status --output=json
+      when: sources | length > 0
+      register: status
+      changed_when: false
+      # These say how the cluster is.
+      failed_when: status.rc not in [0, 4, 5]
+
+    - name: Set the source addresses
+      ansible.builtin.command:
+        argv: [redirector, set, member, "{{ (status.stdout | from_json).node }}", "source={{ sources | to_json }}", --output=json]
+      when: sources | length > 0
+      register: sourced
+      changed_when: (sourced.stdout | from_json).changed
+      throttle: 1
+
     - name: Copy the services
       ansible.builtin.copy:
         src: services.toml
@@ -97,13 +127,33 @@
         mode: "0600"
 
     - name: Apply the services
-      ansible.builtin.command: redirector apply /etc/redirector/services.toml
+      ansible.builtin.command: redirector apply /etc/redirector/services.toml --output=json
       when: inventory_hostname == first
       register: applied
-      changed_when: "'committed: 0 changes' not in applied.stdout"
+      changed_when: (applied.stdout | from_json).changed
 
     # They name the backends and nodes that stay drained.
     - name: Show the warnings of apply
       ansible.builtin.debug:
-        var: applied.stderr_lines
-      when: applied.stderr | default('') | length > 0
+        msg: "{{ (applied.stdout | from_json).warnings }}"
+      when: applied is not skipped and (applied.stdout | from_json).warnings | length > 0
+
+    - name: Open the port of metrics and console
+      ansible.builtin.lineinfile:
+        path: /etc/redirector/node.toml
+        regexp: ^{{ item.key }}\s*=
+        insertafter: ^\[node\]
+        line: "{{ item.key }} = {{ item.value | to_json }}"
+      loop:
+        - { key: http, value: "{{ redirector_http | default('') }}" }
+        - { key: http_names, value: "{{ redirector_http_names | default('') }}" }
+      when: item.value | length > 0
+      notify: Restart the agent
+
+  handlers:
+    # Forwarding continues.
+    - name: Restart the agent
+      ansible.builtin.systemd:
+        name: redirector
+        state: restarted
+      throttle: 1

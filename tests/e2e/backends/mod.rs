@@ -3,6 +3,7 @@
 mod backups;
 mod by_name;
 mod dead;
+mod deployment;
 mod drains;
 mod long;
 mod recovery;

@@ -1,14 +1,17 @@
 //! Runs the playbook by SSH, from the lab's client.
 
 use std::fs;
+use std::net::TcpStream;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Container, Topology};
+use lab::testbed::{Container, Role, Topology, vip4};
+use lab::traffic::{HTTP_PORT, fetch};
 use xtask::step;
 
 use super::{Site, in_lab, wait_until_well, with_journals};
-use crate::harness::output_text;
+use crate::harness::{output_text, wait_until};
 
 /// Lets Ansible log in.
 fn authorize(host: &Container) -> Result<()> {
@@ -32,6 +35,26 @@ fn play(site: &Site) -> Result<Vec<String>> {
     Ok(changed.filter_map(|line| line.split(' ').next()).map(str::to_owned).collect())
 }
 
+/// Edits the files as their comments say.
+fn add_source_nat_and_metrics(site: &Site) -> Result<()> {
+    let read = |name: &str| fs::read_to_string(site.shared.path().join(name));
+    let mut inventory = read("inventory.ini")?.replace("#redirector_http", "redirector_http");
+    for number in 1..=3 {
+        let host = format!("n{number} ansible_host");
+        inventory =
+            inventory.replace(&host, &format!("n{number} redirector_source={} ansible_host", vip4(100 + number)));
+    }
+    site.share("inventory.ini", &inventory)?;
+
+    let (vip, server) = (vip4(2), Role::Backend(1).v4());
+    let snat = format!(
+        "[[vip]]\naddress = '{vip}'\nadvertise = 'arp'\n\
+         [[service]]\nname = 'app'\nvip = '{vip}'\nprotocol = 'tcp'\nports = 80\npool = 'app'\n\
+         [[pool]]\nname = 'app'\nmode = 'snat'\nbackend = [{{ name = 'web1', address = '{server}' }}]\n"
+    );
+    site.share("services.toml", &(read("services.toml")? + &snat))
+}
+
 #[test]
 fn playbook_can_be_repeated_and_returns_reinstalled_hosts() -> Result<()> {
     let site = Site::up(&Topology { nodes: 3, backends: 2, ..Topology::for_test("ansible") })?;
@@ -48,8 +71,15 @@ fn playbook_can_be_repeated_and_returns_reinstalled_hosts() -> Result<()> {
         ensure!(play(&site)? == ["n1", "n2", "n3", "web1", "web2"]);
         wait_until_well(&nodes[0], 3)?;
         site.wait_for_web_service()?;
+
+        add_source_nat_and_metrics(&site)?;
+        ensure!(play(&site)? == ["n1", "n2", "n3"]);
+        wait_until_well(&nodes[0], 3)?;
+        let responds = || fetch((vip4(2), HTTP_PORT).into(), "/", None, Duration::from_secs(1)).is_ok();
+        wait_until("source NAT serves", || site.lab.client().run(responds))?;
+        site.lab.client().run(|| TcpStream::connect((Role::Node(2).v4(), 4202)))??;
         let configuration = nodes[0].run("redirector get config")?;
-        ensure!(play(&site)?.is_empty(), "the second run has changed something");
+        ensure!(play(&site)?.is_empty(), "the same run has changed something");
         ensure!(nodes[0].run("redirector get config")? == configuration);
 
         // The first host of the inventory has created the cluster.
