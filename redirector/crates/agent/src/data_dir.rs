@@ -26,7 +26,7 @@ const GROUPS: &str = "groups";
 const FORGOTTEN: &str = "forgotten";
 
 /// Name prefixes of the agent's own files and directories.
-const OWN_PREFIXES: [&str; 16] = [
+const OWN_PREFIXES: [&str; 17] = [
     "applied-file",
     "availability",
     "committed",
@@ -34,6 +34,7 @@ const OWN_PREFIXES: [&str; 16] = [
     FORGOTTEN,
     GROUPS,
     "incarnation",
+    "incidents",
     "key",
     "raft",
     "capacity",

@@ -1,10 +1,9 @@
 //! The views of incidents (one timeline per fault) and availability. Both merge the event logs of all nodes.
 
-use redirector_agent::request::Rejection;
-use redirector_policy::event::Moment;
+use redirector_agent::history::cluster_history;
+use redirector_status::history::ClusterHistory;
 use redirector_status::history::availability::{self, Availability, AvailabilityQuery, QueryError};
 use redirector_status::history::incidents::{self, Incidents};
-use redirector_status::history::{ClusterHistory, NodeHistory, PlacedHistory};
 use serde::{Deserialize, Serialize};
 use utoipa::IntoParams;
 
@@ -46,32 +45,15 @@ pub(crate) fn availability(source: &dyn Source, options: &AvailabilityOptions) -
     })
 }
 
-/// Returns the incidents in the event logs of all nodes that respond. It needs the agent.
+/// Returns the incidents by the records of all nodes that respond. It needs the agent.
 pub(crate) fn incidents(source: &dyn Source) -> Result<Incidents, Problem> {
     let history = collect(source)?;
     Ok(Incidents { incidents: incidents::find(&history), unanswered: history.unanswered })
 }
 
-/// Asks all nodes. Their clocks are read by a separate, small request, since the transfer time of a long history would
-/// distort the clock offsets.
+/// Asks all nodes.
 fn collect(source: &dyn Source) -> Result<ClusterHistory, Problem> {
-    let clocks = source.ask_peers::<Moment>()?;
-    let peers = source.ask_peers::<NodeHistory>()?;
-    let own: NodeHistory = source.status()?;
-    let now = own.now;
-    let own = PlacedHistory { history: own, there: now, here_ms: now.at_ms };
-    let mut all = ClusterHistory { now_ms: now.at_ms, nodes: vec![own], unanswered: Vec::new() };
-    for peer in peers {
-        let clock = clocks.iter().find(|clock| clock.node == peer.node).map(|clock| (&clock.response, clock.midway_ms));
-        match (peer.response, clock) {
-            (Ok(history), Some((Ok(there), midway_ms))) => {
-                let here_ms = now.at_uptime(midway_ms).at_ms;
-                all.nodes.push(PlacedHistory { history, there: *there, here_ms });
-            }
-            // A witness rejects the request. It records no faults, so it does not count as unanswered.
-            (Err(Rejection { is_temporary: false, .. }), _) => {}
-            _ => all.unanswered.push(peer.name),
-        }
-    }
-    Ok(all)
+    let clocks = source.ask_peers()?;
+    let peers = source.ask_peers()?;
+    Ok(cluster_history(source.status()?, &clocks, peers))
 }

@@ -78,6 +78,7 @@ fn requests_keep_their_format() {
         macs: [[2, 0, 0, 0, 0, 1]].into(),
         addresses: [[192, 0, 2, 1].into()].into(),
         rates: Vec::new(),
+        history: Default::default(),
     };
     golden.message(Kind::PeerReply, &PeerReply::Done(response));
     golden.check("requests.txt");

@@ -62,6 +62,7 @@ pub async fn run<S>(
     let mut gate = Gate::new(agent.config.running.cluster.id, agent.event_log.clone());
     requests.peers = agent.cluster.transport().cloned();
     agent.start_signing(&requests);
+    agent.history.set_handle(requests.clone());
     let _server = serve(&agent.config.running, requests.clone())?;
     let alarm = Alarm::new().context("cannot create a timer")?;
     tracing::info!(node = agent.config.running.node.name, version = %agent.config.saved.version, "agent started");

@@ -211,6 +211,7 @@ impl Agent {
                 .collect(),
             clients: self.host.link_watch.clients().clone(),
             rates: self.host.rates.latest(self.cluster.peer_versions.interval(), Time::now()),
+            history: self.history.progress(),
         }
     }
 

@@ -71,6 +71,7 @@ impl Agent {
             self.history.publish(Event::Redundant);
         }
         self.history.save_if_due(&self.cluster.node);
+        self.history.update_incident_log(&self.config.running, &self.cluster);
 
         if is_settled {
             self.check_restart();

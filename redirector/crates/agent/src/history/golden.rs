@@ -1,19 +1,20 @@
-//! Samples of the outage log on disk, and of the history that nodes send each other.
+//! Samples of the outage log and the incident log on disk, and of the history that nodes send each other.
 
 use std::fs;
 
 use redirector_golden::Golden;
 use redirector_policy::codec::Kind;
 use redirector_policy::event::{Event, LoggedEvent, Moment};
+use redirector_status::history::incidents::IncidentLog;
 use redirector_status::history::{NodeHistory, OutageLog};
 
-use super::store;
+use super::{cluster_history, store};
 use crate::event_log::EventLog;
 use crate::request::peer::{PeerReply, PeerRequest};
 use crate::request::{Status, StatusResponse};
 
 #[test]
-fn outage_log_and_history_keep_their_format() {
+fn logs_and_history_keep_their_format() {
     let now = Moment { at_ms: 1_800_000_000_000, uptime_ms: 9000, boot: 5 };
     let mut outage_log = OutageLog::default();
     outage_log.begin_span(now.at_uptime(1000));
@@ -33,7 +34,16 @@ fn outage_log_and_history_keep_their_format() {
     let event = Event::ServicesDown { services: [("web".to_owned(), 7000)].into(), is_local: false };
     let events = vec![LoggedEvent::new(event, now).unwrap()];
     let failing = ["web".to_owned()].into();
-    let history = NodeHistory { node: "n1".to_owned(), now, events, failing, has_quorum: true, outage_log };
+    let incident_log = IncidentLog::default();
+    let history =
+        NodeHistory { node: "n1".to_owned(), now, events, failing, has_quorum: true, outage_log, incident_log };
+    let cluster = cluster_history(history.clone(), &[], Vec::new());
+    let mut incident_log = IncidentLog::newest(&cluster);
+    incident_log.update(&cluster);
+    store::write_incidents(data.path(), &incident_log).unwrap();
+    assert_eq!(format!("{:?}", store::read_incidents(data.path()).unwrap()), format!("{incident_log:?}"));
+    golden.line(fs::read_to_string(data.path().join(store::INCIDENTS_FILE)).unwrap().trim_end());
+
     golden.message(Kind::PeerRequest, &PeerRequest::Status(Status::History));
     golden.message(Kind::PeerReply, &PeerReply::Done(StatusResponse::from(history)));
     golden.message(Kind::PeerReply, &PeerReply::Done(StatusResponse::from(now)));

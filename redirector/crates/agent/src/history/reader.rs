@@ -2,12 +2,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crossbeam::channel::{Sender, bounded};
 use redirector_base::worker;
 use redirector_policy::event::{Event, EventKind, LoggedEvent};
 use redirector_status::history::NodeHistory;
 
+use super::incident_log::SharedLog;
 use crate::event_log::{self, Entry};
 use crate::request::{Rejection, StatusReply, StatusResponse};
 
@@ -18,13 +20,16 @@ const REQUESTS_MAX: usize = 64;
 pub(super) struct EventReader(Sender<(NodeHistory, StatusReply)>);
 
 impl EventReader {
-    pub(super) fn start(data: PathBuf) -> io::Result<Self> {
+    pub(super) fn start(data: PathBuf, incident_log: SharedLog) -> io::Result<Self> {
         let (requests, waiting) = bounded::<(NodeHistory, StatusReply)>(REQUESTS_MAX);
         worker::spawn("history", move || {
             for (history, reply) in waiting.iter().filter(|(_, reply)| !reply.is_closed()) {
+                let incident_log = Arc::clone(&incident_log.borrow());
                 // The client may have disconnected.
                 let _ = reply.send(match read_events(&data) {
-                    Ok(events) => NodeHistory { events, ..history }.into(),
+                    Ok(events) => {
+                        NodeHistory { events, incident_log: Arc::unwrap_or_clone(incident_log), ..history }.into()
+                    }
                     Err(error) => {
                         let reason = format!("cannot read the event log in {}: {error}", data.display());
                         StatusResponse::Rejected(Rejection::temporary(reason))
@@ -35,7 +40,7 @@ impl EventReader {
         Ok(Self(requests))
     }
 
-    /// Responds with a history and the events on the disk. Never blocks.
+    /// Responds with a history, the incident log, and the events on the disk. Never blocks.
     pub(super) fn respond(&self, history: NodeHistory, reply: StatusReply) {
         // If the queue is full, the client learns that the agent is busy.
         let _ = self.0.try_send((history, reply));

@@ -2,21 +2,23 @@
 //!
 //! The outage log also records *spans*: the periods in which an agent was running, and so could observe outages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::Breakers;
-use redirector_config::{Config, ConfigVersion, HookEvent};
+use redirector_config::{Config, ConfigVersion, HookEvent, MemberConfig};
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::maps::held_vips;
 use redirector_node::heartbeats::detector::PeerState;
 use redirector_node::{Node, Published, SETTLING_TIME};
 use redirector_policy::event::{Event, Moment};
+use redirector_status::history::incidents::IncidentLog;
 use redirector_status::history::{FailoverTimes, NodeHistory, OutageLog};
 use redirector_types::node::name;
 use redirector_types::time::Time;
 
+use super::incident_log::{HistoryProgress, IncidentKeeper};
 use super::off_time::LastSeenWriter;
 use super::reader::EventReader;
 use super::store::{self, OutageLogWriter};
@@ -27,7 +29,7 @@ use crate::event_log::EventLog;
 use crate::hooks::Hooks;
 use crate::member::Cluster;
 use crate::moment;
-use crate::request::StatusReply;
+use crate::request::{Handle, StatusReply};
 use crate::vip::Vips;
 
 /// A longer gap between two updates means that the agent was stalled. The gap counts as unobserved.
@@ -48,6 +50,8 @@ pub(crate) struct HistoryRecorder {
     writer: Option<OutageLogWriter>,
     _last_seen: LastSeenWriter,
     reader: EventReader,
+    incidents: IncidentKeeper,
+    last_event_at: u64,
     hooks: Hooks,
     /// End of the startup phase. The node's view of the services is not reliable before.
     settled_at: u64,
@@ -78,6 +82,7 @@ impl HistoryRecorder {
             }
         };
         outage_log.end_span();
+        let incidents = IncidentKeeper::start(data).context("cannot start the thread that numbers incidents")?;
         Ok(Self {
             event_log: event_log.clone(),
             failover_times: FailoverTimes::default(),
@@ -85,8 +90,10 @@ impl HistoryRecorder {
             writer,
             _last_seen: LastSeenWriter::start(config.node.data_dir.clone())
                 .context("cannot start the thread that notes that the data plane runs")?,
-            reader: EventReader::start(config.node.data_dir.clone())
+            reader: EventReader::start(config.node.data_dir.clone(), incidents.log.clone())
                 .context("cannot start the thread that reads events")?,
+            incidents,
+            last_event_at: moment::now().uptime_ms,
             hooks: Hooks::start(config, breakers, event_log).context("cannot start the thread of the hooks")?,
             settled_at: moment::now().uptime_ms + SETTLING_TIME.as_millis() as u64,
             observed_at: None,
@@ -118,7 +125,27 @@ impl HistoryRecorder {
         self.hooks.handle(&event);
         self.count_downtime(&event, now);
         self.follow_failover(&event, now);
+        self.last_event_at = now.uptime_ms;
         self.event_log.record(event);
+    }
+
+    /// Sets the handle through which the incident log gets the histories of all nodes.
+    pub(crate) fn set_handle(&mut self, agents: Handle) {
+        self.incidents.agents = Some(agents);
+    }
+
+    /// Returns what this node reports to its peers.
+    pub(crate) fn progress(&self) -> HistoryProgress {
+        HistoryProgress { last_event_ms: self.last_event_at, incident_log: self.incidents.log.borrow().revision() }
+    }
+
+    /// Starts to update or to copy the incident log, if any node's history has progressed.
+    pub(crate) fn update_incident_log(&self, config: &Config, cluster: &Cluster) {
+        let responding = |member: &MemberConfig| Some((member.id, cluster.peer_versions.of(member.id)?.history));
+        let peers: BTreeMap<_, _> = config.members.iter().filter_map(responding).collect();
+        let is_alone = config.members.iter().all(|member| member.id == config.node.id);
+        let is_leader = is_alone || cluster.consensus.as_ref().is_some_and(|consensus| consensus.is_leader());
+        self.incidents.follow(self.progress(), &peers, is_leader);
     }
 
     /// Handles the VIPs that this node has acquired or released, and its roles for them.
@@ -178,7 +205,7 @@ impl HistoryRecorder {
         }
     }
 
-    /// Returns what this node remembers, without its events.
+    /// Returns what this node remembers, without its events and its incident log.
     pub(crate) fn summary(&self, config: &Config, node: &Node) -> NodeHistory {
         let published = node.published();
         let unreachable = node.controller().peers_in(&[PeerState::Suspect, PeerState::Syncing, PeerState::Unknown]);
@@ -193,6 +220,7 @@ impl HistoryRecorder {
             failing: nodes.chain(vips).chain(others).collect(),
             has_quorum: published.has_quorum == Some(true),
             outage_log: self.outage_log.clone(),
+            incident_log: IncidentLog::default(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Keeps the outage log on disk. A thread of its own writes it, since the disk may hang.
+//! Keeps the outage log and the incident log on disk. The agent's loop writes neither, since the disk may hang.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,10 +11,14 @@ use redirector_base::file::{self, OpenError, UnknownFormat};
 use redirector_base::worker;
 use redirector_policy::event::Event;
 use redirector_status::history::OutageLog;
+use redirector_status::history::incidents::IncidentLog;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::event_log::EventLog;
 
 pub(super) const FILE: &str = "availability.json";
+pub(super) const INCIDENTS_FILE: &str = "incidents.json";
 const FORMAT: &str = "1";
 
 /// Pause after a failed write.
@@ -28,20 +32,38 @@ const END_TIMEOUT: Duration = Duration::from_millis(500);
 /// # Errors
 /// It has an unknown format, and must not be replaced.
 pub(super) fn read(data: &Path, event_log: &EventLog) -> Result<OutageLog, UnknownFormat> {
-    let why = match fs::read(data.join(FILE)).map(|bytes| file::open(FORMAT, &String::from_utf8_lossy(&bytes))) {
-        Ok(Ok(outage_log)) => return Ok(outage_log),
+    read_file(&data.join(FILE), |error| event_log.record(Event::OutageLogUnreadable { file: FILE.to_owned(), error }))
+}
+
+/// As [`read`], for the incident log. Peers have copies of a damaged one.
+pub(super) fn read_incidents(data: &Path) -> Result<IncidentLog, UnknownFormat> {
+    read_file(&data.join(INCIDENTS_FILE), |error| tracing::warn!(error, "cannot read {INCIDENTS_FILE}"))
+}
+
+/// Returns an empty log if the file is missing, or after it has reported why the file is unreadable.
+fn read_file<T: DeserializeOwned + Default>(path: &Path, report: impl FnOnce(String)) -> Result<T, UnknownFormat> {
+    match fs::read(path).map(|bytes| file::open(FORMAT, &String::from_utf8_lossy(&bytes))) {
+        Ok(Ok(log)) => return Ok(log),
         Ok(Err(OpenError::Unknown(format))) => return Err(format),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(OutageLog::default()),
-        Ok(Err(OpenError::Damaged)) => "it is damaged".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    event_log.record(Event::OutageLogUnreadable { file: FILE.to_owned(), error: why });
-    Ok(OutageLog::default())
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Ok(Err(OpenError::Damaged)) => report("it is damaged".to_owned()),
+        Err(error) => report(error.to_string()),
+    }
+    Ok(T::default())
 }
 
 /// Writes an outage log, and returns when it is on disk.
 pub(super) fn write(data: &Path, outage_log: &OutageLog) -> io::Result<()> {
-    file::replace(&data.join(FILE), file::seal(FORMAT, outage_log)?.as_bytes(), file::SECRET)
+    write_file(&data.join(FILE), outage_log)
+}
+
+/// As [`write()`], for the incident log.
+pub(super) fn write_incidents(data: &Path, incident_log: &IncidentLog) -> io::Result<()> {
+    write_file(&data.join(INCIDENTS_FILE), incident_log)
+}
+
+fn write_file(path: &Path, log: &impl Serialize) -> io::Result<()> {
+    file::replace(path, file::seal(FORMAT, log)?.as_bytes(), file::SECRET)
 }
 
 /// Passes outage logs to the thread.

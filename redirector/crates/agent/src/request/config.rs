@@ -10,6 +10,8 @@ use redirector_status::rates::RateSample;
 use redirector_status::redundancy::MemberReport;
 use serde::{Deserialize, Serialize};
 
+use crate::history::HistoryProgress;
+
 /// A request to another node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ConfigRequest {
@@ -36,4 +38,6 @@ pub struct ConfigResponse {
     /// Its latest rates, which its peers keep in case it dies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rates: Vec<RateSample>,
+    /// Shows whether it has new events, or a newer incident log.
+    pub(crate) history: HistoryProgress,
 }

@@ -26,4 +26,4 @@ pub use status::{
     StatusCache, StatusPart, StatusReply, StatusResponse, Version,
 };
 pub use survey::PeerResponse;
-pub(crate) use survey::ask_all;
+pub(crate) use survey::{ask_all, ask_some};

@@ -48,8 +48,14 @@ impl PeerResponse {
 
 /// Asks all other members at the same time. Returns one entry for each, sorted by id.
 pub(crate) async fn ask_all(transport: Transport, status: Status) -> Vec<PeerResponse> {
+    let nodes: Vec<NodeId> = transport.counters().peers.into_keys().collect();
+    ask_some(&transport, &nodes, status).await
+}
+
+/// As [`ask_all`], for these members.
+pub(crate) async fn ask_some(transport: &Transport, nodes: &[NodeId], status: Status) -> Vec<PeerResponse> {
     let mut asked = JoinSet::new();
-    for node in transport.counters().peers.into_keys() {
+    for &node in nodes {
         let transport = transport.clone();
         asked.spawn(async move {
             match status {

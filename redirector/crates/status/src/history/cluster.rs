@@ -46,6 +46,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::history::OutageLog;
+    use crate::history::incidents::IncidentLog;
 
     /// 2027-01-15T08:00:00Z.
     pub(crate) const START_MS: u64 = 1_800_000_000_000;
@@ -61,7 +62,9 @@ pub(super) mod tests {
             let node = format!("n{number}");
             let failing = BTreeSet::new();
             let outage_log = OutageLog::default();
-            let history = NodeHistory { node, now, events: Vec::new(), failing, has_quorum: true, outage_log };
+            let incident_log = IncidentLog::default();
+            let history =
+                NodeHistory { node, now, events: Vec::new(), failing, has_quorum: true, outage_log, incident_log };
             PlacedHistory { history, there: now, here_ms: now.at_ms }
         };
         ClusterHistory { now_ms: now.at_ms, nodes: (1..=nodes).map(node).collect(), unanswered: Vec::new() }

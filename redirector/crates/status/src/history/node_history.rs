@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use redirector_policy::event::{LoggedEvent, Moment};
 use serde::{Deserialize, Serialize};
 
+use super::incidents::IncidentLog;
 use super::outage_log::OutageLog;
 
 /// The fault history that a node sends on request. It holds no secret.
@@ -22,4 +23,7 @@ pub struct NodeHistory {
     pub has_quorum: bool,
     /// Its outage log: when it observed the services, and when they were down.
     pub outage_log: OutageLog,
+    /// Its copy of the incident log.
+    #[serde(default)]
+    pub incident_log: IncidentLog,
 }

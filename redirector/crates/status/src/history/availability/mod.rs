@@ -88,6 +88,6 @@ pub struct Outage {
     pub is_open: bool,
     /// Why the service was down.
     pub cause: String,
-    /// Number of its incident. `None`: the event logs do not have it any more.
+    /// Number of its incident. `None`: the incident log does not have it any more.
     pub incident: Option<usize>,
 }

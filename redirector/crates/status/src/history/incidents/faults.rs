@@ -4,6 +4,7 @@
 //! Node faults are grouped first: an isolated node also reports its peers, its backends and the quorum as lost, and all
 //! that belongs to its own fault.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::FaultKind;
@@ -31,6 +32,8 @@ pub(super) struct Fault<'a> {
     pub(super) events: Vec<&'a Seen<'a>>,
     pub(super) services: BTreeSet<&'a str>,
     subjects: BTreeMap<(FaultKind, &'a str), Subject<'a>>,
+    /// The number of subjects that each node has reported.
+    suspects: BTreeMap<&'a str, usize>,
 }
 
 /// Something that has failed.
@@ -81,6 +84,7 @@ impl<'a> Fault<'a> {
             events: Vec::new(),
             services: BTreeSet::new(),
             subjects: BTreeMap::new(),
+            suspects: BTreeMap::new(),
         }
     }
 
@@ -114,15 +118,26 @@ impl<'a> Fault<'a> {
         self.events.push(seen);
     }
 
-    /// Returns what has failed. Both sides of a partition suspect each other: the side that more nodes suspect has failed.
-    /// In a drill, the suspicions of the unreachable node do not count.
+    /// Returns the events that report a failure. Unlike a return, such an event belongs to only one fault.
+    pub(super) fn failures(&self) -> impl Iterator<Item = &'a Seen<'a>> {
+        self.events.iter().copied().filter(|seen| subjects(seen).is_some_and(|(_, is_back)| !is_back))
+    }
+
+    /// Returns a value that is greatest for the nodes that have failed. Both sides of a partition suspect each other: the
+    /// side that more nodes suspect has failed. If missing logs make that a tie, it is the smaller side.
+    fn blame(&self, subject: &Subject<'a>) -> (usize, Reverse<Option<usize>>) {
+        let side = subject.reporters.iter().filter_map(|reporter| self.suspects.get(reporter)).min();
+        (subject.reporters.len(), Reverse(side.copied()))
+    }
+
+    /// Returns what has failed. In a drill, the suspicions of the unreachable node do not count.
     fn failed(&self) -> impl Iterator<Item = (&(FaultKind, &'a str), &Subject<'a>)> {
-        let reporters = self.subjects.values().map(|subject| subject.reporters.len());
-        let least = if self.kind() == FaultKind::Node { reporters.max().unwrap_or(0) } else { 0 };
+        let blames = self.subjects.values().map(|subject| self.blame(subject));
+        let greatest = if self.kind() == FaultKind::Node { blames.max() } else { None };
         let drill = self.drill.map(|seen| seen.node);
         self.subjects.iter().filter(move |((_, name), subject)| match drill {
             Some(node) => subject.reporters.iter().any(|reporter| *reporter != node) || *name == node,
-            None => subject.reporters.len() >= least,
+            None => greatest.is_none_or(|greatest| self.blame(subject) == greatest),
         })
     }
 
@@ -256,8 +271,11 @@ fn group<'a>(events: impl Iterator<Item = &'a Seen<'a>>) -> Vec<Fault<'a>> {
             if key.0 != FaultKind::Node && last.get(&key).filter(is_open).is_some_and(|other| *other != index) {
                 continue;
             }
-            let subject = faults[index].subjects.entry(key).or_default();
-            subject.reporters.insert(seen.node);
+            let fault = &mut faults[index];
+            let subject = fault.subjects.entry(key).or_default();
+            if subject.reporters.insert(seen.node) {
+                *fault.suspects.entry(seen.node).or_default() += 1;
+            }
             if !is_commit(seen) {
                 subject.back_at_ms = None;
             }

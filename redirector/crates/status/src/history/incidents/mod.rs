@@ -1,13 +1,17 @@
 //! Incidents: the events of all nodes, put together into one timeline for each fault.
 
 mod faults;
+mod log;
 mod seen;
 #[cfg(test)]
 mod tests;
 mod timeline;
 
+use std::collections::BTreeSet;
+
+pub use log::{IncidentLog, Revision};
 use redirector_policy::event::EventKind;
-use seen::{ContextEvent, Seen};
+use seen::{ContextEvent, EventId, Seen};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -22,10 +26,11 @@ pub struct Incidents {
     pub unanswered: Vec<String>,
 }
 
+// The incident log stores this type, so a new field needs a default.
 /// One fault, from the last contact until its repair.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Incident {
-    /// Its place among all incidents in the event logs, from 1.
+    /// It counts from 1, is the same on all nodes, and stays.
     pub number: usize,
     /// What has failed.
     pub kind: FaultKind,
@@ -100,8 +105,23 @@ pub enum Stage {
     Redundant,
 }
 
-/// Puts the events of all nodes together.
+/// An incident without a number, as the event logs of the responding nodes show it.
+struct Observed {
+    incident: Incident,
+    events: BTreeSet<EventId>,
+    /// Those of its events that report a failure.
+    failures: Vec<EventId>,
+}
+
+/// Returns the logged incidents, with all that the events add to them. The oldest comes first.
 pub fn find(history: &ClusterHistory) -> Vec<Incident> {
+    let mut log = IncidentLog::newest(history);
+    log.update(history);
+    log.into_incidents()
+}
+
+/// Puts the events of all nodes together. The oldest incident comes first.
+fn observe(history: &ClusterHistory) -> Vec<Observed> {
     let mut events = Vec::new();
     let mut others = Vec::new();
     for node in &history.nodes {
@@ -118,10 +138,16 @@ pub fn find(history: &ClusterHistory) -> Vec<Incident> {
     others.sort_by_key(|seen| seen.at_ms);
     let mut faults = faults::find(&events);
     faults.iter_mut().for_each(|fault| fault.end_unless(|kind, name| still_fails(history, kind, name)));
-    let mut incidents: Vec<Incident> = faults.iter().map(|fault| timeline::incident(fault, &others)).collect();
-    incidents.sort_by_key(|incident| incident.started_at_ms);
-    (1..).zip(&mut incidents).for_each(|(number, incident)| incident.number = number);
-    incidents
+    let mut observed: Vec<Observed> = faults
+        .iter()
+        .map(|fault| Observed {
+            incident: timeline::incident(fault, &others),
+            events: fault.events.iter().map(|seen| seen.id).collect(),
+            failures: fault.failures().map(|seen| seen.id).collect(),
+        })
+        .collect();
+    observed.sort_by_key(|one| one.incident.started_at_ms);
+    observed
 }
 
 fn still_fails(history: &ClusterHistory, kind: FaultKind, name: &str) -> bool {

@@ -1,6 +1,7 @@
 //! Selects the events that lead from a fault to its repair, and puts them on this node's wall clock.
 
 use redirector_policy::event::{Event, LoggedEvent};
+use serde::{Deserialize, Serialize};
 
 use crate::history::PlacedHistory;
 
@@ -27,8 +28,21 @@ pub(super) enum Transition {
     DrillEnded,
 }
 
+/// Identifies a logged event. It is stored, so all releases must compute it alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct EventId(u64);
+
+impl EventId {
+    fn of(logged: &LoggedEvent) -> Self {
+        let peer = logged.node_name.as_deref().unwrap_or_default();
+        let content = format!("{} {peer} {}", logged.at.boot, logged.message);
+        Self(logged.at.uptime_ms << 32 | u64::from(crc32c::crc32c(content.as_bytes())))
+    }
+}
+
 /// A transition, as one node has seen it.
 pub(super) struct Seen<'a> {
+    pub(super) id: EventId,
     pub(super) kind: Transition,
     pub(super) node: &'a str,
     /// When it happened, which may be before it was logged.
@@ -67,7 +81,7 @@ impl<'a> Seen<'a> {
         };
         let at_ms = placed.place(logged.at.at_uptime(at_ms));
         let last_seen_ms = placed.place(logged.at.at_uptime(last_seen_ms)).min(at_ms);
-        Some(Self { kind, node, at_ms, last_seen_ms, subjects, services })
+        Some(Self { id: EventId::of(logged), kind, node, at_ms, last_seen_ms, subjects, services })
     }
 }
 

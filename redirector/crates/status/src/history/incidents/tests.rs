@@ -235,3 +235,101 @@ fn unnoticed_drill_does_not_hide_a_later_failure() {
     assert_eq!(outline(&incidents), [("drill of node n3", 10_000, Some(15_000)), ("node n3 went down", 49_700, None)]);
     assert_eq!((incidents[0].detect_ms, incidents[1].is_drill), (None, false));
 }
+
+/// n1 is cut off and returns. Then a backend fails only for n3.
+const EARLIER: [Line<'static>; 9] = [
+    (10_000, &[2, 3], NodeSuspected, "n1"),
+    (10_300, &[1], NodeSuspected, "n2"),
+    (10_300, &[1], NodeSuspected, "n3"),
+    (11_500, &[1], BackendSuspected, "web/a"),
+    (20_000, &[2, 3], NodeBack, "n1"),
+    (20_100, &[1], NodeBack, "n2"),
+    (20_100, &[1], NodeBack, "n3"),
+    (40_000, &[3], BackendSuspected, "web/b"),
+    (45_000, &[3], BackendBack, "web/b"),
+];
+
+/// Returns the log as a leader with this history writes it.
+fn log_of(history: &ClusterHistory) -> IncidentLog {
+    let mut log = IncidentLog::newest(history);
+    log.update(history);
+    log
+}
+
+/// Returns a history in which only these nodes respond. The last of them has the log.
+fn with_only(nodes: &[&str], log: &IncidentLog, mut history: ClusterHistory) -> ClusterHistory {
+    history.nodes.retain(|node| nodes.contains(&node.history.node.as_str()));
+    history.nodes.last_mut().unwrap().history.incident_log = log.clone();
+    history
+}
+
+fn titles(incidents: &[Incident]) -> Vec<String> {
+    incidents.iter().map(|one| format!("{} {}", one.number, one.title)).collect()
+}
+
+#[test]
+fn smaller_side_of_a_partition_has_failed_also_if_a_log_is_missing() {
+    let history = with_only(&["n1", "n2"], &IncidentLog::default(), history_of(&EARLIER, ""));
+    assert_eq!(titles(&find(&history)), ["1 node n1 went down"]);
+}
+
+#[test]
+fn incidents_stay_whichever_nodes_respond() {
+    let all = history_of(&EARLIER, "");
+    let before = find(&all);
+    assert_eq!(titles(&before), ["1 node n1 went down", "2 backend web/b went down"]);
+    let log = log_of(&all);
+    for nodes in [&["n1", "n2", "n3"][..], &["n1", "n2"], &["n2", "n3"], &["n1"], &["n2"], &["n3"]] {
+        let history = with_only(nodes, &log, history_of(&EARLIER, ""));
+        assert_eq!(format!("{:?}", find(&history)), format!("{before:?}"), "{nodes:?}");
+        assert_eq!(log_of(&history).revision(), log.revision(), "{nodes:?}");
+    }
+}
+
+#[test]
+fn new_incident_gets_the_next_number_when_old_events_are_gone() {
+    let log = log_of(&history_of(&EARLIER, ""));
+    let history = with_only(&["n1", "n2"], &log, history_of(&[(90_000, &[1, 2], NodeSuspected, "n3")], "n3"));
+    assert_eq!(titles(&find(&history)), ["1 node n1 went down", "2 backend web/b went down", "3 node n3 went down"]);
+    assert!(log_of(&history).revision() > log.revision());
+}
+
+#[test]
+fn events_that_arrive_late_shift_no_number() {
+    let lines = [&EARLIER[..], &[(46_000, &[1, 2], NodeSuspected, "n3")]].concat();
+    let log = log_of(&with_only(&["n1", "n2"], &IncidentLog::default(), history_of(&lines, "n3")));
+    let incidents = find(&with_only(&["n1", "n2", "n3"], &log, history_of(&lines, "n3")));
+    assert_eq!(titles(&incidents), ["1 node n1 went down", "3 backend web/b went down", "2 node n3 went down"]);
+}
+
+#[test]
+fn open_incident_ends_although_a_reporter_has_died() {
+    let lines: [Line<'_>; 2] = [(10_000, &[2, 1], NodeSuspected, "n3"), (30_000, &[1], NodeBack, "n3")];
+    let log = log_of(&history_of(&lines[..1], "n3"));
+    let incidents = find(&with_only(&["n1", "n3"], &log, history_of(&lines, "")));
+    assert_eq!(outline(&incidents), [("node n3 went down", 9700, Some(30_000))]);
+    assert_eq!(stages(&incidents[0]), [Stage::LastSeen, Stage::Suspected, Stage::Switched, Stage::Back]);
+
+    for (failing, end) in [("n3", None), ("", Some(10_001))] {
+        let without_events = with_only(&["n1"], &log, history_of(&[], failing));
+        assert_eq!(outline(&find(&without_events)), [("node n3 went down", 9700, end)]);
+    }
+}
+
+#[test]
+fn copy_of_the_log_has_the_times_of_its_own_node() {
+    let mut history = with_only(&["n1", "n2"], &log_of(&history_of(&EARLIER, "")), history_of(&[], ""));
+    history.nodes[1].here_ms += 500;
+    assert_eq!(outline(&find(&history))[0], ("node n1 went down", 10_200, Some(20_500)));
+}
+
+#[test]
+fn full_log_drops_its_oldest_incidents_for_good() {
+    let flap = |at_ms| -> [Line<'_>; 2] {
+        [(at_ms, &[1], BackendSuspected, "web/a"), (at_ms + 1000, &[1], BackendBack, "web/a")]
+    };
+    let lines: Vec<Line<'_>> = (1..=log::INCIDENTS_MAX as u64 + 2).flat_map(|round| flap(round * 10_000)).collect();
+    let log = log_of(&history_of(&lines, ""));
+    let incidents = find(&with_only(&["n1"], &log, history_of(&lines, "")));
+    assert!(incidents.iter().map(|one| one.number).eq(3..=log::INCIDENTS_MAX + 2));
+}
