@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use redirector_agent::request::{PeerResponse, RatesStatus, Rejection, Status};
 use redirector_health::rates::{Rate, ServedRates};
+use redirector_policy::state::MemberState;
 use redirector_status::rates::RateSample;
 use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Source, while_asking};
+use super::{Node, Source, while_asking};
 use crate::api::Problem;
 
 /// Samples whose ages differ by less than this are copies of one sample, from different peers.
@@ -23,7 +24,7 @@ pub struct Rates {
     /// The present rates of all nodes that have responded.
     #[serde(flatten)]
     pub served: ServedRates,
-    /// Members that have not responded. Their traffic is missing, if they have any.
+    /// Members that have not responded. Their traffic is missing. If they may have any, `is_complete` is false.
     pub unanswered: Vec<String>,
 }
 
@@ -62,11 +63,25 @@ pub(crate) fn rates(source: &dyn Source) -> Result<Rates, Problem> {
             Err(_) => all.unanswered.push(name),
         }
     }
+    if !all.unanswered.is_empty() {
+        let nodes = super::nodes(source)?;
+        all.served.is_complete &= !nodes.iter().any(|node| all.unanswered.contains(&node.name) && may_serve(node));
+    }
     // Peers keep the last samples of a node that has died or restarted.
     for (name, samples) in copies {
         add_past(&mut all.nodes, name, &samples);
     }
     Ok(all)
+}
+
+/// Returns whether a node may have traffic. It forwards without its agent, and behind a partition until the cluster has
+/// taken it out.
+fn may_serve(node: &Node) -> bool {
+    match node.cluster_state.as_ref().map(|member| member.state) {
+        Some(MemberState::Witness) => false,
+        Some(MemberState::Down | MemberState::Drained) => node.alive,
+        _ => true,
+    }
 }
 
 /// Prepends to a node's history the samples that are older than its oldest one.
