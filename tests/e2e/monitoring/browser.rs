@@ -96,9 +96,9 @@ impl Browser {
         wait_at_most(TIMEOUT, "the page is new", || Ok(self.evaluate("window.isOld").is_ok_and(|it| it.is_null())))
     }
 
-    /// Gives the page the screen of a phone.
-    pub(super) fn use_phone(&mut self) -> Result<()> {
-        let screen = json!({"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true});
+    /// Gives the page a mobile screen of this width, in pixels.
+    pub(super) fn use_screen(&mut self, width: u32) -> Result<()> {
+        let screen = json!({"width": width, "height": 844, "deviceScaleFactor": 1, "mobile": true});
         self.call("Emulation.setDeviceMetricsOverride", screen).map(drop)
     }
 

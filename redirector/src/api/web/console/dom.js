@@ -58,6 +58,9 @@ export function tone(state) {
 /** Returns a number that is greater for worse states. */
 export const severity = (state) => ["good", "idle", "warn", "bad"].indexOf(tone(state));
 
+/** Compares rows for a sort: the best matches of a search come first, and among equal ones the worst states. */
+export const byImportance = (a, b) => (b.match ?? 0) - (a.match ?? 0) || severity(b.state) - severity(a.state);
+
 export const dot = (state, title = state) => h(`i.dot.${tone(state)}`, { title });
 export const badge = (state) => h(`span.badge.${tone(state)}`, state);
 export const count = (number) => number.toLocaleString("en");
@@ -65,13 +68,19 @@ export const plural = (number, word) => `${count(number)} ${word}${number === 1 
 export const sum = (list, of) => list.reduce((total, one) => total + (of(one) ?? 0), 0);
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
-/** Formats a number with three digits and a prefix: 12.3 k. */
+/** Formats a number with three digits and a prefix: 12.3 k. An unknown one is a question mark. */
 export function short(number, unit = "") {
-  if (number == null) return "–";
+  if (number == null) return "?";
   const power = Math.max(0, Math.min(4, Math.floor(Math.log10(number * 1.0005) / 3)));
   const scaled = number / 1000 ** power;
   const digits = power ? Number(scaled.toPrecision(3)) : Number(scaled.toFixed(scaled < 10 ? 1 : 0));
   return `${digits} ${["", "k", "M", "G", "T"][power]}${unit}`.trim();
+}
+
+/** As `short`. A partial sum lacks the share of some node, so it is only a lower bound, and 0 says nothing. */
+export function atLeast(number, isPartial, unit) {
+  if (!isPartial) return short(number, unit);
+  return number > 0 ? `≥\u00a0${short(number, unit)}` : "?";
 }
 
 export function duration(ms) {

@@ -9,8 +9,13 @@ const BYTES_PER_MS = 300;
 
 /** Fetches a view. The error has the agent's own words, and `status` if the agent has responded. */
 export async function get(path) {
-  const response = await fetch(`v1/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  const text = await response.text();
+  let response, text;
+  try {
+    response = await fetch(`v1/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    text = await response.text();
+  } catch (cause) {
+    throw new Error("The agent does not respond.", { cause });
+  }
   if (!response.ok) {
     const isJson = response.headers.get("content-type") === "application/json";
     throw Object.assign(new Error(isJson ? JSON.parse(text).error : text), { status: response.status });

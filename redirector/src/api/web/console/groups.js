@@ -12,7 +12,7 @@ export function showGroups() {
   const groups = feeds.status.data?.groups ?? [];
   const row = (group, instance) => h("tr",
     h("td", h("b", group.name)), h("td", instance.node), h("td", badge(instance.role)),
-    h("td.number.extra", instance.role === "active" ? String(group.token) : "–"),
+    h("td.number.extra", { "data-title": "Token" }, instance.role === "active" ? String(group.token) : "–"),
     h("td.number", lag(instance)), h("td.reason", instance.problem));
   document.getElementById("groups").hidden = !groups.length;
   show("groups",

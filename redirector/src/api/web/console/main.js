@@ -3,17 +3,18 @@
 import { feeds } from "./feeds.js";
 import { showGroups } from "./groups.js";
 import { showIncidents } from "./incidents.js";
-import { build, filter, recordHistories } from "./model.js";
+import { build, recordHistories } from "./model.js";
 import { showPicture } from "./picture.js";
 import { showPlots } from "./plots.js";
+import { filter } from "./search.js";
 import { showFreshness, showStatus } from "./status.js";
 import { ROWS_AT_FIRST, showStates } from "./tables.js";
 import { explain, suggestTargets } from "./why.js";
 
 const TICK_MS = 250;
 
-/** What the user has chosen. */
-const choice = { search: "", tab: "services", rows: ROWS_AT_FIRST, opened: new Set(), pointer: null };
+/** What the user has chosen. Without a tab, the table shows the best match of the search. */
+const choice = { search: "", tab: null, rows: ROWS_AT_FIRST, opened: new Set(), pointer: null };
 
 let model = build();
 let hasNews = false;
@@ -25,9 +26,9 @@ function render() {
   document.body.classList.toggle("is-witness", isWitness);
   showStatus(choice.opened);
   showGroups();
-  showPicture(rows);
+  showPicture(model, rows);
   showPlots(choice.pointer);
-  showStates(rows, isWitness ? { ...choice, tab: "nodes" } : choice);
+  showStates(rows, { ...choice, tab: isWitness ? "nodes" : choice.tab ?? rows.bestTab ?? "services" });
   showIncidents(choice.opened);
   suggestTargets(rows.services);
 }
@@ -67,6 +68,7 @@ document.addEventListener("click", ({ target }) => {
 
 document.getElementById("filter").addEventListener("input", ({ target }) => {
   choice.search = target.value.trim().toLowerCase();
+  choice.tab = null;
   render();
 });
 
@@ -79,6 +81,11 @@ document.addEventListener("pointermove", ({ target, clientX }) => {
 document.getElementById("why").addEventListener("submit", (event) => {
   event.preventDefault();
   explain(event.target);
+});
+
+document.getElementById("why").addEventListener("change", ({ currentTarget: form }) => {
+  // Other protocols have no packet that opens a flow.
+  form.syn.disabled = form.protocol.value !== "tcp";
 });
 
 addEventListener("resize", render);

@@ -6,6 +6,9 @@ import { feeds } from "./feeds.js";
 /** The time span of the plots. */
 export const WINDOW_MS = 300_000;
 
+/** Samples come every two seconds. A longer gap than this is time without an agent. */
+export const SAMPLE_GAP_MS = 3_500;
+
 /** Samples by node, with the browser's time. Those of a node that died stay until they leave the plots. */
 export const histories = new Map();
 
@@ -19,7 +22,21 @@ export function recordHistories() {
   }
 }
 
-const presentRates = () => (feeds.rates.error ? null : feeds.rates.data);
+const presentRates = () => (feeds.rates.error || feeds.rates.isOverdue ? null : feeds.rates.data);
+
+/** Returns the present sample of each node that has one. */
+export function presentSamples() {
+  const rates = presentRates();
+  const answered = rates?.nodes.filter(({ name }) => !rates.unanswered.includes(name)) ?? [];
+  // The history of a new agent ends with the samples of the one before it.
+  return new Map(answered.map(({ name, history }) => [name, history.at(-1)]).filter(([, last]) => last?.age_ms <= SAMPLE_GAP_MS));
+}
+
+/** Returns whether a node may serve without reporting it. All sums then lack its share. */
+export function isPartial() {
+  const rates = presentRates();
+  return rates?.unanswered.length > 0 && !rates.is_complete;
+}
 
 /** Returns a rate by name. Nodes report only their busiest objects, so a missing one may be unknown. */
 function rateOf(kind, name) {
@@ -28,23 +45,23 @@ function rateOf(kind, name) {
   return rates?.is_complete ? { packets: 0, bytes: 0, connections: 0 } : { packets: null, bytes: null, connections: null };
 }
 
-const total = (rows) => (rows.some((row) => row.packets != null) ? sum(rows, (row) => row.packets) : null);
+/** Returns the packets of some rows, or null if none is known. */
+export const total = (rows) => (rows.some((row) => row.packets != null) ? sum(rows, (row) => row.packets) : null);
 const worst = (rows) => rows.reduce((most, row) => Math.max(most, severity(row.state)), 0);
 
 function nodes(reasonOf) {
-  const rates = presentRates();
-  const live = rates?.nodes.filter((node) => !rates.unanswered.includes(node.name));
-  const answered = new Map(live?.map((node) => [node.name, node.history.at(-1)]));
+  const samples = presentSamples();
   return (feeds.nodes.data ?? []).map((node) => ({
     ...node,
     isWitness: node.cluster_state?.state === "witness",
-    packets: answered.get(node.name)?.served ?? null,
+    packets: samples.get(node.name)?.served ?? null,
+    // Heartbeats repeat the last values of an agent that has stopped.
+    ...((!node.alive || node.state === "agent-down") && { health: null, load: null }),
     reason: reasonOf(node.name),
   }));
 }
 
-/** Stateless UDP and ICMP have no connections to count. Their rate is unknown, and not 0. */
-const UNCOUNTED = { connections: null };
+/** Stateless UDP and ICMP have no connections to count. */
 const isUncounted = (service) => service.connections == null;
 
 function backends(reasonOf) {
@@ -52,8 +69,7 @@ function backends(reasonOf) {
   return (feeds.backends.data ?? []).map((backend) => {
     const id = `${backend.pool}/${backend.name}`;
     const reason = reasonOf(id) ?? backend.health?.reason;
-    const rate = { ...rateOf("backends", id), ...(servicesOf.get(backend.pool)?.every(isUncounted) && UNCOUNTED) };
-    return { ...backend, ...rate, id, reason };
+    return { ...backend, ...rateOf("backends", id), id, reason, isUncounted: servicesOf.get(backend.pool)?.every(isUncounted) };
   });
 }
 
@@ -62,7 +78,7 @@ function services(reasonOf) {
   return (feeds.services.data ?? []).map((service) => ({
     ...service,
     ...rateOf("services", service.name),
-    ...(isUncounted(service) && UNCOUNTED),
+    isUncounted: isUncounted(service),
     state: feeds.status.data?.service_states[service.name] ?? "unknown",
     year: years.get(service.name),
     reason: reasonOf(service.name),
@@ -91,19 +107,4 @@ export function build() {
     model.pools.set(name, { name, backends: members, packets: total(members), rank: worst(members) });
   }
   return model;
-}
-
-/** Returns the rows that match a search. A VIP or a service also matches by what is behind it. */
-export function filter(model, search) {
-  if (!search) return model;
-  const has = (...texts) => texts.some((text) => text?.toLowerCase().includes(search));
-  const backends = model.backends.filter((row) => has(row.id, row.address, row.state));
-  const pools = new Set(backends.map((row) => row.pool));
-  const services = model.services.filter((row) => has(row.name, row.vip, row.state) || pools.has(row.pool));
-  const addresses = new Set(services.map((row) => row.vip));
-  const matches = new Set(services);
-  const vips = model.vips
-    .filter((row) => has(row.address) || addresses.has(row.address))
-    .map((row) => ({ ...row, services: row.services.filter((service) => matches.has(service)) }));
-  return { ...model, backends, services, vips };
 }

@@ -1,7 +1,9 @@
 // The topology diagram: VIPs → nodes → backends. A large site shows its failing and busiest VIPs; search finds others.
 
-import { badge, count, dot, h, plural, severity, short, show, some, sum, tone } from "./dom.js";
+import { atLeast, badge, byImportance, count, dot, groupBy, h, plural, severity, short, show, some, sum, tone } from "./dom.js";
 import { feeds } from "./feeds.js";
+import { isPartial, total } from "./model.js";
+import { poolsOf } from "./search.js";
 
 const VIPS_SHOWN = 5;
 const SERVICES_SHOWN = 3;
@@ -14,21 +16,30 @@ const BACKENDS_IN_GRID = 48;
 /** The VIPs that were shown last. They stay unless others are much busier, so that the picture does not jump. */
 let shownBefore = new Set();
 
-function chooseVips({ vips, pools }) {
+const bestMatch = (rows) => rows.reduce((most, row) => Math.max(most, row.match ?? 0), 0);
+
+function chooseVips(vips, pools) {
+  const match = (vip) => bestMatch([vip, ...vip.services]);
   const rank = (vip) => vip.rank * 2 + vip.services.some((service) => pools.get(service.pool)?.rank > 1);
   const weight = (vip) => (vip.packets ?? 0) * (shownBefore.has(vip.address) ? 2 : 1);
-  const best = vips.toSorted((a, b) => rank(b) - rank(a) || weight(b) - weight(a)).slice(0, VIPS_SHOWN);
+  const best = vips.toSorted((a, b) => match(b) - match(a) || rank(b) - rank(a) || weight(b) - weight(a)).slice(0, VIPS_SHOWN);
   shownBefore = new Set(best.map((vip) => vip.address));
   return vips.filter((vip) => shownBefore.has(vip.address));
 }
 
-function choosePools(pools) {
-  const best = pools.toSorted((a, b) => b.rank - a.rank).slice(0, POOLS_SHOWN);
-  return pools.filter((pool) => best.includes(pool));
+/** Returns the pools of these VIPs, and those with backends that a search has found. */
+function choosePools(vips, backends, pools) {
+  const found = groupBy(backends.filter((row) => row.match), (row) => row.pool);
+  const names = new Set([...vips.flatMap((vip) => vip.services.flatMap(poolsOf)), ...found.keys()]);
+  const all = [...names].filter((name) => pools.has(name)).map((name) => ({ ...pools.get(name), found: found.get(name) ?? [] }));
+  const best = all.toSorted((a, b) => bestMatch(b.found) - bestMatch(a.found) || b.rank - a.rank).slice(0, POOLS_SHOWN);
+  return all.filter((pool) => best.includes(pool));
 }
 
-const worstFirst = (rows) => rows.toSorted((a, b) => severity(b.state) - severity(a.state));
-const rate = (packets) => h("span.rate", short(packets));
+const sorted = (rows) => rows.toSorted(byImportance);
+/** The rate of one node is known or not. Any other is a sum over the nodes. */
+const ownRate = (packets) => h("span.rate", short(packets));
+const rate = (packets) => h("span.rate", atLeast(packets, isPartial()));
 const rankTone = (rank) => ["", "", "warn", "bad"][rank];
 
 function line(row, ...details) {
@@ -41,36 +52,39 @@ function vipBox(vip) {
   const rest = vip.services.length - SERVICES_SHOWN;
   return h(`div.box.${rankTone(vip.rank)}`, { "data-key": `vip ${vip.address}` },
     h("div.line.head", h("span.name", vip.address), h("span.muted", where), rate(vip.packets)),
-    worstFirst(vip.services).slice(0, SERVICES_SHOWN).map((row) => line(row, `${row.protocol} ${row.ports.join(",")}`)),
+    sorted(vip.services).slice(0, SERVICES_SHOWN).map((row) => line(row, `${row.protocol} ${row.ports.join(",")}`)),
     rest > 0 && h("div.muted", `and ${plural(rest, "more service")}`));
 }
 
 function nodeBox(node) {
-  const facts = node.isWitness ? ["only votes"] : [`health ${node.health ?? "–"}`, `load ${node.load ?? "–"} %`];
+  const facts = node.isWitness ? ["only votes"] : [`health ${node.health ?? "?"}`, `load ${node.load ?? "?"} %`];
   return h(`div.box.node.${rankTone(severity(node.state))}`, { "data-key": `node ${node.name}`, title: node.reason },
-    h("div.line.head", h("span.name", node.name), h("span", badge(node.state)), !node.isWitness && rate(node.packets)),
-    h("div.muted", node.alive ? [...facts, node.is_leader && "leader"].filter(Boolean).join(" · ") : "gets no traffic"));
+    h("div.line.head", h("span.name", node.name), h("span", badge(node.state)), !node.isWitness && ownRate(node.packets)),
+    h("div.muted", node.alive ? [...facts, node.is_leader && "leader"].filter(Boolean).join(" · ") : "gets no traffic from here"));
 }
 
 function nodeGrid(nodes) {
   const cell = (node) =>
     h(`span.cell.${tone(node.state)}`, { title: `${node.name}: ${node.state}, ${short(node.packets)} packets/s` }, node.name.split(".")[0].slice(-2));
-  const unhealthy = worstFirst(nodes).filter((node) => tone(node.state) !== "good");
+  const unhealthy = sorted(nodes).filter((node) => tone(node.state) !== "good");
   return h("div.box", { "data-key": "nodes" },
-    h("div.line.head", h("span.name", plural(nodes.length, "node")), h("span"), rate(sum(nodes, (node) => node.packets))),
+    h("div.line.head", h("span.name", plural(nodes.length, "node")), h("span"), rate(total(nodes))),
     h("div.cells", nodes.map(cell)),
     unhealthy.slice(0, 4).map((node) => line(node)),
     unhealthy.length > 4 && h("div.muted", `and ${some(unhealthy.slice(4).map((node) => node.name), 3)}`));
 }
 
 function poolBox(pool) {
-  const { backends } = pool;
+  const { backends, found } = pool;
   const good = backends.filter((backend) => tone(backend.state) === "good").length;
-  const chip = (row) => h(`i.chip.${tone(row.state)}`, { title: `${row.name}: ${row.state}, ${short(row.packets)} packets/s` });
+  const chip = (row) => h(`i.chip.${tone(row.state)}`, { title: `${row.name}: ${row.state}, ${atLeast(row.packets, isPartial())} packets/s` });
   const rest = backends.length - BACKENDS_IN_GRID;
-  const members = backends.length <= BACKENDS_LISTED
-    ? backends.map((row) => line(row, `${Math.round(row.share)} %`))
-    : h("div.chips", worstFirst(backends).slice(0, BACKENDS_IN_GRID).map(chip), rest > 0 && h("span.muted", `+${count(rest)}`));
+  const member = (row) => line(row, `${Math.round(row.share)} %`);
+  const members = backends.length <= BACKENDS_LISTED ? backends.map(member) : [
+    h("div.chips", sorted(backends).slice(0, BACKENDS_IN_GRID).map(chip), rest > 0 && h("span.muted", `+${count(rest)}`)),
+    sorted(found).slice(0, BACKENDS_LISTED).map(member),
+    found.length > BACKENDS_LISTED && h("div.muted", `and ${count(found.length - BACKENDS_LISTED)} more found`),
+  ];
   return h(`div.box.${good === 0 ? "bad" : pool.rank > 1 ? "warn" : ""}`, { "data-key": `pool ${pool.name}` },
     h("div.line.head", h("span.name", pool.name), h("span.muted", `${count(good)} of ${count(backends.length)} up`), rate(pool.packets)),
     members);
@@ -116,23 +130,30 @@ function drawEdges(all) {
     const d = `M${x0} ${middle(start)}C${(x0 + x1) / 2} ${middle(start)} ${(x0 + x1) / 2} ${middle(end)} ${x1} ${middle(end)}`;
     const width = (1.5 + 7 * (packets / most)).toFixed(1);
     return [
-      h(`path.edge.${isDown ? "bad" : packets > 0 ? "used" : ""}`, { d, "stroke-width": width }),
+      h(`path.edge.${isDown ? "bad" : packets > 0 ? "used" : isPartial() ? "unknown" : ""}`, { d, "stroke-width": width }),
       packets > 0 && !isDown && h("path.packets", { d }),
     ];
   }));
 }
 
-export function showPicture(model) {
-  const vips = chooseVips(model);
-  const names = new Set(vips.flatMap((vip) => vip.services.map((service) => service.pool)));
-  const pools = choosePools([...names].map((name) => model.pools.get(name)).filter(Boolean));
+/** Says what the rates lack. */
+function coverage() {
+  if (!isPartial()) return h("span.muted", "packets per second, all nodes together");
+  return h("span.state.warn", `packets per second, without ${some(feeds.rates.data.unanswered, 3)}: ? is unknown, ≥ is a lower bound`);
+}
+
+/** `rows` are those that a search has left of the model. */
+export function showPicture(model, rows) {
+  const vips = chooseVips(rows.vips, model.pools);
+  const pools = choosePools(vips, rows.backends, model.pools);
+  show("coverage", coverage());
   const column = (title, shown, all, boxes) =>
     h("div.column",
       h("h3", title, shown < all && h("span", ` · ${shown} of ${count(all)}`)),
       h("div.boxes", boxes.length ? boxes : h("div.empty", feeds.vips.data && feeds.backends.data ? "None" : "Loading…")));
   const { nodes } = model;
   show("columns",
-    column("VIPs", vips.length, model.vips.length, vips.map(vipBox)),
+    column("VIPs", vips.length, rows.vips.length, vips.map(vipBox)),
     column("Nodes", 0, 0, nodes.length > NODES_LISTED ? [nodeGrid(nodes)] : nodes.map(nodeBox)),
     column("Pools and backends", pools.length, model.pools.size, pools.map(poolBox)));
   drawEdges(edges(vips, nodes, pools));

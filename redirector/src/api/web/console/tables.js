@@ -1,17 +1,18 @@
 // The tabbed tables of services, VIPs, nodes and backends, with the state of each and its reason. The worst come first.
 
-import { badge, clock, count, duration, h, severity, short, show, tone } from "./dom.js";
+import { atLeast, badge, byImportance, clock, count, duration, h, short, show, tone } from "./dom.js";
 import { feeds } from "./feeds.js";
+import { isPartial } from "./model.js";
 
 export const ROWS_AT_FIRST = 10;
 
 const name = (text) => h("b", text);
 const state = ["State", (row) => badge(row.state)];
 const reason = ["Reason", (row) => row.reason, "reason"];
-const packets = ["Packets/s", (row) => short(row.packets), "number"];
+const packets = ["Packets/s", (row) => atLeast(row.packets, isPartial()), "number"];
 const extraPackets = packets.with(2, "number extra");
-const connections = ["Connections/s", (row) => short(row.connections), "number"];
-const bits = ["Traffic", (row) => short(row.bytes == null ? null : row.bytes * 8, "bit/s"), "number extra"];
+const connections = ["Connections/s", (row) => (row.isUncounted ? "–" : atLeast(row.connections, isPartial())), "number"];
+const bits = ["Traffic", (row) => atLeast(row.bytes == null ? null : row.bytes * 8, isPartial(), "bit/s"), "number extra"];
 const number = (title, of) => [title, (row) => of(row) ?? "–", "number extra"];
 
 function availability({ year }) {
@@ -31,7 +32,7 @@ function roundTrip({ links, alive }) {
   return alive && times.length ? `${Math.round(Math.min(...times))}us` : null;
 }
 
-/** Each column has a title, a function that makes its cell, and classes. Narrow screens leave out `extra`. */
+/** Each column has a title, a function that makes its cell, and classes. Narrow screens put `extra` on a line of its own. */
 const TABLES = {
   services: ["Services", [
     ["Service", (row) => name(row.name)], state,
@@ -44,10 +45,11 @@ const TABLES = {
   ]],
   nodes: ["Nodes", [
     ["Node", (row) => name(row.name)], state,
+    ["Address", (row) => row.address, "extra"],
     ["Role", (row) => (row.is_leader ? "leader" : row.cluster_state?.raft_role), "extra"],
-    number("Health", (row) => (row.alive ? row.health : null)),
-    number("Load %", (row) => (row.alive ? row.load : null)),
-    number("Round trip", roundTrip), packets, reason,
+    number("Health", (row) => (row.isWitness ? null : row.health ?? "?")),
+    number("Load %", (row) => (row.isWitness ? null : row.load ?? "?")),
+    number("Round trip", roundTrip), packets.with(1, (row) => (row.isWitness ? "–" : short(row.packets))), reason,
   ]],
   backends: ["Backends", [
     ["Backend", (row) => name(row.id)], state, ["Address", (row) => row.address, "extra"],
@@ -64,8 +66,8 @@ function ageNote({ error, trueAt }) {
 
 export function showStates(model, { tab, search, rows: most }) {
   const [, columns] = TABLES[tab];
-  const rows = model[tab].toSorted((a, b) => severity(b.state) - severity(a.state));
-  const cell = (tag, classes, content) => h(tag, { class: classes }, content);
+  const rows = model[tab].toSorted(byImportance);
+  const cell = (row, [title, of, classes]) => h("td", { class: classes, "data-title": title }, of(row));
   const tabs = Object.entries(TABLES).map(([key, [title]]) => {
     const failing = model[key].filter((row) => ["warn", "bad"].includes(tone(row.state))).length;
     return h("button", { role: "tab", "data-tab": key, "aria-selected": key === tab },
@@ -74,11 +76,11 @@ export function showStates(model, { tab, search, rows: most }) {
   show("states",
     h("div.title",
       h("h2", "States"),
-      h("span.muted", search && `matching “${search}” `, ageNote(feeds[tab])),
+      h("span.muted", search && `“${search}”, and what belongs to it `, ageNote(feeds[tab])),
       h("div.tabs", { role: "tablist" }, tabs)),
     h("div.scroll", h("table",
-      h("thead", h("tr", columns.map(([title, , classes]) => cell("th", classes, title)))),
-      h("tbody", rows.slice(0, most).map((row) => h("tr", columns.map(([, of, classes]) => cell("td", classes, of(row)))))))),
+      h("thead", h("tr", columns.map(([title, , classes]) => h("th", { class: classes }, title)))),
+      h("tbody", rows.slice(0, most).map((row) => h("tr", columns.map((column) => cell(row, column))))))),
     !rows.length && h("div.empty", feeds[tab].data ? "None" : "Loading…"),
     rows.length > most && h("button.link.more", { "data-more": "" }, `${count(most)} of ${count(rows.length)} · show more`));
 }
