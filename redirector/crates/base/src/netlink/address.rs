@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{DefaultNla, Parseable as _};
+use netlink_packet_core::Parseable as _;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressHeaderFlags, AddressMessage};
 
@@ -14,9 +14,9 @@ use super::wire::{self, Message, Request};
 /// The index of an interface, an address of it, and the prefix length.
 pub(super) type InterfaceAddress = (u32, IpAddr, u8);
 
-/// The attribute by which release 0.1.0 marks its addresses, instead of the [`AddressRecord`]. An upgrade inherits such
-/// addresses, and its rollback must recognise the new ones. Kernels without the attribute ignore it.
-const IFA_PROTO: u16 = 11;
+/// The attribute by which release 0.1.0 has marked its addresses. They stay in the kernel across an upgrade, and have no
+/// entry in the [`AddressRecord`].
+pub(super) const IFA_PROTO: u16 = 11;
 
 /// Protocol number of the floating VIPs that [`subnet`](super::subnet) puts on interfaces.
 pub(super) const SUBNET_PROTOCOL: u8 = 205;
@@ -81,7 +81,6 @@ pub(super) fn add(
     let (index, address, length) = new;
     let mut message = address_message(index, address, length);
     message.header.flags = AddressHeaderFlags::Nodad;
-    message.attributes.push(AddressAttribute::Other(DefaultNla::new(IFA_PROTO, vec![protocol])));
     adjust(&mut message);
     let request = Request::put(what, RouteNetlinkMessage::NewAddress(message));
     AddressRecord::new().add(new, protocol, || execute_blocking(&request))

@@ -398,10 +398,22 @@ fn shared_address_is_not_chosen_as_a_source() {
     });
 }
 
-/// Adds an address again, as a kernel without `IFA_PROTO` would have stored it.
-fn drop_mark(address: IpAddr, length: u8, interface: &str) {
-    ip(&format!("address del {address}/{length} dev {interface}"));
-    ip(&format!("address add {address}/{length} dev {interface}"));
+#[test]
+#[ignore = "needs root"]
+fn address_that_the_first_release_has_marked_is_a_vip() {
+    use netlink_packet_core::DefaultNla;
+    use netlink_packet_route::RouteNetlinkMessage::NewAddress;
+    use netlink_packet_route::address::AddressAttribute;
+
+    with_veth(async |_| {
+        let index = interface("near").await.unwrap().index;
+        let vip = subnet::SubnetAddress { index, address: address("192.0.2.1"), length: 32 };
+        let mut message = super::address::address_message(index, vip.address, vip.length);
+        let mark = DefaultNla::new(super::address::IFA_PROTO, vec![super::address::SUBNET_PROTOCOL]);
+        message.attributes.push(AddressAttribute::Other(mark));
+        connection::execute_blocking(&wire::Request::put("add an address", NewAddress(message))).unwrap();
+        assert_eq!(subnet::addresses().unwrap().vips, [vip]);
+    });
 }
 
 #[test]
@@ -413,7 +425,6 @@ fn own_addresses_are_known_without_a_mark_of_the_kernel() {
         for (address, length) in [(address("192.0.2.1"), 32), (address("2001:db8::1"), 128)] {
             let vip = subnet::SubnetAddress { index, address, length };
             vip.add().unwrap();
-            drop_mark(address, length, "near");
             assert_eq!(vips(), [vip]);
             assert!(!interface("near").await.unwrap().addresses.contains(&(address, length)));
 
@@ -429,7 +440,6 @@ fn own_addresses_are_known_without_a_mark_of_the_kernel() {
 
             let shared = loopback::LocalPrefix { address, length, protocol: 202, is_route: false };
             shared.add_shared().unwrap();
-            drop_mark(address, length, "lo");
             assert!(loopback::addresses().unwrap().contains(&shared));
             shared.remove().unwrap();
         }
