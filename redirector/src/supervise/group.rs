@@ -9,7 +9,7 @@ use std::{fs, thread};
 
 use anyhow::{Context as _, Result, bail};
 use redirector_base::worker;
-use redirector_config::{ClusterConfig, Config, IdentityFiles};
+use redirector_config::{ClusterConfig, Config, IdentityFiles, named_file};
 use redirector_transport::quic::{Identity, SupervisorCredentials, member_keys_file};
 use redirector_types::node::NodeId;
 
@@ -66,5 +66,5 @@ fn reload_on_change(cluster: &ClusterConfig, credentials: &SupervisorCredentials
 }
 
 fn read_public_files(files: &IdentityFiles) -> [Option<Vec<u8>>; 3] {
-    [&files.ca, &files.certificate, &member_keys_file(&files.certificate)].map(|path| fs::read(path).ok())
+    [&files.ca, &files.certificate, &member_keys_file(&files.certificate)].map(|path| named_file::read(path).ok())
 }

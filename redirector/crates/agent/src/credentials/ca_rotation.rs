@@ -2,10 +2,8 @@
 //! sign with it, renew the certificate, distrust the old CA. Steps are idempotent, so a restart repeats the current
 //! one.
 
-use std::fs;
-
 use anyhow::{Context as _, Result, bail};
-use redirector_config::{ClusterConfig, IdentityFiles};
+use redirector_config::{ClusterConfig, IdentityFiles, named_file};
 use redirector_policy::access::KeyHash;
 use redirector_policy::event::Event;
 use redirector_policy::state::{CaRotation, CaStep, ClusterState, LogIndex};
@@ -90,7 +88,7 @@ impl Credentials {
     /// Adds a CA to the trusted ones, and generates this member's next private key.
     fn add_trusted_ca(&self, certificate: &str) -> Result<()> {
         let path = &self.files.ca;
-        let trusted = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let trusted = named_file::read_text(path).with_context(|| format!("cannot read {}", path.display()))?;
         if trusted.contains(certificate) {
             return Ok(());
         }

@@ -120,8 +120,8 @@ pub(super) fn hash_of(key: &impl PublicKeyData) -> KeyHash {
 }
 
 pub(super) fn read_key(path: &Path) -> Result<KeyPair, Error> {
-    let text = fs::read_to_string(path).map_err(|source| Error::File { path: path.to_owned(), source })?;
-    KeyPair::from_pem(&text).map_err(|error| Error::Content { path: path.to_owned(), what: error.to_string() })
+    KeyPair::from_pem(&String::from_utf8_lossy(&super::read(path)?))
+        .map_err(|error| Error::Content { path: path.to_owned(), what: error.to_string() })
 }
 
 pub(super) fn write(path: &Path, content: &str, mode: u32) -> Result<(), Error> {

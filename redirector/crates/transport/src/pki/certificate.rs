@@ -84,13 +84,9 @@ impl Certificate {
 
 /// Returns the certificates of a PEM file in DER form, at least one.
 pub(crate) fn pem(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    use rustls::pki_types::pem::Error as Pem;
-    let to_error = |error| match error {
-        Pem::Io(source) => Error::File { path: path.to_owned(), source },
-        other => Error::Content { path: path.to_owned(), what: format!("not PEM: {other}") },
-    };
-    let ders =
-        CertificateDer::pem_file_iter(path).map_err(to_error)?.collect::<Result<Vec<_>, _>>().map_err(to_error)?;
+    let ders = CertificateDer::pem_slice_iter(&super::read(path)?)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| Error::Content { path: path.to_owned(), what: format!("not PEM: {error}") })?;
     if ders.is_empty() {
         let what = "holds no certificate (-----BEGIN CERTIFICATE-----)".to_owned();
         return Err(Error::Content { path: path.to_owned(), what });

@@ -23,7 +23,7 @@ mod tests;
 mod token;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub use authority::{Authority, CLOCK_SKEW_MAX, create_key, is_renewal_due, requested_key, signing_request};
 pub use ca_keys::CaKeys;
@@ -34,6 +34,11 @@ pub use name::NodeName;
 pub(crate) use name::join_server_name;
 pub use next_key::NextKey;
 pub use token::{MemberRole, Token, TokenError, revoke_tokens};
+
+/// Reads a certificate or a key. Its path may lead to a disk image by mistake.
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
+    redirector_config::named_file::read(path).map_err(|source| Error::File { path: path.to_owned(), source })
+}
 
 /// Why a certificate cannot be created or read.
 #[derive(Debug, thiserror::Error)]

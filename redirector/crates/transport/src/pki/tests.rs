@@ -17,6 +17,14 @@ fn days_left(certificate: &Certificate) -> u64 {
 }
 
 #[test]
+fn disk_image_is_no_certificate() {
+    let image = tempfile::NamedTempFile::new().unwrap();
+    image.as_file().set_len(1 << 40).unwrap();
+    let Err(super::Error::File { source, .. }) = Certificate::read(image.path()) else { panic!("it was read") };
+    assert_eq!(source.kind(), std::io::ErrorKind::FileTooLarge);
+}
+
+#[test]
 fn authority_and_node_certificate_are_created() {
     let scratch = tempfile::tempdir().unwrap();
     let ca = init(scratch.path(), 7, false).unwrap();

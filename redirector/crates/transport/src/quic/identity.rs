@@ -4,10 +4,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use redirector_base::file::{self, PUBLIC};
-use redirector_config::{ClusterConfig, IdentityFiles};
+use redirector_config::{ClusterConfig, IdentityFiles, named_file};
 use redirector_policy::access::{KeyHash, MemberKeys};
 use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
@@ -158,7 +158,7 @@ pub fn store_member_keys(certificate: &Path, keys: &MemberKeys) -> Result<(), pk
 }
 
 fn read_member_keys(path: &Path) -> Result<MemberKeys, pki::Error> {
-    match fs::read(path) {
+    match named_file::read(path) {
         Ok(text) => serde_json::from_slice(&text).map_err(|error| pki::Error::Content {
             path: path.to_owned(),
             what: format!("{error}: copy this file from another member"),
@@ -187,8 +187,7 @@ fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, pki::Error> {
     if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0) {
         tracing::warn!(file = %path.display(), "other users can read this node's private key: run chmod 600 on it");
     }
-    PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
-        Pem::Io(source) => pki::Error::File { path: path.to_owned(), source },
+    PrivateKeyDer::from_pem_slice(&pki::read(path)?).map_err(|error| match error {
         Pem::NoItemsFound => {
             pki::Error::Content { path: path.to_owned(), what: "holds no private key in PEM".to_owned() }
         }
