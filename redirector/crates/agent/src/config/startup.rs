@@ -133,8 +133,9 @@ impl Startup {
         if let Some(before) = &before {
             (running, shared) = with_drains(name, running, shared, &before.content)?;
         }
-        // The file of a node with peers may be a copy of what they have committed.
-        if commands::is_alone(&running) {
+        // `join` writes a copy of what the peers have committed, and the key of their CA.
+        let is_copy = running.cluster.ca_key.is_some() && !commands::is_alone(&running);
+        if !is_copy {
             let known = before.as_ref().map(|before| before.content.objects.named());
             redirector_config::check_new_probes(name, file, &running, known)?;
         }
@@ -225,6 +226,23 @@ mod tests {
         for is_committed in [false, true] {
             assert_eq!(start(Some(&text), Some((&text, is_committed))), Some(('1', 7, false)));
         }
+    }
+
+    #[test]
+    fn risky_probe_stops_a_node_with_peers_unless_join_has_written_its_file() {
+        let cluster =
+            "[cluster]\nca = 'a'\ncertificate = 'b'\nprivate_key = 'c'\nkey = '000102030405060708090a0b0c0d0e0f'\n";
+        let member = |id| format!("[[member]]\nname = 'n{id}'\naddress = '198.51.100.{id}'\ninterface = 'eth0'\n");
+        let pool = "[[pool]]\nname = 'p'\nprobe = { kind = 'https', password_file = '/etc/redirector/passwords/p' }\n";
+        let directory = tempfile::tempdir().unwrap();
+        let node_file = directory.path().join("node.toml");
+        let refusal = |ca_key: &str| {
+            let text = ["[node]\nname = 'n1'\n", cluster, ca_key, NODE, &member(1), &member(2), pool].concat();
+            fs::write(&node_file, text).unwrap();
+            Startup::select(&node_file, None, Prefer::Committed).err().map(|errors| errors.to_string())
+        };
+        assert!(refusal("").unwrap().contains("would send its password"));
+        assert_eq!(refusal("ca_key = 'd'\n"), None);
     }
 
     #[test]
