@@ -122,16 +122,6 @@ fn own_addresses(desired: &DesiredTables) -> impl Iterator<Item = Prefix> {
     interfaces.flat_map(|interface| interface.addresses.iter().copied().map(Prefix::from))
 }
 
-/// Returns a problem for each managed VIP that is an address of any device of this host. XDP leaves its packets to the host.
-pub(crate) fn managed_vip_conflicts(me: &str, desired: &DesiredTables) -> impl Iterator<Item = ClusterProblem> {
-    // The tables list an address of this host with the VIP id 0.
-    let is_host_address = |vip: &&Prefix| desired.vips.get(*vip).is_some_and(|entry| entry.id == 0);
-    desired.managed_vips.iter().filter(is_host_address).map(move |vip| {
-        let cause = format!("it is an address of the node {me}: use another VIP, or remove the address there");
-        ClusterProblem::new(ProblemKind::VipConflict, vip.to_string(), cause, format!("ip address   # on {me}"))
-    })
-}
-
 /// Returns a problem if this node has managed objects, and no controller that could update them.
 pub(crate) fn controller_problem(config: &ActiveConfig, controller_seen_at: Time) -> Option<ClusterProblem> {
     if config.saved.managed.bundles.is_empty() || controller_seen_at.elapsed() < CONTROLLER_TIMEOUT {

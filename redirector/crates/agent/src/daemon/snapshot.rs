@@ -14,7 +14,7 @@ use redirector_status::snapshot::NodeSnapshot;
 use redirector_types::time::Time;
 
 use super::Agent;
-use crate::change::managed::{controller_problem, managed_vip_conflicts};
+use crate::change::managed::controller_problem;
 use crate::member::transport_faults::add_transport;
 use crate::vip;
 
@@ -58,13 +58,12 @@ impl Agent {
         if !self.cluster.awaits_report() {
             problems.extend(self.vips.iter().flat_map(vip::Vips::conflicts));
         }
-        problems.extend(managed_vip_conflicts(me, &self.data_plane.desired));
         problems.extend(self.own_address_problems());
         keep_first(problems);
         snapshot
     }
 
-    /// Names the VIPs that this host has got as its own addresses after they were committed.
+    /// Names the VIPs that this host has as its own addresses. XDP leaves their packets to the host.
     fn own_address_problems(&self) -> impl Iterator<Item = ClusterProblem> {
         let me = &self.config.running.node.name;
         self.data_plane.desired.vips_taken_by_host(&self.config.running).map(move |vip| {

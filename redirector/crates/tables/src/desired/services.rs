@@ -58,10 +58,10 @@ impl DesiredTables {
         pools.into_iter().filter(|pool| *pool != 0)
     }
 
-    /// Returns the configured VIPs that this host has as addresses, without the agent having added them.
+    /// Returns the VIPs that this host has as addresses, without the agent having added them.
     pub fn vips_taken_by_host(&self, config: &Config) -> impl Iterator<Item = Prefix> {
-        let configured = config.vips.iter().filter(|vip| !vip.is_managed);
-        configured.map(|vip| vip.address).filter(|vip| self.vips.get(vip).is_some_and(|entry| entry.id == 0))
+        let vips = config.vips.iter().map(|vip| vip.address);
+        vips.filter(|vip| self.vips.get(vip).is_some_and(|entry| entry.id == 0))
     }
 
     /// Returns the entries of all services: one for each single port, and one for each prefix of a port range.
