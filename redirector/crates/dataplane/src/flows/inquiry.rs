@@ -20,7 +20,7 @@
 use std::collections::HashMap;
 
 use redirector_ebpf::tables::NodeSet;
-use redirector_ebpf::tables::flow::Timestamp;
+use redirector_ebpf::tables::flow::{FlowState, Timestamp};
 use redirector_tables::flows::Flow;
 use redirector_tables::scan_result::ScanResult;
 
@@ -38,7 +38,9 @@ pub(super) const UNRESPONSIVE_CLOSE_S: u64 = ATTEMPTS as u64 * SLOW_RETRY_S;
 
 /// Idle seconds before a tickle, by the number of responses since the client has last sent by itself.
 const PAUSES_S: [u64; 6] = [2, 2, 4, 4, 8, 8];
-/// The pause after these. It outlasts Linux's TIME_WAIT, which may ignore resets (RFC 1337) and restart at each tickle.
+/// The pause while a drain waits for a closed flow that is not confirmed. TIME_WAIT at both ends needs three tickles.
+const DRAIN_PAUSE_S: u64 = 1;
+/// The pause after [`PAUSES_S`]. It outlasts Linux's TIME_WAIT, which may ignore resets (RFC 1337) and restart at each tickle.
 const LONG_PAUSE_S: u64 = 75;
 
 /// A stateful firewall forgets a connection this many seconds after a reset, and then drops its tickles. Linux's is
@@ -143,6 +145,7 @@ impl Inquiry {
 
     fn is_due(&self, now_s: u64) -> bool {
         match self.doubt {
+            _ if self.unanswered == 0 && self.delays_drain() => now_s >= self.heard_at_s + DRAIN_PAUSE_S,
             _ if self.unanswered == 0 => {
                 now_s >= self.heard_at_s + PAUSES_S.get(usize::from(self.responses)).unwrap_or(&LONG_PAUSE_S)
             }
@@ -154,10 +157,15 @@ impl Inquiry {
         }
     }
 
-    /// Returns whether a drain waits for a closed flow that may be in TIME_WAIT at both ends. Most clients respond to the
-    /// first tickle with a reset, so their backends need no segment.
-    fn may_be_in_time_wait(&self, flow: &Flow) -> bool {
-        self.doubt == Doubt::Draining && flow.entry.is_closed() && self.responses > 0 && !self.is_confirmed
+    /// Returns whether a drain waits for a closed flow whose connection is probably over.
+    fn delays_drain(&self) -> bool {
+        self.doubt == Doubt::Draining && self.state == FlowState::Closing as u8 && !self.is_confirmed
+    }
+
+    /// Returns whether such a flow may be in TIME_WAIT at both ends. Most clients respond to the first tickle with a reset,
+    /// so their backends need no segment.
+    fn may_be_in_time_wait(&self) -> bool {
+        self.delays_drain() && self.responses > 0
     }
 
     fn finding(&self, now_s: u64) -> Finding {
@@ -220,7 +228,7 @@ impl Inquiries {
         inquiry.handle_scan(heard_at_s);
         if can_ask && inquiry.is_due(now.seconds) {
             tickles.push(*flow);
-            if inquiry.may_be_in_time_wait(flow) {
+            if inquiry.may_be_in_time_wait() {
                 result.time_wait.push(*flow);
             }
             inquiry.asked_at_s = now.seconds;
@@ -239,13 +247,13 @@ impl Inquiries {
 
 #[cfg(test)]
 mod tests {
-    use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord4, FlowState};
+    use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord4};
 
     use super::*;
 
-    /// Scans a flow once a second, whose client responds to each tickle. Returns the tickles, counted from 1, with which
-    /// its backend must leave TIME_WAIT.
-    fn tickles_that_end_time_wait(state: FlowState, doubt: Doubt) -> Vec<usize> {
+    /// Scans a flow once a second, whose client responds to each tickle. Returns the seconds after its last packet at
+    /// which its backend must leave TIME_WAIT.
+    fn tickles_that_end_time_wait(state: FlowState, doubt: Doubt) -> Vec<u64> {
         let at = |second: u64| Timestamp::at(second * 1_000_000_000);
         let entry = FlowEntry::first(1, 1, state, false, at(100)).refreshed(state, true, at(100));
         let mut flow = Flow { v6: false, place: (0, 0), entry, record: FlowRecord4::default().record() };
@@ -256,12 +264,12 @@ mod tests {
             inquiries.begin_scan(NodeSet::default());
             inquiries.ask(Candidate { flow: &flow, doubt, shows_responses: true }, &mut result, now);
             if !result.idle.is_empty() {
-                tickles.push(!result.time_wait.is_empty());
+                tickles.push((!result.time_wait.is_empty()).then_some(now.seconds - 100));
                 flow.entry = flow.entry.restamped(now);
             }
         }
         assert!(tickles.len() > CONFIRMING_RESPONSES.into());
-        (1..).zip(tickles).filter_map(|(number, ends_time_wait)| ends_time_wait.then_some(number)).collect()
+        tickles.into_iter().flatten().collect()
     }
 
     #[test]
