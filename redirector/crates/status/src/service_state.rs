@@ -10,9 +10,9 @@ use crate::problem::{ClusterProblem, ProblemKind};
 pub enum ServiceState {
     /// A backend that gets its new flows passes its checks.
     Up,
-    /// Its pool is in panic mode, or it is down on some nodes only.
+    /// Its pool is in panic mode, as when it fails open, or it is down on some nodes only.
     Degraded,
-    /// No backend that gets its new flows passes its checks.
+    /// No backend can serve its new flows.
     Down,
     /// This node has no check results that it can trust.
     Unknown,
@@ -32,10 +32,10 @@ impl ServiceState {
     /// Corrects one node's state of the service `name` by the cluster's problems, so that both agree.
     #[must_use]
     pub fn in_cluster(self, name: &str, problems: &[ClusterProblem]) -> Self {
-        if problems.iter().any(|problem| problem.kind == ProblemKind::ServiceDown && problem.subject == name) {
-            Self::Down
-        } else if problems.iter().any(|problem| problem.kind == ProblemKind::ServiceDegraded && problem.subject == name)
-        {
+        let find = |kind| problems.iter().find(|problem| problem.kind == kind && problem.subject == name);
+        if let Some(outage) = find(ProblemKind::ServiceDown) {
+            if outage.fails_open { Self::Degraded } else { Self::Down }
+        } else if find(ProblemKind::ServiceDegraded).is_some() {
             Self::Degraded
         } else if self == Self::Down && problems.iter().all(|problem| problem.kind != ProblemKind::ServiceDown) {
             // The diagnosis has ignored this node's checks, since its own link is faulty.
@@ -52,6 +52,19 @@ impl ServiceState {
             Self::Degraded => "degraded",
             Self::Down => "down",
             Self::Unknown => "unknown",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_that_fails_open_is_not_down() {
+        for (fails_open, expected) in [(false, ServiceState::Down), (true, ServiceState::Degraded)] {
+            let outage = ClusterProblem { fails_open, ..ClusterProblem::new(ProblemKind::ServiceDown, "web", "", "") };
+            assert_eq!(ServiceState::on_node(Some(false), true).in_cluster("web", &[outage]), expected);
         }
     }
 }
