@@ -228,23 +228,51 @@ fn frozen_backend_stays_reported_during_its_trial() -> Result {
     finish(clients.site)
 }
 
-/// Three nodes and three servers share the flows, so no path of a node sees more than a few.
-#[test]
-fn pool_that_fails_a_client_each_second_is_reported_until_its_repair() -> Result {
-    let mut clients = Clients::start(Kind::Tier, Protocol::Tcp)?.with_addresses(5);
-    let is_reported = |site: &Site| site.problems().iter().any(|problem| problem.kind == ProblemKind::ConnectionsFail);
-    for second in 0..40 {
+/// Opens one flow a second. Three nodes and three servers share them, so no path of a node sees more than a few.
+/// Returns the server of each flow, and the subjects that `status` names a second later.
+fn trickle(
+    clients: &mut Clients,
+    seconds: u64,
+    course: impl Fn(ServerId) -> Course,
+) -> Result<Vec<(ServerId, String)>> {
+    let mut named = Vec::new();
+    for _ in 0..seconds {
         let flow = clients.next_flow();
-        clients.site.send(flow, Segment::Syn);
+        let Outcome::Reached(server) = clients.site.send(flow, Segment::Syn) else { panic!("{flow:?} is lost") };
+        let later = clients.begin(flow, course(server));
         clients.site.run_for(1)?;
-        clients.site.send(flow, Segment::Syn);
-        assert!(second < 16 || is_reported(&clients.site), "second {second}");
+        if let Some(segment) = later {
+            clients.site.send(flow, segment);
+        }
+        named.push((server, clients.site.problems().into_iter().map(|problem| problem.subject).collect()));
     }
-    assert_eq!(clients.site.overridden_services(), 0);
+    Ok(named)
+}
 
-    clients.run(4, |_, _| Course::Served)?;
-    assert!(!is_reported(&clients.site));
-    finish(clients.site)
+#[test]
+fn pool_that_fails_a_client_each_second_is_reported_within_5_s_and_until_its_repair() -> Result {
+    for course in [Course::SynLost, Course::GivesUp] {
+        let mut clients = Clients::start(Kind::Tier, Protocol::Tcp)?.with_addresses(5);
+        trickle(&mut clients, 15, |_| Course::Served)?;
+        let named = trickle(&mut clients, 40, |_| course)?;
+        assert!(named[4..].iter().all(|(_, subject)| subject == "p0"), "{course:?}: {named:?}");
+        assert_eq!(clients.site.overridden_services(), 0);
+
+        clients.run(4, |_, _| Course::Served)?;
+        assert!(clients.site.is_well(), "{:?}", clients.site.problems());
+        finish(clients.site)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn backend_with_few_clients_is_reported_after_its_third_failure() -> Result {
+    let mut clients = Clients::start(Kind::Tier, Protocol::Tcp)?.with_addresses(2);
+    let named = trickle(&mut clients, 40, |server| if server == 3 { Course::SynLost } else { Course::Served })?;
+    let (third, _) = named.iter().enumerate().filter(|(_, (server, _))| *server == 3).nth(2).expect("b3 gets flows");
+    assert!(named[third + 2..].iter().all(|(_, subject)| subject == "p0/b3"), "{named:?}");
+    assert!(named[..third].iter().all(|(_, subject)| subject.is_empty()), "{named:?}");
+    Ok(())
 }
 
 #[test]

@@ -77,6 +77,7 @@ impl Agent {
                 config: &self.config,
                 faulty: unsteady.filter(FaultyPath::is_faulty).collect(),
                 failing_connections: paths.failing_connections(),
+                recent_flows: paths.recent_flows(facts.now),
                 subnets: &[],
                 is_resolved: &|_| true,
             },

@@ -1,5 +1,6 @@
 //! The problems that `status` names. Each kind has a runbook in `docs/troubleshooting.md`, with its name as the heading.
 
+use redirector_node::path_health::passive_check::Milestone;
 use serde::{Deserialize, Serialize};
 
 /// What follows from a kind of problem. That decides the verdict, and which other problems it explains.
@@ -158,6 +159,26 @@ impl ClusterProblem {
     /// Creates a problem of a node, with a command that must run there.
     pub fn on_node(kind: ProblemKind, node: &str, cause: impl Into<String>, command: &str) -> Self {
         Self::new(kind, node, cause, format!("{command}   # on {node}"))
+    }
+
+    /// Creates the problem of a backend whose clients miss a milestone, while those of other backends reach it.
+    pub(crate) fn of_failing_backend(name: &str, milestone: Milestone) -> Self {
+        let suspects = match milestone {
+            Milestone::Handshake => "its route and its firewall towards the clients",
+            Milestone::Response => "its application and its firewall",
+        };
+        let cause = format!("it passes its checks, but {}: check {suspects}", milestone.missed());
+        Self::new(ProblemKind::ConnectionsFail, name, cause, "redirector get backends -o wide")
+    }
+
+    /// Creates the problem of a pool whose clients miss a milestone. `backends` names its serving backends.
+    pub(crate) fn of_failing_pool(pool: &str, backends: &str, milestone: Milestone) -> Self {
+        let suspects = match milestone {
+            Milestone::Handshake => "the way back to the clients",
+            Milestone::Response => "the application, and what it depends on",
+        };
+        let cause = format!("{backends} passes its checks, but {}: check {suspects}", milestone.missed());
+        Self::new(ProblemKind::ConnectionsFail, pool, cause, "redirector get backends -o wide")
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use redirector_node::heartbeats::detector::{Peer, PeerState};
+use redirector_node::path_health::passive_check::RecentFlow;
 use redirector_policy::dial_failure::DialFailure;
 use redirector_policy::lease::status::GroupStatus;
 use redirector_types::node::{NodeId, name};
@@ -22,19 +23,15 @@ pub struct NodeSnapshot {
     /// The nodes that have given their traffic up because of their links, and itself if its link loses frames.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub faulty_links: BTreeSet<String>,
-    /// The pools whose probes send a password to an unverified server. They are not among the `problems`, since a node
-    /// that is not upgraded yet could not read that kind.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub exposing_pools: BTreeSet<String>,
+    /// The newest flows that its passive check has sampled.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub flows: Vec<SampledFlows>,
     /// The problem to report instead of its `link-faulty`, if all nodes have the same fault.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shared_fault: Option<ClusterProblem>,
     /// Whether it gets the packets of clients, although its upstreams have stopped answering pings.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_filtered_pings: bool,
-    /// The cause of its `node-drops`. It is not among `problems`, since older releases cannot read that kind.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub own_drops: Option<String>,
     /// Whether heartbeats with a wrong key arrive.
     pub has_wrong_heartbeats: bool,
     /// The VIPs for which it answers ARP or ND.
@@ -56,6 +53,15 @@ pub struct NodeSnapshot {
     pub ungranted_leases: BTreeSet<String>,
     /// End of the validity of its certificate, in seconds since 1970.
     pub certificate_expires_at_s: Option<u64>,
+}
+
+/// Flows of a service that one node has sent to one backend.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SampledFlows {
+    pub service: String,
+    /// The backend's name with its pool.
+    pub backend: String,
+    pub flows: Vec<RecentFlow>,
 }
 
 /// What one node knows about the replies of a backend in mode `nat`.

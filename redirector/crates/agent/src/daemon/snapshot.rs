@@ -101,6 +101,7 @@ impl Agent {
                 config: &self.config.with_resolved(),
                 faulty: paths.faulty(&self.data_plane.desired),
                 failing_connections: paths.states.failing_connections(),
+                recent_flows: paths.states.recent_flows(Time::now()),
                 subnets: self.host.links.as_ref().map_or(&[], |links| &links.subnets),
                 is_resolved: &|id| self.data_plane.maps.neighbours.get(&id, 0).is_ok_and(|word| word & RESOLVED != 0),
             },

@@ -65,9 +65,9 @@ impl HostDiagnosis<'_> {
     pub fn add_to(&self, snapshot: &mut NodeSnapshot) {
         snapshot.has_wrong_heartbeats = self.watch.drops.has_wrong_heartbeats;
         self.watch.replies.add_to(snapshot, self.desired);
-        self.watch.own_drops.add_to(snapshot, &self.config.node.name, self.desired);
 
         let problems = &mut snapshot.problems;
+        problems.extend(self.watch.own_drops.problems(&self.config.node.name, self.desired));
         problems.extend(self.watch.veths.problem(&self.config.node.name));
         problems.extend(self.host_policy_problems());
         problems.extend(self.watch.drops.problems(&self.config.node.name));

@@ -12,7 +12,6 @@ use redirector_ebpf::pipeline::transmit::max_packet_len;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::path::kind;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
-use redirector_status::snapshot::NodeSnapshot;
 use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 
@@ -163,24 +162,21 @@ impl OwnDropWatch {
         self.sampled_at = now;
     }
 
-    /// Adds the lasting drops to the snapshot of the node with this name.
-    pub(super) fn add_to(&self, snapshot: &mut NodeSnapshot, node: &str, desired: &DesiredTables) {
+    /// Returns the lasting drops as problems of the node with this name.
+    pub(super) fn problems(&self, node: &str, desired: &DesiredTables) -> Vec<ClusterProblem> {
+        let mut problems = Vec::new();
         for (&fault, drops) in self.drops.iter().filter(|(_, drops)| drops.have_lasted(LASTING_TIME)) {
             if fault == Fault::MergedPackets && has_narrow_path(desired) {
                 continue;
             }
             let cause = format!("it keeps losing packets, {} so far, because {}", drops.recent, fault.cause());
-            if fault.is_of_driver() {
-                snapshot.problems.push(ClusterProblem::on_node(
-                    ProblemKind::DriverDrops,
-                    node,
-                    cause,
-                    "redirector doctor",
-                ));
+            problems.push(if fault.is_of_driver() {
+                ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, "redirector doctor")
             } else {
-                snapshot.own_drops.get_or_insert(cause);
-            }
+                ClusterProblem::on_node(ProblemKind::NodeDrops, node, cause, "redirector get stats")
+            });
         }
+        problems
     }
 }
 
@@ -212,9 +208,7 @@ mod tests {
         let sample = |(second, drop): (u64, char)| {
             total += u64::from(drop == 'x');
             watch.observe(|other| if other == reason { total } else { 0 }, Time::from_secs(second));
-            let mut snapshot = NodeSnapshot::default();
-            watch.add_to(&mut snapshot, "n1", desired);
-            if snapshot.problems.is_empty() && snapshot.own_drops.is_none() { '.' } else { '!' }
+            if watch.problems("n1", desired).is_empty() { '.' } else { '!' }
         };
         (100..).zip(drops.chars()).map(sample).collect()
     }

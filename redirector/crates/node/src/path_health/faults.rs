@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use redirector_tables::paths::PathTables;
 
-use super::passive_check::PassiveFault;
+use super::passive_check::{PassiveFault, RecentFlow};
 use super::path_set::PathSet;
 use super::path_state::PathState;
 use super::shared_probe::SharedProbe;
@@ -79,4 +79,14 @@ pub struct FailingConnections {
     pub backend: u16,
     /// What the passive check has found.
     pub fault: PassiveFault,
+}
+
+/// The newest sampled flows of a TCP service on a path in use.
+#[derive(Debug)]
+pub struct PathFlows {
+    /// Id of the service.
+    pub service: u16,
+    /// Id of the path's backend.
+    pub backend: u16,
+    pub flows: Vec<RecentFlow>,
 }

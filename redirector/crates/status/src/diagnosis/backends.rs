@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::{Snapshots, SurveyedBackend};
 use crate::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind, abbreviate};
-use crate::snapshot::{NatReplies, NodeSnapshot};
+use crate::snapshot::NatReplies;
 
 /// Reports a service as degraded instead of down, unless most nodes find it down. The other nodes still serve it.
 pub(super) fn outvote_outages(snapshots: &mut Snapshots, is_witness: impl Fn(&str) -> bool) {
@@ -59,14 +59,6 @@ pub(super) fn join_hosts(problems: Vec<ClusterProblem>, backends: &[SurveyedBack
     kept
 }
 
-/// Names the pools whose probes send a password to an unverified server.
-pub(super) fn exposed_passwords(own: &NodeSnapshot) -> impl Iterator<Item = ClusterProblem> {
-    let cause = "its probe sends a password to any server that offers TLS: add the servers' `ca` to the probe, or write \
-                 ca = \"none\" to accept the risk";
-    let pools = own.exposing_pools.iter();
-    pools.map(move |pool| ClusterProblem::new(ProblemKind::PasswordExposed, pool, cause, "redirector apply --edit"))
-}
-
 /// Names the healthy backends in mode `nat` that get packets, and whose replies no node sees.
 pub(super) fn bypassing_backends(backends: &[SurveyedBackend], snapshots: &Snapshots) -> Vec<ClusterProblem> {
     let mut problems = Vec::new();
@@ -98,6 +90,7 @@ fn lacks_replies(backend: &str, snapshots: &Snapshots) -> bool {
 mod tests {
     use super::*;
     use crate::diagnosis::{Survey, diagnose};
+    use crate::snapshot::NodeSnapshot;
 
     fn snapshot(kind: ProblemKind, subjects: &[&str]) -> NodeSnapshot {
         let problems = subjects.iter().map(|subject| ClusterProblem::new(kind, *subject, "it fails", "")).collect();

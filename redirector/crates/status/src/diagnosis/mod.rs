@@ -3,6 +3,7 @@
 
 mod backends;
 mod causes;
+mod connections;
 pub mod groups;
 mod links;
 mod peers;
@@ -55,12 +56,11 @@ pub fn diagnose(mut survey: Survey<'_>) -> Diagnosis {
 
     let mut effects = unheld_vips(&survey.vips, &holders);
     effects.extend(groups.iter().filter_map(|group| groups::problem(group, &snapshots)));
-    effects.extend(backends::exposed_passwords(&snapshots[&survey.me]));
+    effects.extend(connections::problems(&snapshots));
     // This needs all snapshots: a node that does not respond may be the gateway that sees the replies.
     if unanswered.is_empty() {
         effects.extend(backends::bypassing_backends(&survey.backends, &snapshots));
     }
-    effects.extend(snapshots.iter().filter_map(own_drops));
     effects.extend(links::join_shared_fault(&mut snapshots, |name| survey.is_witness(name)));
     links::blame_faulty_links(&survey.me, &mut snapshots, &mut unanswered, &mut effects);
     backends::outvote_outages(&mut snapshots, |name| survey.is_witness(name));
@@ -95,10 +95,6 @@ fn isolation(me: &str) -> ClusterProblem {
         ends_redundancy: true,
         ..ClusterProblem::on_node(ProblemKind::NodeIsolated, me, cause, "ip -s link")
     }
-}
-
-fn own_drops((node, snapshot): (&String, &NodeSnapshot)) -> Option<ClusterProblem> {
-    Some(ClusterProblem::on_node(ProblemKind::NodeDrops, node, snapshot.own_drops.as_ref()?, "redirector get stats"))
 }
 
 fn unheld_vips(vips: &[SurveyedVip], holders: &HashMap<IpAddr, String>) -> Vec<ClusterProblem> {

@@ -1,19 +1,19 @@
 //! The backend problems that one node reports. It distinguishes setup mistakes that all look like a timeout, such as a
 //! missing VIP or a wrong address, and finds those that fail no health check.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use redirector_config::{Advertise, BackendConfig, BackendState, Config, Mode, PathConfig, PoolConfig, Prefix};
 use redirector_ebpf::tables::names::kind;
 use redirector_node::eligibility::targets::BackendHost;
-use redirector_node::path_health::faults::{FailingConnections, FaultyPath};
-use redirector_node::path_health::passive_check::Milestone;
+use redirector_node::path_health::faults::{FailingConnections, FaultyPath, PathFlows};
 use redirector_policy::backend::BackendId;
 
 use super::NodeFacts;
 use crate::problem::{ClusterProblem, PROBLEMS_PER_KIND, ProblemKind};
+use crate::snapshot::SampledFlows;
 
 /// No path waits longer for the end of its hold-down.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(60);
@@ -32,6 +32,8 @@ pub struct PathFacts<'a> {
     pub faulty: Vec<FaultyPath>,
     /// The paths in use that fail their passive check.
     pub failing_connections: Vec<FailingConnections>,
+    /// The newest sampled flows.
+    pub recent_flows: Vec<PathFlows>,
     /// This host's subnets, each with its interface.
     pub subnets: &'a [(String, Prefix)],
     /// Returns whether the next hop with this id answers ARP or ND.
@@ -68,37 +70,41 @@ impl NodeFacts<'_> {
         let with_mtu_faults = self.node.links().hosts_without_large_frames();
         problems.extend(with_mtu_faults.filter_map(|host| self.large_frame_problem(host)));
         problems.extend(paths.failing_connections.iter().filter_map(|failing| self.connection_problem(failing)));
+        problems.extend(self.exposed_passwords());
         problems
     }
 
-    /// Returns the pools whose probes send a password to an unverified server.
-    pub(super) fn exposing_pools(&self) -> BTreeSet<String> {
+    /// Replaces the ids, which differ between nodes. `None` if the service or the backend has been removed.
+    pub(super) fn name_flows(&self, PathFlows { service, backend, flows }: PathFlows) -> Option<SampledFlows> {
+        let name = |kind, id: u16| self.desired.registry.name(kind, id.into()).map(str::to_owned);
+        Some(SampledFlows { service: name(kind::SERVICE, service)?, backend: name(kind::BACKEND, backend)?, flows })
+    }
+
+    /// Names the pools whose probes send a password to an unverified server.
+    fn exposed_passwords(&self) -> impl Iterator<Item = ClusterProblem> {
+        let cause = "its probe sends a password to any server that offers TLS: add the servers' `ca` to the probe, or \
+                     write ca = \"none\" to accept the risk";
         let exposing =
             self.config.pools.iter().filter(|pool| pool.probes().any(|probe| probe.login.exposes_password()));
-        exposing.take(PROBLEMS_PER_KIND).map(|pool| pool.name.clone()).collect()
+        exposing.take(PROBLEMS_PER_KIND).map(move |pool| {
+            ClusterProblem::new(ProblemKind::PasswordExposed, &pool.name, cause, "redirector apply --edit")
+        })
     }
 
     /// Names a backend on which the connections of clients fail, or its pool if no other backend does better.
-    fn connection_problem(&self, failing: &FailingConnections) -> Option<ClusterProblem> {
-        let name = self.desired.registry.name(kind::BACKEND, failing.backend.into())?;
-        let fault = &failing.fault;
-        let (subject, cause) = if fault.is_outlier {
-            let suspects = match fault.milestone {
-                Milestone::Handshake => "its route and its firewall towards the clients",
-                Milestone::Response => "its application and its firewall",
-            };
-            (name, format!("it passes its checks, but {fault}: check {suspects}"))
+    fn connection_problem(&self, FailingConnections { backend, fault }: &FailingConnections) -> Option<ClusterProblem> {
+        let name = self.desired.registry.name(kind::BACKEND, (*backend).into())?;
+        if fault.is_outlier {
+            return Some(ClusterProblem::of_failing_backend(name, fault.milestone));
+        }
+        // Without a comparison, the fault may as well be in the network. So the pool stays the subject.
+        let (pool, _) = name.split_once('/')?;
+        let suspect = if self.serves_alone(BackendId(*backend)) {
+            &format!("its only active backend {name}")
         } else {
-            let (pool, _) = name.split_once('/')?;
-            // Without a comparison, the fault may as well be in the network. So the pool stays the subject.
-            let suspect = if self.serves_alone(BackendId(failing.backend)) {
-                &format!("its only active backend {name}")
-            } else {
-                "this pool"
-            };
-            (pool, format!("{suspect} passes its checks, but {fault}: check the way back to the clients"))
+            "this pool"
         };
-        Some(ClusterProblem::new(ProblemKind::ConnectionsFail, subject, cause, "redirector get backends -o wide"))
+        Some(ClusterProblem::of_failing_pool(pool, suspect, fault.milestone))
     }
 
     /// Returns whether no other backend of its pool gets new flows.

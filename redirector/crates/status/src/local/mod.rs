@@ -88,7 +88,7 @@ impl NodeFacts<'_> {
         NodeSnapshot {
             problems,
             faulty_links: self.nodes_with_faulty_links(),
-            exposing_pools: self.exposing_pools(),
+            flows: facts.paths.recent_flows.into_iter().filter_map(|flows| self.name_flows(flows)).collect(),
             shared_fault: self.shared_link_fault(&facts.links),
             held_vips: self.held_vips.clone(),
             held_by_peers: facts.held_by_peers,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use redirector_ebpf::tables::passive_check::{FlowSample, state};
 use redirector_types::time::Time;
+use serde::{Deserialize, Serialize};
 
 use super::replies::Replies;
 
@@ -26,12 +27,42 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a client waits for. The two are evaluated apart, since a frozen server still accepts connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Milestone {
     /// The response to its SYN.
     Handshake,
     /// The first response of the application.
     Response,
+}
+
+impl Milestone {
+    /// Describes the clients that do not reach it.
+    pub fn missed(self) -> &'static str {
+        match self {
+            Self::Handshake => "clients retransmit their SYNs",
+            Self::Response => "clients get no response",
+        }
+    }
+}
+
+/// How far a TCP flow has come. A client that waits or idles has not failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FlowOutcome {
+    /// It has its handshake, and no response has shown yet.
+    Connected,
+    Answered,
+    Failed(Milestone),
+}
+
+/// A sampled TCP flow, as a node reports it for `status`. It has ages, since the nodes' clocks differ.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct RecentFlow {
+    pub began_ms_ago: u64,
+    /// When its client last acted.
+    pub changed_ms_ago: u64,
+    pub outcome: FlowOutcome,
 }
 
 /// Whether a flow has reached a milestone.
@@ -99,18 +130,33 @@ impl SampledFlow {
         Some(Attempt { began_at: self.began_at, changed_at: self.changed_at(), client: self.client, has_failed })
     }
 
+    /// Returns `None` before the handshake's result is known. `expects_response` is false for a one-way protocol.
+    pub(super) fn report(&self, expects_response: bool, now: Time) -> Option<RecentFlow> {
+        let outcome = match self.state {
+            state::OPENED | state::DATAGRAM => return None,
+            state::SYN_REPEATED => FlowOutcome::Failed(Milestone::Handshake),
+            state::ANSWERED => FlowOutcome::Answered,
+            _ if expects_response && self.has_ended_unanswered() => FlowOutcome::Failed(Milestone::Response),
+            _ => FlowOutcome::Connected,
+        };
+        let ms_ago = |time: Time| (now - time).as_millis() as u64;
+        Some(RecentFlow { began_ms_ago: ms_ago(self.began_at), changed_ms_ago: ms_ago(self.changed_at()), outcome })
+    }
+
+    fn has_ended_unanswered(&self) -> bool {
+        self.state == state::DISMISSED || (self.state == state::ABANDONED && self.delay >= PATIENCE_MIN)
+    }
+
     fn is_unanswered(&self, served: &BTreeSet<u32>, now: Time) -> bool {
         let silence = now - self.changed_at();
         match self.state {
-            state::DISMISSED => true,
-            state::ABANDONED => self.delay >= PATIENCE_MIN,
             state::REQUESTED => self.watched_for >= RESPONSE_TIMEOUT,
             state::DATAGRAM => self.watched_for >= SILENCE_MAX,
             // A client without a request may have been rejected, or wait for a greeting. But it may also be idle or
             // forged, so it counts only if its other flows get responses.
             state::OPENED => silence >= SILENCE_MAX && served.contains(&self.client),
             state::UNUSED => self.delay >= PATIENCE_MIN && served.contains(&self.client),
-            _ => false,
+            _ => self.has_ended_unanswered(),
         }
     }
 }

@@ -21,11 +21,11 @@ use redirector_policy::backend::ServiceId;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
-pub use self::attempt::Milestone;
 use self::attempt::SampledFlow;
+pub use self::attempt::{FlowOutcome, Milestone, RecentFlow};
 use self::replies::Replies;
-pub use self::rule::PassiveFault;
-use self::rule::{FINDING_LIFETIME, History};
+use self::rule::History;
+pub use self::rule::{FINDING_LIFETIME, PassiveFault, STREAK_TIME_MIN};
 use crate::flap_damping::FlapDamping;
 
 /// Flows count for this long after their first packet.
@@ -34,6 +34,9 @@ pub(super) const SAMPLE_LIFETIME: Duration = Duration::from_secs(60);
 /// Samples of a UDP service that are kept after XDP overwrites their cells. A client that keeps its port overwrites its
 /// own sample, so a few such clients would never give enough evidence. TCP samples are not kept: they may still change.
 const KEPT_DATAGRAMS: usize = 256;
+
+/// Most flows of one service on one path that a node reports for `status`. A busier path has enough for its own check.
+const REPORTED_FLOWS: usize = 16;
 
 /// How long a path stays out at first.
 const EJECTION_MIN: Duration = Duration::from_secs(10);
@@ -89,6 +92,8 @@ pub(super) struct ServiceRecord {
     sampled_at: Time,
     retransmitted: usize,
     unanswered: usize,
+    /// Whether the service has ever responded to a flow, on any path. Some protocols have no responses.
+    has_responded: bool,
     fault: Option<PassiveFault>,
     /// The last ejection, and its cause.
     ejection: Option<(Scope, PassiveFault)>,
@@ -128,6 +133,14 @@ impl PassiveCheck {
 
     pub(super) fn records(&mut self) -> impl Iterator<Item = (ServiceId, &mut ServiceRecord)> {
         self.services.iter_mut().map(|(service, record)| (*service, record))
+    }
+
+    /// Returns the newest flows of each service.
+    pub(super) fn recent_flows(&self, now: Time) -> impl Iterator<Item = (ServiceId, Vec<RecentFlow>)> {
+        self.services.iter().map(move |(service, record)| {
+            let newest = record.flows.values().rev().filter_map(|flow| flow.report(record.has_responded, now));
+            (*service, newest.take(REPORTED_FLOWS).collect())
+        })
     }
 
     pub(super) fn has_records(&self) -> bool {
@@ -182,7 +195,12 @@ impl PassiveCheck {
 impl ServiceRecord {
     /// Leaves the path to another check that has found a fault. When that check passes again, the path returns at once.
     pub(super) fn reset(&mut self, now: Time) {
-        *self = Self { counts_from: now, sampled_at: self.sampled_at, ..Self::default() };
+        *self = Self {
+            counts_from: now,
+            sampled_at: self.sampled_at,
+            has_responded: self.has_responded,
+            ..Self::default()
+        };
     }
 
     /// Counts a peer's ejection in the flap damping. Otherwise the nodes would take turns at the shortest ejection.
@@ -226,19 +244,17 @@ impl ServiceRecord {
 
 /// Compares the paths of one service, and writes the results to their records.
 pub(super) fn evaluate(records: &mut [&mut ServiceRecord], now: Time) {
-    let served =
+    let served: BTreeSet<u32> =
         records.iter().flat_map(|record| record.flows.values()).filter_map(SampledFlow::served_client).collect();
     let handshakes: Vec<_> = records.iter().map(|record| record.history(Milestone::Handshake, &served, now)).collect();
     let responses: Vec<_> = records.iter().map(|record| record.history(Milestone::Response, &served, now)).collect();
-    let is_service_failing = History::fail_together(&handshakes, now);
+    let has_responded = !served.is_empty() || records.iter().any(|record| record.has_responded);
     for (own, record) in records.iter_mut().enumerate() {
+        record.has_responded = has_responded;
         record.retransmitted = handshakes[own].failures();
         record.unanswered = responses[own].failures();
         let faults = [(Milestone::Response, &responses), (Milestone::Handshake, &handshakes)]
             .map(|(milestone, all)| all[own].fault(milestone, all[own + 1..].iter().chain(&all[..own]), now));
         record.fault = faults.into_iter().flatten().max_by_key(|fault| (fault.is_total, fault.is_significant));
-        if is_service_failing && handshakes[own].has_failed_last() {
-            record.fault.get_or_insert(PassiveFault::OF_SERVICE);
-        }
     }
 }

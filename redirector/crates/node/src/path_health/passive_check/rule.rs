@@ -6,7 +6,7 @@
 //! So a path is ejected only if all its sampled flows have failed for a second, they came from three client addresses,
 //! and chance cannot explain how much better the other paths did. That takes five to ten failures within a minute.
 //!
-//! A service that completes no handshake on any path is only reported. For that, the failures of its paths count together.
+//! `status` needs fewer, since it combines the flows of all paths and nodes, and ejects nothing.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,7 +24,7 @@ const FAILURES_MIN: usize = 5;
 const CLIENTS_MIN: usize = 3;
 
 /// Failures in a row must span this time. A shorter stall ends before an ejection could help.
-const STREAK_TIME_MIN: Duration = Duration::from_secs(1);
+pub const STREAK_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// A path is an outlier if chance explains its failures with less than this probability. That takes seven failures
 /// beside 14 successes, or ten beside ten.
@@ -40,7 +40,7 @@ const BASELINE_MAX: usize = 32;
 const REPORTED_PERCENT: usize = 30;
 
 /// A finding needs failures within this time. Otherwise it would outlast its repair on a node without new flows.
-pub(super) const FINDING_LIFETIME: Duration = Duration::from_secs(16);
+pub const FINDING_LIFETIME: Duration = Duration::from_secs(16);
 
 /// Lost handshakes are no longer reported when one succeeds this long after them.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
@@ -58,18 +58,9 @@ pub struct PassiveFault {
     pub(super) is_significant: bool,
 }
 
-impl PassiveFault {
-    /// The service fails on all its paths, so none of them is to blame.
-    pub(super) const OF_SERVICE: Self =
-        Self { milestone: Milestone::Handshake, is_outlier: false, is_total: false, is_significant: false };
-}
-
 impl fmt::Display for PassiveFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.milestone {
-            Milestone::Handshake => "clients retransmit their SYNs",
-            Milestone::Response => "clients get no response",
-        })
+        self.milestone.missed().fmt(f)
     }
 }
 
@@ -85,16 +76,6 @@ impl History {
         attempts.sort_unstable_by_key(|attempt| (attempt.began_at, !attempt.has_failed));
         let streak = attempts.iter().rev().take_while(|attempt| attempt.has_failed).count();
         Self { attempts, streak }
-    }
-
-    /// Returns whether these paths together have a lasting streak. Few clients give none of them a streak of its own.
-    pub(super) fn fail_together(paths: &[Self], now: Time) -> bool {
-        let all = Self::new(paths.iter().flat_map(|path| &path.attempts).copied().collect());
-        !all.lasting_streak(now).is_empty()
-    }
-
-    pub(super) fn has_failed_last(&self) -> bool {
-        self.streak > 0
     }
 
     pub(super) fn failures(&self) -> usize {

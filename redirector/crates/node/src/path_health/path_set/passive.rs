@@ -10,7 +10,8 @@ use redirector_tables::paths::PathTables;
 use redirector_types::time::Time;
 
 use super::{FAULTY_MAX, PathSet};
-use crate::path_health::faults::FailingConnections;
+use crate::path_health::checked_path::CheckedPath;
+use crate::path_health::faults::{FailingConnections, PathFlows};
 use crate::path_health::passive_check::{self, SAMPLE_LIFETIME, Scope};
 use crate::path_health::shared_probe::SharedProbe;
 
@@ -37,10 +38,27 @@ pub(super) struct PassiveRounds {
 impl<P: SharedProbe, M: PathTables> PathSet<P, M> {
     /// Returns the paths in use that fail their passive check.
     pub fn failing_connections(&self) -> Vec<FailingConnections> {
-        let used = self.passive.active.iter().filter_map(|id| self.paths.get(id)).filter(|path| path.health.admitted);
-        let failing =
-            used.filter_map(|path| Some(FailingConnections { backend: path.backend.0, fault: path.passive.fault()? }));
+        let failing = self
+            .used_lately()
+            .filter_map(|path| Some(FailingConnections { backend: path.backend.0, fault: path.passive.fault()? }));
         failing.take(FAULTY_MAX).collect()
+    }
+
+    /// Returns the newest TCP flows on the paths in use. XDP's table of samples limits their number.
+    pub fn recent_flows(&self, now: Time) -> Vec<PathFlows> {
+        let mut all = Vec::new();
+        for path in self.used_lately() {
+            for (service, flows) in path.passive.recent_flows(now) {
+                if !flows.is_empty() && !self.passive.udp_services.contains(&service) {
+                    all.push(PathFlows { service: service.0, backend: path.backend.0, flows });
+                }
+            }
+        }
+        all
+    }
+
+    fn used_lately(&self) -> impl Iterator<Item = &CheckedPath<P>> {
+        self.passive.active.iter().filter_map(|id| self.paths.get(id)).filter(|path| path.health.admitted)
     }
 
     /// Runs a round, if one is due.
