@@ -1,17 +1,20 @@
 //! Programs attach to all interfaces or to none, and detaching restores the interfaces' settings.
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use aya::programs::{Xdp, XdpMode};
 use lab::testbed::{BackendPath, Role, Topology};
-use lab::traffic::ECHO_PORT;
+use lab::traffic::{ECHO_PORT, HTTP_PORT, upload};
+use redirector::api::view::ProblemKind;
 use redirector_ebpf::reason::Reason;
 use redirector_health::doctor;
 use redirector_health::doctor::TestMode;
 
 use crate::harness::requests::{ensure_served, ensure_uploads_succeed};
 use crate::harness::servers::wait_for_too_big;
+use crate::harness::views::problems;
 use crate::harness::{Cluster, all_service_kinds, shell, wait_until};
 
 #[test]
@@ -47,6 +50,14 @@ fn devices_below_a_bridge_do_not_merge_segments() -> Result<()> {
     for reason in [Reason::IcmpTooBigSent, Reason::MtuExceeded] {
         ensure!(cluster.count("n1", reason)? == 0, "segments were merged: {reason:?}");
     }
+
+    // The switch's port now acts as a container on the node's bridge.
+    shell(&cluster.lab, "bridge", "ethtool -K n1 tx on tso on gso on")?;
+    let target = cluster.config.targets(HTTP_PORT)[0];
+    wait_until("`status` names the guest's TSO", || {
+        let _stalled = cluster.lab.client().run(|| upload(target, &"x".repeat(1 << 16), Duration::from_millis(500)))?;
+        Ok(problems(&cluster, "n1", ProblemKind::DriverDrops)?.iter().any(|problem| problem.cause.contains("tso off")))
+    })?;
 
     on_node("ip link add eth1 type veth peer name far1 && ethtool -K eth1 gro on")?;
     on_node(&format!(

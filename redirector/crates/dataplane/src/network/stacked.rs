@@ -9,18 +9,19 @@ use redirector_types::net::interface::Interface;
     "the bond {0} has mode balance-alb, so clients send to the MAC addresses of its members, which XDP does not \
      serve: change its mode to balance-tlb, active-backup or 802.3ad"
 )]
-pub struct AlbBond(String);
+pub struct AlbBond(pub String);
 
-/// Rejects a bond that writes its members' MAC addresses into ARP replies. Below a bridge it does no harm: the kernel
-/// then gives each frame the bond's address.
+/// Rejects a configured interface that has an [`alb_bond`].
 pub fn check_bonds(config: &Config, all: &[Interface]) -> Result<(), AlbBond> {
-    for interface in all.iter().filter(|interface| is_configured(config, interface)) {
-        let mut parents = std::iter::successors(Some(interface), |device| device.parent(all));
-        if let Some(bond) = parents.find(|device| device.is_alb_bond) {
-            return Err(AlbBond(bond.name.clone()));
-        }
-    }
-    Ok(())
+    let mut configured = all.iter().filter(|interface| is_configured(config, interface));
+    configured.find_map(|interface| alb_bond(interface, all)).map_or(Ok(()), Err)
+}
+
+/// Finds a bond that writes its members' MAC addresses into the ARP replies of an interface. Below a bridge it does no
+/// harm: the kernel then gives each frame the bond's address.
+pub fn alb_bond(interface: &Interface, all: &[Interface]) -> Option<AlbBond> {
+    let mut parents = std::iter::successors(Some(interface), |device| device.parent(all));
+    parents.find(|device| device.is_alb_bond).map(|bond| AlbBond(bond.name.clone()))
 }
 
 /// Turns the configured VLANs on stacked devices into plain interfaces, so that each gets a program of its own. Generic

@@ -108,7 +108,10 @@ impl Fault {
         match self {
             Self::UnreadableFrames => "a driver gives XDP frames whose headers it cannot read",
             Self::NoHeadroom => "a driver does not let XDP resize frames",
-            Self::MergedPackets => "they arrive larger than its MTU, probably merged by an offload",
+            Self::MergedPackets => {
+                "they arrive larger than its MTU, probably merged by an offload: if a VM or container of this host is \
+                 a client, run `ethtool -K eth0 tso off gso off` in it"
+            }
             Self::MissingTable => "a BPF table or program is missing",
             Self::MissingInterface => "the interface of their path is not attached",
             Self::MissingPath => "it has no path to their backend",

@@ -5,6 +5,7 @@ use std::fmt;
 use redirector_base::net::ethtool::{Ethtool, Switch};
 use redirector_base::netlink;
 use redirector_base::netlink::{VethPeer, XdpFeatures};
+use redirector_dataplane::network::stacked;
 use redirector_dataplane::program::drivers::Hardware;
 use redirector_dataplane::program::other_program;
 use redirector_types::net::interface::{Attached, AttachedMode, Interface as KernelInterface};
@@ -39,6 +40,10 @@ pub struct Interface {
     pub far_end_tx_checksum: Option<bool>,
     /// The bond or bridge that it is a member of.
     pub controller: Option<Controller>,
+    /// The bond in mode `balance-alb` that it is, or that it is a VLAN of.
+    pub alb_bond: Option<String>,
+    /// The ports of a bridge that lead to this host's virtual machines and containers.
+    pub guest_ports: Vec<String>,
     /// XDP programs that are attached to it.
     pub programs: Vec<Program>,
     /// The XDP features that its driver reports.
@@ -113,6 +118,10 @@ pub(super) async fn gather(
     all: &[KernelInterface],
     mode: TestMode,
 ) -> Result<Interface, netlink::Error> {
+    let alb_bond = stacked::alb_bond(&interface, all).map(|bond| bond.0);
+    let leads_to_guest = |device: &&KernelInterface| matches!(device.kind.as_deref(), Some("tun" | "veth"));
+    let ports = interface.with_lower_devices(all).into_iter().skip(1);
+    let guest_ports = ports.filter(leads_to_guest).map(|port| port.name.clone()).collect();
     let KernelInterface { name, index, mtu, up, carrier, kind, controller, xdp, .. } = interface;
     let controller = controller.map(|index| match all.iter().find(|other| other.index == index) {
         Some(found) => Controller { name: found.name.clone(), kind: found.kind.clone() },
@@ -157,6 +166,8 @@ pub(super) async fn gather(
         carrier,
         mtu,
         controller,
+        alb_bond,
+        guest_ports,
     })
 }
 

@@ -39,6 +39,8 @@ fn good_interface() -> Interface {
         far_end: None,
         far_end_tx_checksum: None,
         controller: None,
+        alb_bond: None,
+        guest_ports: Vec::new(),
         programs: Vec::new(),
         features: Some(ALL),
         trial: None,
@@ -135,7 +137,7 @@ fn each_interface_fault_is_found() {
     const NO_FRAGS: XdpFeatures = XdpFeatures { receive_frags: false, transmit_frags: false, ..ALL };
     type Fault = fn(&mut Interface);
     const NO_TRANSMIT: XdpFeatures = XdpFeatures { transmit: false, ..ALL };
-    let cases: [(Fault, Level, &str); 44] = [
+    let cases: [(Fault, Level, &str); 46] = [
         (|it| it.features = Some(NONE), Warning, "has no native XDP"),
         (|it| it.features = Some(XdpFeatures { redirect: false, ..ALL }), Warning, "cannot redirect"),
         (|it| it.features = Some(NO_TRANSMIT), Note, "only while a program is attached"),
@@ -187,7 +189,9 @@ fn each_interface_fault_is_found() {
         (|it| it.queues = Some(2), Note, "2 receive queues for 4 CPUs"),
         (|it| (it.queues, it.kind) = (Some(1), Some("veth".into())), Note, "1 receive queue for"),
         (|it| it.queues = None, Ok, "native XDP"),
-        (|it| it.lro = Some(true), Warning, "LRO is on"),
+        (|it| it.lro = Some(true), Note, "LRO is on; the agent switches that off"),
+        (|it| it.alb_bond = Some("bond0".into()), Error, "bond0 has mode balance-alb"),
+        (|it| it.guest_ports = vec!["tap0".into()], Note, "a guest with TSO, such as the one behind tap0"),
         (|it| (it.mtu, it.features) = (9000, Some(NONE)), Warning, "has no native XDP"),
         (|it| (it.trial, it.native_mtu) = (Some(Err("Invalid".into())), Some(3000)), Warning, "3000 works"),
         (|it| (it.trial, it.native_mtu) = (Some(Err("Invalid".into())), Some(3000)), Ok, "with a smaller MTU"),

@@ -25,6 +25,8 @@ pub(crate) fn interface(interface: &Interface, host: &Host) -> Vec<Finding> {
     findings.extend(unfinished_checksums(interface));
     findings.extend(programs(interface));
     findings.extend(controller(interface));
+    findings.extend(alb_bond(interface));
+    findings.extend(guests(interface));
     if host.mode != XdpMode::Generic {
         findings.extend(native_limits(interface, host.mode));
     }
@@ -198,7 +200,7 @@ fn controller(interface: &Interface) -> Option<Finding> {
     }
     match interface.kind.as_deref() {
         Some("bond") => {
-            let needs = "driver support in all members, and a mode other than broadcast, tlb and alb";
+            let needs = "driver support in all members, and a mode other than broadcast and balance-tlb";
             Some(Finding::note(name, format!("is a bond: native XDP needs {needs}")))
         }
         Some(kind @ ("vlan" | "macvlan" | "ipvlan")) => {
@@ -207,6 +209,21 @@ fn controller(interface: &Interface) -> Option<Finding> {
         }
         _ => None,
     }
+}
+
+fn alb_bond(interface: &Interface) -> Option<Finding> {
+    let bond = interface.alb_bond.as_ref()?;
+    let message = format!("{bond} has mode balance-alb: clients send to MAC addresses that XDP does not serve");
+    let fix = format!("change the mode of {bond} to balance-tlb, active-backup or 802.3ad");
+    Some(Finding::error(&interface.name, message).fix(fix))
+}
+
+/// The kernel hands a guest's large segments to the bridge as they are, and XDP cannot split them.
+fn guests(interface: &Interface) -> Option<Finding> {
+    let port = interface.guest_ports.first()?;
+    let message = format!("uploads to a VIP stall if they come from a guest with TSO, such as the one behind {port}");
+    let fix = "in each VM or container of this host that uses a VIP: ethtool -K eth0 tso off gso off";
+    Some(Finding::note(&interface.name, message).fix(fix))
 }
 
 /// Checks the MTU by the test, or else by the features that the driver reports.
@@ -270,11 +287,7 @@ fn offloads(interface: &Interface) -> Vec<Finding> {
     let faults = [
         (
             interface.lro == Some(true),
-            Finding::warning(
-                name,
-                "LRO is on: segments are merged before XDP sees them, or the driver rejects native XDP",
-            )
-            .fix(format!("ethtool -K {name} lro off")),
+            Finding::note(name, "LRO is on; the agent switches that off while XDP is attached"),
         ),
         (
             // The driver uses the same flag for accepting incomplete checksums and for verifying complete ones.
