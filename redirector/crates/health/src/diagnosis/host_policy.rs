@@ -123,6 +123,7 @@ impl HostDiagnosis<'_> {
             self.chain_problem(),
             self.reply_problem(),
             self.local_clients_problem(),
+            self.missing_address_problem(),
         ];
         problems.into_iter().flatten().collect()
     }
@@ -141,6 +142,21 @@ impl HostDiagnosis<'_> {
         let cause =
             format!("`local_clients` is not fully set up, so its own connections may not be balanced: {failure}");
         Some(self.own_problem(ProblemKind::HostPolicy, cause, "journalctl -u redirector"))
+    }
+
+    /// The responses to L4 checks and to local clients need an address of the VIP's IP version.
+    fn missing_address_problem(&self) -> Option<ClusterProblem> {
+        let (vip, interface, effect) = match self.desired.watched.values().find_map(|checks| checks.unchecked.as_ref())
+        {
+            Some((vip, interface)) => (*vip, interface.as_str(), "it cannot check whether the backends serve"),
+            None => {
+                let vip = self.desired.local_clients.as_ref()?.unreachable_vip?;
+                (vip, self.config.first_interface(), "`local_clients` does not work for")
+            }
+        };
+        let version = if vip.is_ipv6() { "global IPv6" } else { "IPv4" };
+        let cause = format!("{interface} has no {version} address, so {effect} {vip}: add one");
+        Some(self.own_problem(ProblemKind::HostPolicy, cause, &format!("ip address show dev {interface}")))
     }
 
     fn reverse_path_problem(&self) -> Option<ClusterProblem> {

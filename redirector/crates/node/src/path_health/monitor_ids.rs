@@ -129,6 +129,7 @@ mod tests {
             monitor: Some(monitor(1)),
             heartbeats,
             services: None,
+            unchecked: None,
             probe: None,
             passive: PassiveCheckMode::Off,
         };

@@ -54,6 +54,8 @@ pub struct LocalClients {
     pub interfaces: BTreeMap<String, u32>,
     /// The MTU of the veth pair.
     pub mtu: u32,
+    /// A VIP that is not balanced for local clients, since no configured interface has an address of its IP version.
+    pub unreachable_vip: Option<IpAddr>,
     families: Vec<Steering>,
 }
 
@@ -82,10 +84,13 @@ impl LocalClients {
         let balanced = balanced_vips(config);
 
         let mut families = Vec::new();
+        let mut unreachable_vip = None;
         for family in [Family::V4, Family::V6] {
             let vips: BTreeSet<Prefix> =
                 balanced.iter().copied().filter(|vip| Family::of(vip.address()) == family).collect();
-            let Some(source) = vips.first().and_then(|vip| client_address(config, links, vip.address())) else {
+            let Some(first) = vips.first().map(|vip| vip.address()) else { continue };
+            let Some(source) = client_address(config, links, first) else {
+                unreachable_vip = Some(first);
                 continue;
             };
             let wide: Vec<&Prefix> = vips.iter().filter(|vip| !vip.is_single()).collect();
@@ -99,6 +104,7 @@ impl LocalClients {
         Some(Self {
             interfaces: configured().map(|(name, link)| (name.clone(), link.index)).collect(),
             mtu: veth_mtu(config, links),
+            unreachable_vip,
             families,
         })
     }

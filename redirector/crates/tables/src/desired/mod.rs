@@ -106,6 +106,8 @@ pub struct PathChecks {
     pub heartbeats: HeartbeatTiming,
     /// The checks of the services at its end; `None` if nothing there can be checked.
     pub services: Option<L4Checks>,
+    /// A VIP without its L4 check, and the path's interface, which has no address of that IP version.
+    pub unchecked: Option<(IpAddr, String)>,
     /// The active probe of the far end, if configured.
     pub probe: Option<Target>,
     /// What the passive check does when flows on the path fail.

@@ -77,11 +77,19 @@ impl DesiredTables {
         let monitor = |source| PathMonitor { path: Path { mtu: 0, ..*path_entry }, source, target };
         let sends_heartbeats =
             config.cluster.path_heartbeat_key.is_some() && !path_entry.ends_on_node() && interface != XDP_END;
+        let services = self.l4_checks(config, pool, path_entry, (interface, next_hop), &checks.services, links);
+        let checked = services.as_ref().map_or(0, |l4| l4.services.len());
+        let mut unchecked = None;
+        if pool.health.l4_check.is_some() && checked < checks.services.len() {
+            let mut vips = checks.services.iter().map(|(_, service)| service.vip);
+            unchecked = vips.find(|vip| source(links, interface, *vip).is_err()).map(|vip| (vip, interface.to_owned()));
+        }
         PathChecks {
             monitor: source(links, interface, target).ok().filter(|_| sends_heartbeats).map(monitor),
             heartbeats: pool.health.heartbeat.unwrap_or(config.liveness.heartbeat),
             probe: self.probe_target(config, probe, path_entry, (interface, next_hop), input, links),
-            services: self.l4_checks(config, pool, path_entry, (interface, next_hop), &checks.services, links),
+            services,
+            unchecked,
             passive: pool.health.passive_check,
         }
     }
@@ -132,5 +140,26 @@ impl DesiredTables {
             timing,
         };
         (!services.is_empty()).then_some(L4Checks { host, services })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::desired::compile_text;
+
+    #[test]
+    fn vip_of_an_ip_version_that_the_node_lacks_is_recorded() {
+        for (vip, l4_check, is_recorded) in
+            [("2001:db8::1", "", true), ("2001:db8::1", "health.l4_check = 'off'", false), ("192.0.2.100", "", false)]
+        {
+            let desired = compile_text(&format!(
+                "[node]\nlocal_clients = true\n[[interface]]\nname = 'eth0'\n[[vip]]\naddress = '{vip}'\n\
+                 [[service]]\nname = 's'\nvip = '{vip}'\nprotocol = 'tcp'\nports = 80\npool = 'p'\n\
+                 [[pool]]\nname = 'p'\n{l4_check}\nbackend = [{{ name = 'b', address = '192.0.2.2' }}]\n"
+            ));
+            let unchecked = desired.watched.values().find_map(|checks| checks.unchecked.clone());
+            assert_eq!(unchecked, is_recorded.then(|| (vip.parse().unwrap(), "eth0".to_owned())), "{vip} {l4_check}");
+            assert_eq!(desired.local_clients.unwrap().unreachable_vip.is_some(), vip.contains(':'));
+        }
     }
 }
