@@ -164,7 +164,15 @@ impl Node {
 
 fn fill(directory: &Path, config: &Config) -> Result<(Maps, DesiredTables)> {
     let addresses = ["10.0.0.1", "2001:db8::1"].into_iter().filter_map(|address| address.parse().ok()).collect();
-    let link = HostInterface { index: IFINDEX, mac: NODE_MAC, mtu: 1500, addresses, is_reachable: true, vlan: None };
+    let link = HostInterface {
+        index: IFINDEX,
+        mac: NODE_MAC,
+        mtu: 1500,
+        addresses,
+        is_reachable: true,
+        vlan: None,
+        kernel_tag: None,
+    };
     let links = HashMap::from([("eth0".to_owned(), link)]);
     let mut maps = Maps::open(directory)?;
     let desired = desired::compile(config, [7; 16], &links, maps.registry()?)?;

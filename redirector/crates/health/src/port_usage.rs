@@ -210,7 +210,15 @@ mod tests {
     fn site() -> (Measurement, Registry) {
         let config = redirector_config::parse("test", SITE).unwrap();
         let addresses = vec![[192, 0, 2, 1].into()];
-        let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
+        let link = HostInterface {
+            index: 2,
+            mac: [2; 6],
+            mtu: 1500,
+            addresses,
+            is_reachable: true,
+            vlan: None,
+            kernel_tag: None,
+        };
         let desired = compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap();
         (Measurement::new(&config, &desired, Arc::default()), desired.registry)
     }

@@ -114,6 +114,7 @@ pub(super) fn links(interfaces: Vec<Interface>) -> Links {
             addresses: interface.addresses.iter().map(|(address, _)| *address).collect(),
             is_reachable: host_addresses::is_reachable(interface),
             vlan: vlan.map(|(nic, id)| Vlan { nic: nic.name.clone(), id }),
+            kernel_tag: interface.vlan.filter(|_| vlan.is_none()),
         };
         (interface.name.clone(), link)
     };

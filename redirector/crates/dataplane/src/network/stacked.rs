@@ -32,7 +32,7 @@ pub fn separate_vlans(config: &Config, all: &mut [Interface]) -> bool {
     for position in 0..all.len() {
         let interface = &all[position];
         if is_configured(config, interface) && interface.below_vlan(all).is_some_and(Interface::is_stacked) {
-            all[position].vlan = None;
+            all[position].lower = None;
             found = true;
         }
     }
@@ -72,6 +72,7 @@ mod tests {
             let mut all = with_vlan(kind);
             assert_eq!(separate_vlans(&config(configured), &mut all), expected == "eth0.12");
             assert_eq!(all[1].nic(&all).name, expected, "{configured} on {kind:?}");
+            assert_eq!(all[1].vlan, Some(12), "paths need the tag, so that they do not repeat it");
         }
     }
 

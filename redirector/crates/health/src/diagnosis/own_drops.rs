@@ -194,8 +194,15 @@ mod tests {
 
     /// Returns a node with an MTU of 1500, and one path.
     fn node(kind: u8, mtu: u16) -> DesiredTables {
-        let interface =
-            HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses: Vec::new(), is_reachable: true, vlan: None };
+        let interface = HostInterface {
+            index: 2,
+            mac: [2; 6],
+            mtu: 1500,
+            addresses: Vec::new(),
+            is_reachable: true,
+            vlan: None,
+            kernel_tag: None,
+        };
         DesiredTables {
             host_interfaces: [("eth0".to_owned(), interface)].into(),
             paths: Arc::new([(1, Path { kind, mtu, ..Path::default() })].into()),

@@ -121,11 +121,26 @@ impl DesiredTables {
         let neighbour = self.next_hop_id(next_hop, interface)?;
         let (number, link) = self.interface(interface)?;
         let vlan = match &link.vlan {
+            // The key `vlan` may repeat the interface's own tag, which the frame must not get twice.
+            None if link.kernel_tag == Some(vlan) => 0,
             None => vlan,
             Some(own) if vlan == 0 || vlan == own.id => own.id,
             Some(own) => return Err(CompileError::OtherVlan { interface: interface.to_owned(), own: own.id, vlan }),
         };
         let mtu = link.mtu.min(u32::from(u16::MAX)) as u16;
         Ok(Path { interface: number, vlan, neighbour, mtu, ..Path::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::desired::compile_text;
+
+    #[test]
+    fn path_does_not_repeat_the_tag_that_the_kernel_adds() {
+        let mut desired = compile_text("[[interface]]\nname = 'eth0'\n");
+        desired.host_interfaces.get_mut("eth0").unwrap().kernel_tag = Some(12);
+        let tags = [0, 12, 13].map(|vlan| desired.plain_path("eth0", vlan, [192, 0, 2, 2].into()).unwrap().vlan);
+        assert_eq!(tags, [0, 0, 13]);
     }
 }

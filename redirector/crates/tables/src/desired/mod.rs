@@ -63,6 +63,8 @@ pub struct HostInterface {
     pub is_reachable: bool,
     /// NIC and tag, if it is a VLAN.
     pub vlan: Option<Vlan>,
+    /// Its tag, if it is a VLAN with a program of its own. The kernel then adds the tag to the frames that XDP sends.
+    pub kernel_tag: Option<u16>,
 }
 
 /// This host's interfaces by name.
@@ -363,6 +365,7 @@ fn source(links: &Links, interface: &str, remote: IpAddr) -> Result<IpAddr, Comp
 fn compile_text(text: &str) -> DesiredTables {
     let config = redirector_config::parse("test", text).unwrap();
     let addresses = vec![[192, 0, 2, 1].into()];
-    let link = HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None };
+    let link =
+        HostInterface { index: 2, mac: [2; 6], mtu: 1500, addresses, is_reachable: true, vlan: None, kernel_tag: None };
     compile(&config, [0; 16], &[("eth0".to_owned(), link)].into(), Registry::default()).unwrap()
 }

@@ -81,7 +81,7 @@ fn new_path_without_a_usable_route_is_named() {
 fn tables(config: &Config, interfaces: Vec<Interface>) -> DesiredTables {
     let link = |Interface { name, index, mac, addresses, .. }| {
         let addresses = addresses.into_iter().map(|(address, _)| address).collect();
-        (name, HostInterface { index, mac, mtu: 1500, addresses, is_reachable: true, vlan: None })
+        (name, HostInterface { index, mac, mtu: 1500, addresses, is_reachable: true, vlan: None, kernel_tag: None })
     };
     compile(config, [0; 16], &interfaces.into_iter().map(link).collect(), Registry::default()).unwrap()
 }
