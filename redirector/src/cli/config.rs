@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clap::ArgGroup;
+use redirector_agent::config::store;
 use redirector_base::netlink;
 use redirector_base::worker::runtime;
+use redirector_cluster::raft::commands;
 use redirector_config::{Config, ConfigFiles, ConfigVersion, Diagnostics, NamedText, Prefix};
 use redirector_dataplane::host_addresses;
 use redirector_health::backend::probe::{account_advice, files};
 use redirector_health::doctor::latency_check;
+use redirector_policy::state::Content;
 use redirector_transport::quic::Identity;
 
 use super::agent::{ApplyOptions, Force, NodeAgent};
@@ -69,11 +72,16 @@ impl Check {
             let config = if lacks_node { parse_shared(&files, running.as_ref()) } else { files.parse() }?;
             let NamedText { name, text } = files.shared();
             redirector_config::check_new_probes(name, text, &config, None)?;
-            Ok(config)
+            Ok((config, files))
         });
         match parsed {
-            Ok(config) if lacks_node && running.is_none() => self.report(file, &config, &[], Some(WITHOUT_NODE)),
-            Ok(config) => self.check_host(file, &config, running.as_ref()),
+            Ok((config, files)) => {
+                check_size(files.shared(), &config, running.as_ref())?;
+                if lacks_node && running.is_none() {
+                    return self.report(file, &config, &[], Some(WITHOUT_NODE));
+                }
+                self.check_host(file, &config, running.as_ref())
+            }
             Err(errors) if !self.output.is_table() => {
                 self.output.print(errors.list())?;
                 bail!("{} errors in {}", errors.list().len(), file.display())
@@ -138,6 +146,18 @@ impl Check {
         }
         Ok(())
     }
+}
+
+/// Checks that `apply` could commit the file as one change. That depends on what runs, so off a node this only warns.
+fn check_size(NamedText { name, text }: &NamedText, config: &Config, running: Option<&Config>) -> Result<()> {
+    let next = Content::of(config, &redirector_config::text::shared(text)?);
+    if let Some(saved) = running.and_then(|running| store::peek(&running.node.data_dir).ok()) {
+        return commands::check_size(&saved.content, &next).with_context(|| format!("{name} cannot be applied"));
+    }
+    if let Err(error) = commands::check_size(&Content::default(), &next) {
+        eprintln!("{name}: warning: unless much of it runs already, `apply` will refuse it: {error}");
+    }
+    Ok(())
 }
 
 /// Parses a file without per-node tables. They come from this node, if the host is one.

@@ -117,6 +117,12 @@ pub fn apply(content: &Content, origin: Origin, expect: Option<ConfigVersion>, s
     Command::Apply(ConfigChange { expect, origin, content })
 }
 
+/// Checks that one command can change the content `old` to `new`.
+pub fn check_size(old: &Content, new: &Content) -> Result<(), node::ProposalError> {
+    let change = ConfigChange { expect: None, origin: Origin::default(), content: ContentChange::between(old, new) };
+    if Command::Apply(change).seal().len() > node::COMMAND_BYTES { Err(node::ProposalError::TooLong) } else { Ok(()) }
+}
+
 /// Returns the first state of a cluster with this node only: its configuration, the version, and the sizes of its
 /// Maglev tables.
 pub fn genesis(

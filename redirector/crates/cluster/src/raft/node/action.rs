@@ -97,7 +97,10 @@ pub enum ProposalError {
     /// Only an operator may ask for this, at the control socket of a node.
     #[error("only a node may ask for this change: run the command on a node")]
     NotAllowed,
-    #[error("the change is longer than {COMMAND_BYTES} bytes")]
+    #[error(
+        "the change has more than {} MiB after compression: apply a part of the pools first, and then add the others",
+        COMMAND_BYTES >> 20
+    )]
     TooLong,
     #[error("this change needs cluster version {needed}, but the cluster has version {present}: upgrade it first")]
     TooNew { needed: ClusterVersion, present: ClusterVersion },

@@ -79,7 +79,7 @@ const REFETCH_ATTEMPTS: u32 = 20;
 const NEWER_FORMAT_INTERVAL: u64 = 3000;
 
 /// Maximum length of a command in bytes. It fits into a message with room to spare.
-const COMMAND_BYTES: usize = 8 << 20;
+pub(super) const COMMAND_BYTES: usize = 8 << 20;
 
 pub struct RaftNode<D: Disk> {
     own: NodeCommon,
