@@ -1,14 +1,15 @@
 //! `check` accepts what a host can run, and refuses the rest as the other commands do.
 
 use std::fs;
+use std::io::Read as _;
 
 use anyhow::{Result, ensure};
-use lab::testbed::{Config, Role, Topology, vip4};
+use lab::testbed::{Config, Role, Topology, vip4, vip6};
 use redirector::api::view::ProblemKind;
 use redirector_config::text;
 
 use super::next_file;
-use crate::harness::views::problems;
+use crate::harness::views::{problems, wait_for_problem};
 use crate::harness::{Cluster, wait_until};
 
 fn site(vip: impl std::fmt::Display) -> String {
@@ -56,9 +57,30 @@ fn own_address_is_refused_as_a_vip() -> Result<()> {
         }
     }
 
+    // Random text does not compress.
+    let mut random = vec![0; 6 << 20];
+    fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
+    let comment: String =
+        random.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|half| char::from(b'a' + half)).collect();
+    let next = next_file(&cluster, &format!("{}# {comment}\n", site(vip4(1))))?;
+    for command in ["check", "apply"] {
+        cluster.ensure_fails("n1", &[command, &next], "more than 8 MiB after compression")?;
+    }
+
     // The address may also come after the VIP.
     cluster.lab.host("n1")?.ip(&[format!("address add {}/32 dev eth0", vip4(1))])?;
     wait_until("status names the VIP", || Ok(!problems(&cluster, "n1", ProblemKind::VipConflict)?.is_empty()))
+}
+
+#[test]
+fn vip_that_the_node_cannot_check_is_named() -> Result<()> {
+    let (cluster, _) = node_with("no-source", &site(vip6(1)))?;
+    let node = cluster.lab.host("n1")?;
+    node.ip(&["address flush dev eth0 scope global to ::/0"])?;
+    cluster.lab.start_agents()?;
+    wait_for_problem(&cluster, "n1", ProblemKind::HostPolicy, "eth0 has no global IPv6 address")?;
+    node.ip(&[format!("address add {}/64 dev eth0 nodad", Role::Node(1).v6())])?;
+    wait_until("the address counts", || Ok(problems(&cluster, "n1", ProblemKind::HostPolicy)?.is_empty()))
 }
 
 mod long {
