@@ -6,28 +6,19 @@
 //! ```
 #![deny(unsafe_code)]
 
-mod checks;
-mod election;
-mod hooks;
-mod instances;
-mod lvs;
-mod mail;
-mod members;
+mod keepalived;
 mod notes;
 mod render;
-mod scripts;
 mod site;
 mod statement;
-mod syntax;
 #[cfg(test)]
 mod tests;
-mod tracking;
-mod vrrp;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use hooks::Hooks;
+use keepalived::hooks::Hooks;
+use keepalived::{instances, lvs, members, syntax, tracking, vrrp};
 use redirector_config::{CLUSTER_FILE, Config, Diagnostics};
 pub use site::node_name;
 use site::{DEFAULT_INTERFACE, Hook, Role, Site, UNKNOWN_ADDRESS, Vip};

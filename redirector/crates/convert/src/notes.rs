@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use super::keepalived::syntax::Parsed;
 use super::statement::Outcome::{Changed, Lost, Unneeded, Used};
 use super::statement::{Location, Outcome, Statement};
-use super::syntax::Parsed;
 
 /// Keywords that the converter does not read, with their outcome and its reason. A trailing `*` makes a keyword a
 /// prefix.

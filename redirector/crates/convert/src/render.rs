@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::scripts::in_shell;
+use super::keepalived::scripts::in_shell;
 use super::site::{
     Hook, LocalCheck, Pool, Probe, ProbeRequest, Role, Service, Site, Timing, UNKNOWN_ADDRESS, Vip, node_name,
 };

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use super::{assert_has, converted, losses, valid};
-use crate::scripts::in_shell;
+use crate::keepalived::scripts::in_shell;
 use crate::site::Hook;
 use crate::{Source, read_site, syntax};
 

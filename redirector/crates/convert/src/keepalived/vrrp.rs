@@ -5,11 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::election::Election;
 use super::instances::{Address, Group, bits};
-use super::site::{LocalCheck, Role, Site, Vip};
 use super::tracking;
+use crate::site::{LocalCheck, Role, Site, Vip};
 
 /// Adds the VIPs of all nodes. The site has its members and services already.
-pub(super) fn add_vips(site: &mut Site, groups: &[Group<'_>]) {
+pub(crate) fn add_vips(site: &mut Site, groups: &[Group<'_>]) {
     // Each element has the VRRP groups of several nodes that share an address.
     let mut routers: Vec<Vec<&Group<'_>>> = Vec::new();
     let mut router_of = BTreeMap::new();

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::instances::Group;
-use super::site::NODES_MAX;
-use super::statement::Statement;
+use crate::site::NODES_MAX;
+use crate::statement::Statement;
 
 const SOURCE: &str = "unicast_src_ip|mcast_src_ip";
 
@@ -27,7 +27,7 @@ impl NodeAddresses<'_> {
 }
 
 /// Returns the address of each member, where it is known. The nodes with a file are first. `given` has priority.
-pub(super) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<Option<IpAddr>> {
+pub(crate) fn find(files: usize, groups: &[Group<'_>], given: &[IpAddr]) -> Vec<Option<IpAddr>> {
     let mut nodes: Vec<NodeAddresses<'_>> = (1..=files).map(|id| read(groups, id)).collect();
     keep_one_family(&mut nodes, given);
     let mut all_peers: Vec<IpAddr> = Vec::new();

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use super::site::NODES_MAX;
-use super::statement::{Location, Statement};
+use crate::site::NODES_MAX;
+use crate::statement::{Location, Statement};
 
 /// Deepest nesting of blocks. keepalived needs four levels.
 const DEPTH_MAX: usize = 32;
@@ -34,15 +34,15 @@ pub type Include<'a> = &'a dyn Fn(&Path) -> Result<Vec<Source>, String>;
 
 /// The files of all nodes.
 #[derive(Default)]
-pub(super) struct Parsed {
+pub(crate) struct Parsed {
     /// One statement for each node. Its block is the node's file, and its word says where that came from.
-    pub(super) nodes: Vec<Statement>,
+    pub(crate) nodes: Vec<Statement>,
     /// Lines that only the parser reads, such as `include`. They are already marked.
-    pub(super) directives: Vec<Statement>,
+    pub(crate) directives: Vec<Statement>,
 }
 
 /// Parses the file of each node. A file with `@host` lines stands for one node for each host that it names.
-pub(super) fn parse(sources: &[Source], include: Include<'_>) -> Parsed {
+pub(crate) fn parse(sources: &[Source], include: Include<'_>) -> Parsed {
     let mut parsed = Parsed::default();
     let mut conditionals: BTreeMap<Location, bool> = BTreeMap::new();
     for source in sources {
@@ -337,7 +337,7 @@ fn tokens(line: &str) -> Vec<Token> {
 
 /// Divides a script into its program and arguments. keepalived reads the quotes and backslashes of a script a second
 /// time, and knows no other syntax of a shell. Returns `None` if a quote or an escape is incomplete.
-pub(super) fn script_words(script: &str) -> Option<Vec<String>> {
+pub(crate) fn script_words(script: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut rest = script.trim_ascii_start();
     while !rest.is_empty() {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::site::Timing;
-use super::statement::Statement;
 use super::syntax;
+use crate::site::Timing;
+use crate::statement::Statement;
 
 /// Longest script, in bytes. No word of a command may be longer.
 const SCRIPT_MAX: usize = 1024;
@@ -16,7 +16,7 @@ const ENV: &str = "/usr/bin/env";
 const SHELL_KEYWORDS: [&str; 11] = [".", ":", "case", "cd", "command", "exec", "exit", "for", "if", "source", "while"];
 
 /// Returns the command for the script that is the first argument of a statement.
-pub(super) fn script(statement: &Statement) -> Option<Vec<String>> {
+pub(crate) fn script(statement: &Statement) -> Option<Vec<String>> {
     if statement.word(1).len() > SCRIPT_MAX {
         return statement.lose(format!("a script has up to {SCRIPT_MAX} bytes: move longer ones to a file"));
     }
@@ -50,7 +50,7 @@ pub(super) fn script(statement: &Statement) -> Option<Vec<String>> {
 }
 
 /// As [`script`], for a keyword that has no further argument.
-pub(super) fn only_script(statement: &Statement) -> Option<Vec<String>> {
+pub(crate) fn only_script(statement: &Statement) -> Option<Vec<String>> {
     if statement.words.len() > 2 {
         statement.mark_changed("only the first word is the script: arguments need quotes");
     }
@@ -58,13 +58,13 @@ pub(super) fn only_script(statement: &Statement) -> Option<Vec<String>> {
 }
 
 /// Returns a command in the form that a probe accepts, which has no empty word.
-pub(super) fn probe_command(command: Vec<String>) -> Vec<String> {
+pub(crate) fn probe_command(command: Vec<String>) -> Vec<String> {
     if command.iter().any(String::is_empty) { in_shell(&shell_line(&command)) } else { command }
 }
 
 /// Returns the command that runs a shell's program. The shell gets the program in its environment: in its command
 /// line, a script such as `pgrep -f NAME` would find the name, and never fail.
-pub(super) fn in_shell(mut program: &str) -> Vec<String> {
+pub(crate) fn in_shell(mut program: &str) -> Vec<String> {
     let mut command = vec![ENV.to_owned()];
     let mut variables = String::new();
     while !program.is_empty() {
@@ -80,17 +80,17 @@ pub(super) fn in_shell(mut program: &str) -> Vec<String> {
 }
 
 /// Returns a command that fails while an interface has no link.
-pub(super) fn carrier_test(interface: &str) -> Vec<String> {
+pub(crate) fn carrier_test(interface: &str) -> Vec<String> {
     ["/bin/grep", "-qx", "1", &format!("/sys/class/net/{interface}/carrier")].map(str::to_owned).into()
 }
 
 /// Returns a command as a shell must read it to pass the same words.
-pub(super) fn shell_line(command: &[String]) -> String {
+pub(crate) fn shell_line(command: &[String]) -> String {
     command.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
 }
 
 /// Returns a word that a shell reads as it is.
-pub(super) fn shell_word(word: &str) -> String {
+pub(crate) fn shell_word(word: &str) -> String {
     if is_plain(word) { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
@@ -99,7 +99,7 @@ fn is_plain(word: &str) -> bool {
 }
 
 /// Returns the user that the `global_defs` of a node name for scripts.
-pub(super) fn default_user(node: &Statement) -> Option<String> {
+pub(crate) fn default_user(node: &Statement) -> Option<String> {
     node.all("global_defs").into_iter().filter_map(|globals| user_name(globals.take("script_user")?)).next_back()
 }
 
@@ -116,7 +116,7 @@ fn user_name(statement: &Statement) -> Option<String> {
 }
 
 /// Sets the user of `command` probes to that of a script. A node has only one, so the first script decides.
-pub(super) fn choose_user(node: &Statement, block: &Statement, check_user: &mut Option<String>) {
+pub(crate) fn choose_user(node: &Statement, block: &Statement, check_user: &mut Option<String>) {
     let user = block.take("user").and_then(user_name).or_else(|| default_user(node)).unwrap_or_else(|| "root".into());
     let chosen = check_user.get_or_insert_with(|| user.clone());
     if *chosen != user {
@@ -125,7 +125,7 @@ pub(super) fn choose_user(node: &Statement, block: &Statement, check_user: &mut 
 }
 
 /// Returns the timing of a probe within its limits. `defaults` applies where a statement is missing.
-pub(super) fn timing(interval: Option<&Statement>, timeout: Option<&Statement>, defaults: Timing) -> Timing {
+pub(crate) fn timing(interval: Option<&Statement>, timeout: Option<&Statement>, defaults: Timing) -> Timing {
     let interval = clamped_time(interval, defaults.interval, 50, Duration::from_secs(3600));
     let timeout = clamped_time(timeout, defaults.timeout, 10, interval.min(Duration::from_secs(60)));
     Timing { interval, timeout, rise: defaults.rise.clamp(1, 100), fall: defaults.fall.clamp(1, 100) }

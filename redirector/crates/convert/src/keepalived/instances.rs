@@ -4,46 +4,46 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ptr;
 
-use super::statement::Statement;
+use crate::statement::Statement;
 
 /// The keywords that choose the master.
 const ELECTION: &str = "state|priority|nopreempt|preempt|preempt_delay";
 
 /// Instances of one node that move together.
-pub(super) struct Group<'a> {
+pub(crate) struct Group<'a> {
     /// The node's id, and its file.
-    pub(super) id: usize,
-    pub(super) node: &'a Statement,
+    pub(crate) id: usize,
+    pub(crate) node: &'a Statement,
     sync_group: Option<&'a Statement>,
     /// There is at least one.
-    pub(super) instances: Vec<&'a Statement>,
+    pub(crate) instances: Vec<&'a Statement>,
     /// The interface of the first instance.
-    pub(super) interface: Option<String>,
-    pub(super) addresses: Vec<Address<'a>>,
+    pub(crate) interface: Option<String>,
+    pub(crate) addresses: Vec<Address<'a>>,
     positions: BTreeMap<IpAddr, usize>,
 }
 
 /// An entry of `virtual_ipaddress`.
-pub(super) struct Address<'a> {
-    pub(super) entry: &'a Statement,
-    pub(super) address: IpAddr,
-    pub(super) prefix_length: Option<u32>,
-    pub(super) interface: Option<String>,
+pub(crate) struct Address<'a> {
+    pub(crate) entry: &'a Statement,
+    pub(crate) address: IpAddr,
+    pub(crate) prefix_length: Option<u32>,
+    pub(crate) interface: Option<String>,
 }
 
 impl<'a> Group<'a> {
     /// Returns the sync group and the instances.
-    pub(super) fn blocks(&self) -> impl Iterator<Item = &'a Statement> {
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = &'a Statement> {
         self.sync_group.into_iter().chain(self.instances.iter().copied())
     }
 
-    pub(super) fn priority(&self) -> u8 {
+    pub(crate) fn priority(&self) -> u8 {
         self.instances[0]
             .value("priority")
             .unwrap_or_else(|| if self.has_master_state() == Some(true) { 255 } else { 100 })
     }
 
-    pub(super) fn is_master(&self) -> bool {
+    pub(crate) fn is_master(&self) -> bool {
         self.has_master_state().unwrap_or_else(|| self.priority() == 255)
     }
 
@@ -56,7 +56,7 @@ impl<'a> Group<'a> {
         Some(state.word(1) == "MASTER")
     }
 
-    pub(super) fn preempts(&self) -> bool {
+    pub(crate) fn preempts(&self) -> bool {
         match self.instances[0].take("nopreempt|preempt") {
             Some(line) if line.word(0) == "nopreempt" && self.is_master() => {
                 line.mark_unneeded("keepalived ignores it with `state MASTER`, so `preempt` is true");
@@ -68,13 +68,13 @@ impl<'a> Group<'a> {
     }
 
     /// Returns whether keepalived ignores the weights in one of its blocks, as it does in the instances of a sync group.
-    pub(super) fn ignores_weights_in(&self, block: &Statement) -> bool {
+    pub(crate) fn ignores_weights_in(&self, block: &Statement) -> bool {
         let forbids = |group: &Statement| group.take("sync_group_tracking_weight|global_tracking").is_none();
         block.word(0) == "vrrp_instance" && self.sync_group.is_some_and(forbids)
     }
 
     /// Returns the line (`no_accept` or strict mode) that makes the master drop packets to the addresses.
-    pub(super) fn no_accept_line(&self) -> Option<&'a Statement> {
+    pub(crate) fn no_accept_line(&self) -> Option<&'a Statement> {
         let instance = self.instances[0];
         // The address owner always accepts packets (RFC 9568, section 6.1).
         if self.priority() == 255 {
@@ -87,7 +87,7 @@ impl<'a> Group<'a> {
         global.chain(instance.all("strict_mode")).next_back().filter(|line| line.is_on())
     }
 
-    pub(super) fn address(&self, address: IpAddr) -> Option<&Address<'a>> {
+    pub(crate) fn address(&self, address: IpAddr) -> Option<&Address<'a>> {
         self.positions.get(&address).map(|position| &self.addresses[*position])
     }
 
@@ -99,7 +99,7 @@ impl<'a> Group<'a> {
 }
 
 /// Returns the VRRP groups of a node that have an address.
-pub(super) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
+pub(crate) fn groups(id: usize, node: &Statement) -> Vec<Group<'_>> {
     let sync_groups = node.all("vrrp_sync_group");
     let mut groups = Vec::<Group<'_>>::new();
     let entries = sync_groups.iter().flat_map(|group| group.entries("group").into_iter().map(|entry| (*group, entry)));
@@ -191,7 +191,7 @@ fn address<'a>(entry: &'a Statement, default_interface: Option<&String>) -> Opti
 }
 
 /// Checks the name of an interface.
-pub(super) fn interface_name(statement: &Statement, name: &str) -> Option<String> {
+pub(crate) fn interface_name(statement: &Statement, name: &str) -> Option<String> {
     let fits = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
     if fits && name.len() <= 15 && name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
         Some(name.to_owned())
@@ -201,7 +201,7 @@ pub(super) fn interface_name(statement: &Statement, name: &str) -> Option<String
 }
 
 /// Returns an address as a number, and its width in bits.
-pub(super) fn bits(address: IpAddr) -> (u128, u32) {
+pub(crate) fn bits(address: IpAddr) -> (u128, u32) {
     match address {
         IpAddr::V4(address) => (address.to_bits().into(), 32),
         IpAddr::V6(address) => (address.to_bits(), 128),

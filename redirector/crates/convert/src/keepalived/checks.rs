@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::render::{list, string};
 use super::scripts;
-use super::site::{Pool, Probe, ProbeRequest, Timing};
-use super::statement::Statement;
+use crate::render::{list, string};
+use crate::site::{Pool, Probe, ProbeRequest, Timing};
+use crate::statement::Statement;
 
 const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK|PING_CHECK|UDP_CHECK";
 /// Settings that checks inherit from their real server and virtual server.
@@ -29,13 +29,13 @@ type Keys = Vec<(&'static str, String)>;
 
 /// A `real_server`, with the blocks around it.
 #[derive(Clone, Copy)]
-pub(super) struct RealServer<'a> {
-    pub(super) node: &'a Statement,
-    pub(super) virtual_server: &'a Statement,
-    pub(super) block: &'a Statement,
-    pub(super) address: IpAddr,
+pub(crate) struct RealServer<'a> {
+    pub(crate) node: &'a Statement,
+    pub(crate) virtual_server: &'a Statement,
+    pub(crate) block: &'a Statement,
+    pub(crate) address: IpAddr,
     /// 0 if neither it nor its virtual server has one.
-    pub(super) port: u16,
+    pub(crate) port: u16,
 }
 
 impl<'a> RealServer<'a> {
@@ -46,7 +46,7 @@ impl<'a> RealServer<'a> {
 }
 
 /// Gives a pool the probe that all its real servers have, or else each backend its own.
-pub(super) fn add_probes(pool: &mut Pool, servers: &[RealServer<'_>], check_user: &mut Option<String>) {
+pub(crate) fn add_probes(pool: &mut Pool, servers: &[RealServer<'_>], check_user: &mut Option<String>) {
     let probes: Vec<Option<Probe>> = servers.iter().map(|server| first_check(server, check_user)).collect();
     for block in servers.iter().flat_map(|server| [server.block, server.virtual_server]) {
         for unused in block.all(INHERITED).into_iter().filter(|line| line.outcome().is_none()) {

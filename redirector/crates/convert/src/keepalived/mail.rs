@@ -1,8 +1,8 @@
 //! Converts keepalived's mail alerts to a hook that sends the mail with curl.
 
 use super::scripts::shell_word;
-use super::site::Hook;
-use super::statement::Statement;
+use crate::site::Hook;
+use crate::statement::Statement;
 
 /// The keywords of `global_defs` that say how mail is sent.
 const DELIVERY_KEYWORDS: &str =
@@ -12,7 +12,7 @@ const DELIVERY_KEYWORDS: &str =
 const SWITCH_KEYWORDS: &str = "smtp_alert|smtp_alert_vrrp|smtp_alert_checker";
 
 /// Collects the mail alerts of one node.
-pub(super) struct MailAlerts<'a> {
+pub(crate) struct MailAlerts<'a> {
     node: &'a Statement,
     /// The events for which keepalived sends mail.
     events: Vec<&'static str>,
@@ -21,17 +21,17 @@ pub(super) struct MailAlerts<'a> {
 }
 
 impl<'a> MailAlerts<'a> {
-    pub(super) fn new(node: &'a Statement) -> Self {
+    pub(crate) fn new(node: &'a Statement) -> Self {
         Self { node, events: Vec::new(), switches: Vec::new() }
     }
 
     /// Returns the value of a switch in `global_defs`, or else that of the general `smtp_alert`.
-    pub(super) fn global_switch(&self, keyword: &str) -> Option<bool> {
+    pub(crate) fn global_switch(&self, keyword: &str) -> Option<bool> {
         self.global(keyword).or_else(|| self.global("smtp_alert")).map(Statement::is_on)
     }
 
     /// Subscribes to the events of a subject if alerts are on for this block. Its own `smtp_alert` overrides the default.
-    pub(super) fn add(&mut self, block: &'a Statement, events: &[&'static str], is_on_by_default: bool) {
+    pub(crate) fn add(&mut self, block: &'a Statement, events: &[&'static str], is_on_by_default: bool) {
         let switches = block.all("smtp_alert");
         let is_on = switches.last().copied().map_or(is_on_by_default, Statement::is_on);
         if is_on && !self.events.contains(&events[0]) {
@@ -41,7 +41,7 @@ impl<'a> MailAlerts<'a> {
     }
 
     /// Returns the hook, unless keepalived sends no mail. Marks all statements about mail.
-    pub(super) fn into_hook(self) -> Option<Hook> {
+    pub(crate) fn into_hook(self) -> Option<Hook> {
         let script = self.script();
 
         let mut lines = Vec::new();

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::checks::{self, RealServer};
 use super::hooks::Hooks;
 use super::instances::{Group, bits};
-use super::site::{Backend, Pool, Service, Site};
-use super::statement::{Outcome, Statement, is_unicast};
+use crate::site::{Backend, Pool, Service, Site};
+use crate::statement::{Outcome, Statement, is_unicast};
 
 const METHOD: &str = "lb_kind|lvs_method";
 const FWMARK_REASON: &str =
@@ -92,7 +92,7 @@ impl Known {
 }
 
 /// Adds the virtual servers of all nodes.
-pub(super) fn add_services<'a>(site: &mut Site, nodes: &'a [Statement], groups: &[Group<'_>], hooks: &mut [Hooks<'a>]) {
+pub(crate) fn add_services<'a>(site: &mut Site, nodes: &'a [Statement], groups: &[Group<'_>], hooks: &mut [Hooks<'a>]) {
     let vrrp = groups.iter().flat_map(|group| &group.addresses).map(|own| own.address).collect();
     let mut known = Known { vrrp, ..Known::default() };
     for (node, hooks) in nodes.iter().zip(hooks) {

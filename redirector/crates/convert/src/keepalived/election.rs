@@ -3,15 +3,15 @@
 use std::cmp::Reverse;
 
 use super::instances::Group;
-use super::site::Site;
-use super::statement::Statement;
+use crate::site::Site;
+use crate::statement::Statement;
 
 /// How keepalived chooses the master of one virtual router.
-pub(super) struct Election<'a> {
+pub(crate) struct Election<'a> {
     /// Node ids, the preferred node first.
-    pub(super) nodes: Vec<usize>,
+    pub(crate) nodes: Vec<usize>,
     /// Whether the preferred node takes the addresses back.
-    pub(super) preempt: bool,
+    pub(crate) preempt: bool,
     /// The nodes that have a file, in the same order. There is at least one.
     ranked: Vec<&'a Group<'a>>,
     has_all_files: bool,
@@ -19,7 +19,7 @@ pub(super) struct Election<'a> {
 
 /// Whether keepalived's master yields to a healthy node when a weighted check fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum WeightEffect {
+pub(crate) enum WeightEffect {
     Always,
     /// It depends on the node, on other checks, or on a file that is missing.
     Sometimes,
@@ -27,7 +27,7 @@ pub(super) enum WeightEffect {
 }
 
 impl<'a> Election<'a> {
-    pub(super) fn of(site: &Site, peers: &[&'a Group<'a>]) -> Self {
+    pub(crate) fn of(site: &Site, peers: &[&'a Group<'a>]) -> Self {
         let mut ranked = peers.to_vec();
         ranked.sort_by_key(|group| Reverse((group.priority(), group.is_master())));
         let preferred = ranked[0];
@@ -56,12 +56,12 @@ impl<'a> Election<'a> {
     }
 
     /// Returns the line of the preferred node that decides about preemption, or else its instance.
-    pub(super) fn line(&self) -> &'a Statement {
+    pub(crate) fn line(&self) -> &'a Statement {
         preemption_line(self.ranked[0])
     }
 
     /// Returns the effect of one weight. `total` is the sum of the absolute values of all weights.
-    pub(super) fn effect_of(&self, weight: i32, total: i32) -> WeightEffect {
+    pub(crate) fn effect_of(&self, weight: i32, total: i32) -> WeightEffect {
         if !self.has_all_files {
             return WeightEffect::Sometimes;
         }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::election::{Election, WeightEffect};
 use super::instances::Group;
 use super::scripts::{self, shell_line, shell_word};
-use super::site::{LocalCheck, Probe, ProbeRequest, Timing};
-use super::statement::Statement;
+use crate::site::{LocalCheck, Probe, ProbeRequest, Timing};
+use crate::statement::Statement;
 
 /// The keywords that list what an instance tracks.
-pub(super) const LISTS: &str = "track_script|track_process|track_interface";
+pub(crate) const LISTS: &str = "track_script|track_process|track_interface";
 
 /// The defaults of a `vrrp_script`. Its timeout is its interval.
 const DEFAULT: Timing = Timing { interval: Duration::from_secs(1), timeout: Duration::MAX, rise: 1, fall: 1 };
@@ -28,7 +28,7 @@ struct Tracked<'a> {
 }
 
 /// Combines all that a group tracks into one check, which fails when keepalived would fail over.
-pub(super) fn check(group: &Group<'_>, election: &Election<'_>, check_user: &mut Option<String>) -> Option<LocalCheck> {
+pub(crate) fn check(group: &Group<'_>, election: &Election<'_>, check_user: &mut Option<String>) -> Option<LocalCheck> {
     let all: Vec<Tracked<'_>> = group.blocks().flat_map(|block| tracked_in(group, block, check_user)).collect();
     let timing = all.first()?.timing;
     let is_weighted = all.iter().all(|tracked| tracked.weight != 0);
@@ -100,7 +100,7 @@ fn tracked_in<'a>(group: &Group<'a>, block: &'a Statement, check_user: &mut Opti
 }
 
 /// Marks the definitions that no probe uses.
-pub(super) fn mark_untracked(node: &Statement) {
+pub(crate) fn mark_untracked(node: &Statement) {
     for definition in node.all("vrrp_script|vrrp_track_process").into_iter().filter(|one| one.outcome().is_none()) {
         definition.mark_all_unneeded("no floating VIP tracks it");
     }

@@ -3,8 +3,8 @@
 use super::instances::Group;
 use super::mail::MailAlerts;
 use super::scripts::{self, shell_line, shell_word};
-use super::site::{Hook, Role, Site};
-use super::statement::Statement;
+use crate::site::{Hook, Role, Site};
+use crate::statement::Statement;
 
 const SERVICE_EVENTS: [&str; 2] = ["service-up", "service-down"];
 const BACKEND_EVENTS: [&str; 2] = ["backend-up", "backend-down"];
@@ -14,19 +14,19 @@ const VRRP_STATES: [(&str, &str); 3] =
     [("notify_master", "MASTER"), ("notify_backup", "BACKUP"), ("notify_fault", "FAULT")];
 
 /// Collects the hooks of one node.
-pub(super) struct Hooks<'a> {
+pub(crate) struct Hooks<'a> {
     node: &'a Statement,
     hooks: Vec<Hook>,
     mail: MailAlerts<'a>,
 }
 
 impl<'a> Hooks<'a> {
-    pub(super) fn new(node: &'a Statement) -> Self {
+    pub(crate) fn new(node: &'a Statement) -> Self {
         Self { node, hooks: Vec::new(), mail: MailAlerts::new(node) }
     }
 
     /// Adds the scripts and mail alerts of a `virtual_server`.
-    pub(super) fn add_virtual_server(&mut self, block: &'a Statement, service: &str) {
+    pub(crate) fn add_virtual_server(&mut self, block: &'a Statement, service: &str) {
         let scripts = ["quorum_up", "quorum_down"].map(|keyword| self.script(block, keyword, &[]));
         self.add_hook(SERVICE_EVENTS, service, scripts.map(Vec::from_iter));
 
@@ -35,7 +35,7 @@ impl<'a> Hooks<'a> {
     }
 
     /// Adds the scripts and mail alerts of a `real_server`.
-    pub(super) fn add_real_server(&mut self, block: &'a Statement, backend: &str) {
+    pub(crate) fn add_real_server(&mut self, block: &'a Statement, backend: &str) {
         let scripts = ["notify_up", "notify_down"].map(|keyword| self.script(block, keyword, &[]));
         self.add_hook(BACKEND_EVENTS, backend, scripts.map(Vec::from_iter));
 
@@ -45,7 +45,7 @@ impl<'a> Hooks<'a> {
     }
 
     /// Adds the scripts and mail alerts of a VRRP group. They follow its floating VIP, or else its first one.
-    pub(super) fn add_group(&mut self, site: &Site, group: &Group<'a>) {
+    pub(crate) fn add_group(&mut self, site: &Site, group: &Group<'a>) {
         let vips = group.addresses.iter().filter_map(|own| site.vip(own.address));
         let Some(vip) = vips.min_by_key(|vip| !matches!(vip.role, Role::Floating { .. })) else { return };
         let is_on_by_default = self.mail.global_switch("smtp_alert_vrrp").unwrap_or(false);
@@ -60,7 +60,7 @@ impl<'a> Hooks<'a> {
     }
 
     /// Returns all hooks, including the one that sends mail.
-    pub(super) fn finish(mut self) -> Vec<Hook> {
+    pub(crate) fn finish(mut self) -> Vec<Hook> {
         self.hooks.extend(self.mail.into_hook());
         self.hooks
     }
