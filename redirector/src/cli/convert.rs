@@ -1,6 +1,7 @@
-//! `convert`: writes the files of a cluster from those of keepalived.
+//! `convert`: writes the files of a cluster from those of keepalived and HAProxy.
 
 use std::cell::Cell;
+use std::env;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::net::IpAddr;
@@ -9,14 +10,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use redirector_config::{CLUSTER_FILE, named_file};
-use redirector_convert::{Converted, Source, node_file, node_name};
+use redirector_convert::{Converted, Source, is_of_haproxy, node_file, node_name};
 
 use super::outcome::Outcome;
 use super::output::{self, wrap};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Convert {
-    /// The keepalived.conf of one node, or that of each node. The nodes are named lb1, lb2 and so on, in this order.
+    /// The keepalived.conf of one node or of each, the files of HAProxy, or both. The nodes are named lb1, lb2 and so on,
+    /// in the order of their keepalived.conf.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// The address of a node, once for each, in the order of the files [default: the addresses of unicast VRRP].
@@ -30,15 +32,19 @@ pub(super) struct Convert {
 impl Convert {
     pub(super) fn run(self, outcome: &mut Outcome) -> Result<()> {
         let sources: Vec<Source> = self.files.iter().map(|path| read(path)).collect::<Result<_>>()?;
-        sources.iter().try_for_each(ensure_of_keepalived)?;
+        sources.iter().filter(|source| !is_of_haproxy(source)).try_for_each(ensure_of_keepalived)?;
         let mut key = [0; 16];
         getrandom::fill(&mut key).context("cannot get random bytes from the kernel")?;
         let key = format!("{:032x}", u128::from_le_bytes(key));
         let included_bytes = Cell::new(0);
         let include = |pattern: &Path| read_matching(pattern, &included_bytes).map_err(|error| format!("{error:#}"));
-        let converted = redirector_convert::convert(&sources, &include, &self.nodes, &key);
+        let environment = |name: &str| env::var(name).ok();
+        let converted = redirector_convert::convert(&sources, &include, &environment, &self.nodes, &key);
         output::print(&converted.report)?;
-        ensure!(converted.has_vips, "nothing is written: no vrrp_instance and no virtual_server can be carried over");
+        ensure!(
+            converted.has_vips,
+            "nothing is written: no vrrp_instance, virtual_server, frontend or listen can be carried over"
+        );
         let names = self.write(&converted)?;
         outcome.changed = true;
         outcome.set("files", names.clone());
@@ -102,13 +108,13 @@ fn ensure_of_keepalived(Source { path, text }: &Source) -> Result<()> {
     ensure!(
         first.peek().is_none() || first.any(|line| STARTS.iter().any(|start| line.starts_with(start))),
         "nothing is written: {} does not start like a keepalived.conf, with a block such as vrrp_instance or \
-         virtual_server. Check the path, and that the file is saved as UTF-8",
+         virtual_server, or like a haproxy.cfg, with a section such as global or listen. Check the path, and that the file is saved as UTF-8",
         path.display()
     );
     Ok(())
 }
 
-/// Reads the files of an `include`, in the order of their names. All includes together have the limit of one file, since
+/// Reads the files of an `include` or of an ACL, in the order of their names. All includes together have the limit of one file, since
 /// a wildcard may match any number of them.
 fn read_matching(pattern: &Path, included_bytes: &Cell<u64>) -> Result<Vec<Source>> {
     let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
@@ -126,6 +132,7 @@ fn read_matching(pattern: &Path, included_bytes: &Cell<u64>) -> Result<Vec<Sourc
 fn next_steps(converted: &Converted, directory: &Path) -> String {
     let mut text = converted.tasks.iter().map(|task| step(task)).collect::<String>();
     let directory = directory.display();
+    let units = converted.units.join(" ");
     let is_cluster = converted.nodes.len() > 1;
     if is_cluster {
         text += &format!("- Create the certificates:\n    redirector pki init --dir {directory} --cluster 1\n");
@@ -136,20 +143,24 @@ fn next_steps(converted: &Converted, directory: &Path) -> String {
         );
     }
     text += &format!(
-        "- Check the files. On a host where keepalived holds a VIP, this reports that VIP:\n    redirector check {directory}/node.toml\n"
+        "- Check the files. On a host that still has a VIP as an address, this reports that VIP:\n    redirector check {directory}/node.toml\n"
     );
+    if converted.units.contains(&"haproxy") && converted.losses > 0 {
+        text +=
+            &step("If HAProxy must still serve what is not carried over, keep it running without the other sections.");
+    }
     if is_cluster {
         text += &step(
             "Copy to /etc/redirector/ on each node: its file as node.toml, cluster.toml, ca.crt, and its node-NAME.crt and \
              node-NAME.key. Keep ca.key secret.",
         );
-        text + &step(
-            "On each node, run `systemctl disable --now keepalived`, and start `redirector run`. Then run `redirector init` on one.",
-        )
+        text + &step(&format!(
+            "On each node, run `systemctl disable --now {units}`, and start `redirector run`. Then run `redirector init` on one."
+        ))
     } else {
-        text + &step(
-            "Copy both files to /etc/redirector/. Run `systemctl disable --now keepalived`, and start `redirector run`.",
-        )
+        text + &step(&format!(
+            "Copy both files to /etc/redirector/. Run `systemctl disable --now {units}`, and start `redirector run`."
+        ))
     }
 }
 

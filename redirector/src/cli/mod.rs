@@ -83,7 +83,7 @@ enum Command {
     Generate(generate::Generate),
     /// Check a configuration file and report all errors.
     Check(config::Check),
-    /// Convert the configuration of keepalived. Each line that is not carried over is named.
+    /// Convert the configuration of keepalived or HAProxy. Each line that is not carried over is named.
     Convert(WithOutput<convert::Convert>),
     /// Apply a new configuration to the cluster: all changes or none.
     Apply(WithOutput<config::Apply>),

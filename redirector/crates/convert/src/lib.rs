@@ -1,30 +1,33 @@
-//! Converts keepalived configurations to Redirector's node and cluster files. It opens no file itself.
+//! Converts the configurations of keepalived and HAProxy to Redirector's node and cluster files. It opens no file
+//! itself.
 //!
 //! ```text
-//! text ─ syntax ─ statements ─ members, lvs + checks, instances + vrrp + election + tracking, hooks ─ site ─ TOML
-//!                     └─ marks: used, changed, not needed, lost ─ notes ─ report
+//! texts ─ keepalived, haproxy ─ site ─ render + blanks ─ TOML
+//!           └─ marks on statements: used, changed, not needed, lost ─ notes ─ report
 //! ```
 #![deny(unsafe_code)]
 
+mod blanks;
+mod haproxy;
 mod keepalived;
 mod notes;
 mod render;
 mod site;
+mod source;
 mod statement;
 #[cfg(test)]
 mod tests;
+mod values;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use keepalived::hooks::Hooks;
-use keepalived::{instances, lvs, members, syntax, tracking, vrrp};
+use blanks::Blanks;
+pub use haproxy::is_of_haproxy;
 use redirector_config::{CLUSTER_FILE, Config, Diagnostics};
 pub use site::node_name;
-use site::{DEFAULT_INTERFACE, Hook, Role, Site, UNKNOWN_ADDRESS, Vip};
+use site::{DEFAULT_INTERFACE, Pool, Probe, Role, Site};
+pub use source::{Environment, Include, Source};
 use statement::Outcome;
-use syntax::Parsed;
-pub use syntax::{Include, Source};
 
 /// The result of a conversion.
 pub struct Converted {
@@ -46,6 +49,8 @@ pub struct Converted {
     pub tasks: Vec<String>,
     /// Whether any VIP was converted.
     pub has_vips: bool,
+    /// The systemd units of the programs whose files were read.
+    pub units: Vec<&'static str>,
 }
 
 impl Converted {
@@ -68,35 +73,53 @@ pub fn node_file(id: usize) -> String {
     if id == 1 { "node.toml".to_owned() } else { format!("node-{id}.toml") }
 }
 
-/// Converts the files of one or more nodes. `addresses` are those of the first nodes, and `key` is the cluster's.
-pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], key: &str) -> Converted {
-    let parsed = syntax::parse(sources, include);
-    let (mut site, hooks) = read_site(&parsed, addresses);
-    let tasks = tasks(&site);
+/// Converts the keepalived.conf of one or more nodes, the files of HAProxy, or both. `addresses` are those of the first
+/// nodes, and `key` is the cluster's.
+pub fn convert(
+    sources: &[Source],
+    include: Include<'_>,
+    environment: Environment<'_>,
+    addresses: &[IpAddr],
+    key: &str,
+) -> Converted {
+    let (of_haproxy, of_keepalived): (Vec<_>, Vec<_>) = sources.iter().cloned().partition(is_of_haproxy);
+    let parsed = keepalived::syntax::parse(&of_keepalived, include);
+    let proxies = haproxy::parse(&of_haproxy, environment);
+    let (mut site, hooks) = keepalived::read_site(&parsed, addresses, |site, vrrp| {
+        haproxy::add_services(site, &proxies, vrrp, include);
+    });
+    if site.members.is_empty() && !site.snat_families.is_empty() {
+        site.members.push(addresses.first().copied());
+    }
+    let tasks = [blanks::tasks(&site), tasks(&site)].concat();
     if site.interfaces.is_empty() {
         site.interfaces.push(DEFAULT_INTERFACE.to_owned());
     }
-    let notes = notes::collect(&parsed);
+
+    let notes = [keepalived::notes(&parsed), haproxy::notes(&proxies)].concat();
     let report = notes::report(&notes);
+    let units = [("keepalived", &of_keepalived), ("haproxy", &of_haproxy)];
+    let units: Vec<&str> = units.into_iter().filter(|(_, files)| !files.is_empty()).map(|(unit, _)| unit).collect();
+    let heading = format!("Converted from {}.", units.join(" and "));
+    let cluster = |blanks| format!("# {heading}\n{}\n{}", site.cluster_file(blanks), lines("# ", &report));
     let node_text = |index: usize| {
         let (heading, hooks) = match parsed.nodes.get(index) {
             Some(node) => (format!("Converted from {}.", node.word(0)), hooks.get(index)),
+            None if site.files == 0 => (heading.clone(), None),
             None => ("The file of this node was not converted. It has the hooks of lb1.".to_owned(), hooks.first()),
         };
         lines("# ", &[heading]) + &site.node_file(index + 1, key, hooks.map_or(&[], Vec::as_slice))
     };
-    let cluster = format!("# Converted from keepalived.\n{}\n{}", site.cluster_file(), lines("# ", &report));
-    // 100::/64 is for packets that are discarded (RFC 6666).
-    let fill = |text: String, id| text.replacen(UNKNOWN_ADDRESS, &format!("100::{id:x}"), 1);
     Converted {
-        filled_cluster: (1..=site.members.len()).fold(cluster.clone(), fill),
+        filled_cluster: cluster(Blanks::Filled),
         nodes: (0..site.members.len().max(1)).map(node_text).collect(),
-        cluster,
+        cluster: cluster(Blanks::Marked),
         report: lines("", &report),
         losses: notes.iter().filter(|note| note.outcome == Outcome::Lost).count(),
         differences: notes.iter().filter(|note| note.outcome == Outcome::Changed).count(),
-        has_all_files: site.files >= site.members.len(),
+        has_all_files: site.files == 0 || site.files >= site.members.len(),
         tasks,
+        units,
         has_vips: !site.vips.is_empty(),
     }
 }
@@ -107,40 +130,11 @@ pub fn convert(sources: &[Source], include: Include<'_>, addresses: &[IpAddr], k
 /// Only if it has found a bug.
 pub fn fuzz(bytes: &[u8]) {
     let sources = [Source { path: "keepalived.conf".into(), text: String::from_utf8_lossy(bytes).into_owned() }];
-    let converted = convert(&sources, &|_| Ok(sources.to_vec()), &[], "000102030405060708090a0b0c0d0e0f");
+    let converted = convert(&sources, &|_| Ok(sources.to_vec()), &|_| None, &[], "000102030405060708090a0b0c0d0e0f");
     assert!(converted.report.chars().all(|c| c == '\n' || !c.is_control()));
     if let Err(errors) = converted.check() {
         assert!(!errors.to_string().is_empty());
     }
-}
-
-/// Returns the site, and the hooks of each node that has a file.
-fn read_site(parsed: &Parsed, addresses: &[IpAddr]) -> (Site, Vec<Vec<Hook>>) {
-    let groups: Vec<_> = parsed.nodes.iter().zip(1..).flat_map(|(node, id)| instances::groups(id, node)).collect();
-    let files = parsed.nodes.len();
-    let mut site = Site::new(files, members::find(files, &groups, addresses));
-    site.interfaces.extend(groups.iter().find_map(|group| group.interface.clone()));
-    let mut hooks: Vec<Hooks<'_>> = parsed.nodes.iter().map(Hooks::new).collect();
-    lvs::add_services(&mut site, &parsed.nodes, &groups, &mut hooks);
-    vrrp::add_vips(&mut site, &groups);
-    for address in site.services.iter().map(|service| service.vip).collect::<Vec<_>>() {
-        site.add_vip(Vip { address, interface: None, prefix_length: None, role: Role::Routed });
-    }
-    let mut seen = BTreeSet::new();
-    site.interfaces.retain(|name| seen.insert(name.clone()));
-    for group in &groups {
-        hooks[group.id - 1].add_group(&site, group);
-    }
-    for node in &parsed.nodes {
-        tracking::mark_untracked(node);
-        for globals in node.all("global_defs") {
-            globals.mark_used();
-            for unused in globals.all("script_user").into_iter().filter(|line| line.outcome().is_none()) {
-                unused.mark_unneeded("no script runs as this user");
-            }
-        }
-    }
-    (site, hooks.into_iter().map(Hooks::finish).collect())
 }
 
 /// Returns what the files cannot tell, and what the user should know before the first start.
@@ -148,13 +142,9 @@ fn tasks(site: &Site) -> Vec<String> {
     let has_vip = |is_wanted: fn(&Role) -> bool| site.vips.iter().any(|vip| is_wanted(&vip.role));
     let has_mode = |mode| site.pools.iter().any(|pool| pool.mode == mode);
     let tasks = [
-        (
-            site.members.contains(&None),
-            "Replace each FILL-IN in cluster.toml by the address of that node. Remove its [[member]] if it has another one.",
-        ),
         (site.interfaces.is_empty(), "The files name no interface: correct eth0 in the new files."),
         (
-            site.members.len() > site.files && has_vip(|role| !matches!(role, Role::Routed)),
+            site.members.len() > site.files && has_vip(|role| !matches!(role, Role::Routed | Role::OnLink)),
             "The priority of a node without a file is a guess: check `nodes` and `preempt` of each VIP.",
         ),
         (
@@ -164,6 +154,18 @@ fn tasks(site: &Site) -> Vec<String> {
         (
             has_mode("nat") && !has_vip(|role| matches!(role, Role::Balanced { is_gateway: true, .. })),
             "Backends in mode \"nat\" must reply through the nodes. Add their gateway as a [[vip]] with advertise = \"arp\".",
+        ),
+        (
+            site.vips.iter().any(|vip| matches!(vip.role, Role::OnLink) && !vip.address.is_unspecified()),
+            "The address of a `bind` is now a VIP, which no interface may have. If it is a node's own, choose another.",
+        ),
+        (
+            has_mode("snat"),
+            "If the backends have firewalls, allow the `source` addresses, and the nodes' own for probes.",
+        ),
+        (
+            site.pools.iter().flat_map(Pool::probes).any(Probe::has_password),
+            "Put each probe's password into its `password_file` on every node, readable only by root.",
         ),
         (has_mode("ipip") || has_mode("gue"), "Run `redirector run --decap` on the backends behind tunnels."),
         (

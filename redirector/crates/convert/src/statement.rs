@@ -1,4 +1,4 @@
-//! The statements of a keepalived file, and what became of each.
+//! The statements of a file, and what became of each.
 //!
 //! The code that reads a statement marks it. `notes` reports a statement without a mark as lost, so none is dropped
 //! silently.
@@ -10,6 +10,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::str::FromStr;
 use std::time::Duration;
+
+use crate::values::is_unicast;
 
 /// A line of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,11 +30,11 @@ impl fmt::Display for Location {
 /// What became of a statement, the worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Outcome {
-    /// It has an effect in keepalived that the new files lack.
+    /// It has an effect that the new files lack.
     Lost,
     /// It is carried over, but Redirector behaves differently.
     Changed,
-    /// It has no effect, or concerns only how keepalived works.
+    /// It has no effect, or concerns only how keepalived or HAProxy works.
     Unneeded,
     /// It is carried over.
     Used,
@@ -78,6 +80,11 @@ impl Statement {
     /// Returns the outcome and its reason. `None` if no code has read the statement.
     pub(super) fn outcome(&self) -> Option<(Outcome, String)> {
         self.outcome.borrow().clone()
+    }
+
+    /// Returns the reason if the statement is lost.
+    pub(super) fn loss(&self) -> Option<String> {
+        self.outcome().filter(|(outcome, _)| *outcome == Outcome::Lost).map(|(_, reason)| reason)
     }
 
     /// Records an outcome, unless the statement has a worse one. Several differences are all kept.
@@ -195,9 +202,4 @@ impl Statement {
             Err(_) => self.lose(format!("{text:?} is not an IP address")),
         }
     }
-}
-
-/// Returns whether a host can have this address on a network.
-pub(super) fn is_unicast(address: IpAddr) -> bool {
-    !(address.is_unspecified() || address.is_loopback() || address.is_multicast() || address == IpAddr::from([255; 4]))
 }

@@ -3,6 +3,7 @@ use std::path::Path;
 use super::*;
 
 mod defaults;
+mod haproxy;
 mod large;
 mod scripts;
 
@@ -113,7 +114,7 @@ virtual_server group names {
 fn converted(texts: &[&str]) -> Converted {
     let source = |(text, id): (&&str, u8)| Source { path: format!("n{id}").into(), text: (*text).to_owned() };
     let sources: Vec<Source> = texts.iter().zip(1..).map(source).collect();
-    convert(&sources, &|_: &Path| Ok(sources[..1].to_vec()), &[], KEY)
+    convert(&sources, &|_: &Path| Ok(sources[..1].to_vec()), &|_| None, &[], KEY)
 }
 
 /// As [`converted`], and the result must be a valid configuration.
@@ -138,9 +139,10 @@ fn losses(converted: &Converted) -> &str {
 
 /// Returns whether the report names a line of the first file.
 fn is_named(text: &str, line: usize) -> bool {
-    let parsed = syntax::parse(&[Source { path: "n1".into(), text: text.into() }], &|_: &Path| Ok(Vec::new()));
-    read_site(&parsed, &[]);
-    notes::collect(&parsed).iter().any(|note| (note.location.line..=note.last_line).contains(&line))
+    let parsed =
+        keepalived::syntax::parse(&[Source { path: "n1".into(), text: text.into() }], &|_: &Path| Ok(Vec::new()));
+    keepalived::read_site(&parsed, &[], |_, _| {});
+    keepalived::notes(&parsed).iter().any(|note| (note.location.line..=note.last_line).contains(&line))
 }
 
 #[test]

@@ -9,23 +9,16 @@ use std::time::Duration;
 
 use super::scripts;
 use crate::render::{list, string};
-use crate::site::{Pool, Probe, ProbeRequest, Timing};
+use crate::site::{Keys, Pool, Probe, ProbeRequest, Timing};
 use crate::statement::Statement;
+use crate::values::{TEXT_BYTES_MAX, is_domain, is_request_path};
 
 const CHECKS: &str = "TCP_CHECK|HTTP_GET|SSL_GET|SMTP_CHECK|DNS_CHECK|MISC_CHECK|PING_CHECK|UDP_CHECK";
 /// Settings that checks inherit from their real server and virtual server.
 const INHERITED: &str = "delay_loop|connect_timeout|retry|nb_get_retry|virtualhost";
 
-/// The longest path, body or payload that a probe accepts.
-const TEXT_BYTES_MAX: usize = 1024;
 /// The status codes that a probe accepts.
 const STATUS_CODES: RangeInclusive<u16> = 100..=699;
-// The limits of RFC 1035, section 2.3.4.
-const LABEL_BYTES_MAX: usize = 63;
-const DOMAIN_BYTES_MAX: usize = 253;
-
-/// Keys of `[pool.probe]`, with their values as TOML text.
-type Keys = Vec<(&'static str, String)>;
 
 /// A `real_server`, with the blocks around it.
 #[derive(Clone, Copy)]
@@ -53,11 +46,7 @@ pub(crate) fn add_probes(pool: &mut Pool, servers: &[RealServer<'_>], check_user
             unused.mark_unneeded("no probe uses it");
         }
     }
-    if probes.iter().all(|probe| *probe == probes[0]) {
-        pool.probe = probes.into_iter().next().flatten();
-    } else {
-        pool.backends.iter_mut().zip(probes).for_each(|(backend, probe)| backend.probe = probe);
-    }
+    pool.set_probes(probes);
 }
 
 /// Converts one check of a real server. It prefers a check that tests more than the L4 check does.
@@ -135,7 +124,7 @@ fn http(server: &RealServer<'_>, check: &Statement) -> Option<Keys> {
     further.iter().for_each(|url| url.mark_lost("a probe asks for one path"));
     url.mark_used();
     let path = url.value::<String>("path").or_else(|| check.lose("its `path` is not valid"))?;
-    if !path.starts_with('/') || !path.chars().all(|c| c.is_ascii_graphic()) || path.len() > TEXT_BYTES_MAX {
+    if !is_request_path(&path) {
         return check.lose(format!("{path:?} is not the path of a request"));
     }
     let mut keys = vec![("path", string(&path))];
@@ -170,15 +159,7 @@ fn statuses(line: &Statement) -> Option<String> {
 
 fn domain(line: &Statement) -> Option<String> {
     let name: String = line.argument()?;
-    let is_label = |label: &str| {
-        (1..=LABEL_BYTES_MAX).contains(&label.len())
-            && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
-    };
-    if name.len() <= DOMAIN_BYTES_MAX && name.strip_suffix('.').unwrap_or(&name).split('.').all(is_label) {
-        Some(name)
-    } else {
-        line.lose("this is not a host name")
-    }
+    if is_domain(&name) { Some(name) } else { line.lose("this is not a host name") }
 }
 
 fn dns(check: &Statement) -> Option<Keys> {

@@ -2,12 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::rc::Rc;
+
+use redirector_config::PortRange;
 
 use super::checks::{self, RealServer};
 use super::hooks::Hooks;
-use super::instances::{Group, bits};
-use crate::site::{Backend, Pool, Service, Site};
-use crate::statement::{Outcome, Statement, is_unicast};
+use super::instances::bits;
+use crate::site::{Backend, Balancing, Host, Pool, Service, Site};
+use crate::statement::Statement;
+use crate::values::is_unicast;
 
 const METHOD: &str = "lb_kind|lvs_method";
 const FWMARK_REASON: &str =
@@ -27,7 +31,7 @@ struct Socket {
 
 impl Socket {
     fn of(service: &Service) -> Self {
-        Self { address: service.vip, protocol: service.protocol, port: service.port }
+        Self { address: service.vip, protocol: service.protocol, port: service.ports.first }
     }
 }
 
@@ -74,7 +78,7 @@ impl Known {
             site.services.push(service.clone());
         }
         for pool in pools {
-            let addresses = pool.backends.iter().map(|backend| backend.address);
+            let addresses = pool.backends.iter().filter_map(Backend::address);
             self.backends.extend(addresses.clone());
             site.nat_backends.extend(addresses.filter(|_| pool.mode == "nat"));
             self.pools.insert(pool.name.clone(), site.pools.len());
@@ -92,9 +96,13 @@ impl Known {
 }
 
 /// Adds the virtual servers of all nodes.
-pub(crate) fn add_services<'a>(site: &mut Site, nodes: &'a [Statement], groups: &[Group<'_>], hooks: &mut [Hooks<'a>]) {
-    let vrrp = groups.iter().flat_map(|group| &group.addresses).map(|own| own.address).collect();
-    let mut known = Known { vrrp, ..Known::default() };
+pub(crate) fn add_services<'a>(
+    site: &mut Site,
+    nodes: &'a [Statement],
+    vrrp: &BTreeSet<IpAddr>,
+    hooks: &mut [Hooks<'a>],
+) {
+    let mut known = Known { vrrp: vrrp.clone(), ..Known::default() };
     for (node, hooks) in nodes.iter().zip(hooks) {
         for block in node.all("virtual_server") {
             add_virtual_server(site, &mut known, node, block, hooks);
@@ -119,7 +127,7 @@ fn add_virtual_server<'a>(
         block,
         first: &services[0],
         vips: services.iter().map(|service| service.vip).collect(),
-        ports: services.iter().map(|service| service.port).collect(),
+        ports: services.iter().map(|service| service.ports.first).collect(),
         vrrp: &known.vrrp,
     };
     let Some((pools, real_servers)) = server.pools(site) else { return };
@@ -127,14 +135,14 @@ fn add_virtual_server<'a>(
     // The file of another node usually has the same virtual server.
     let same: BTreeSet<usize> = services.iter().flat_map(|new| known.services.overlapping(Socket::of(new))).collect();
     let services = translatable(known, &same, &services, &lines, &pools);
-    if services.first().is_none_or(|first| first.name() != first.pool) {
+    if services.first().is_none_or(|first| first.name != first.pool) {
         return block.mark_lost(SHARED_PORT_REASON);
     }
     let earlier = services.iter().flat_map(|new| known.services.overlapping(Socket::of(new))).min();
     match earlier {
         Some(_) if known.has(site, &services, &pools) => {}
         Some(old) => {
-            let name = site.services[old].name();
+            let name = &site.services[old].name;
             return block.mark_lost(format!("an earlier virtual_server differs from it, and became {name}"));
         }
         None => known.add(site, &services, &pools),
@@ -144,9 +152,9 @@ fn add_virtual_server<'a>(
         block.mark_changed("no vrrp_instance has its address, so ports without a virtual_server are dropped");
     }
     block.mark_used();
-    hooks.add_virtual_server(block, &services[0].name());
+    hooks.add_virtual_server(block, &services[0].name);
     for (real_server, backend) in real_servers.iter().zip(&pools[0].backends) {
-        hooks.add_real_server(real_server.block, &format!("{}/{}", pools[0].name, backend.name()));
+        hooks.add_real_server(real_server.block, &format!("{}/{}", pools[0].name, backend.name));
     }
 }
 
@@ -166,7 +174,7 @@ fn translatable(
         let is_taken = |source: Socket| {
             own.overlaps(source) || known.reply_sources.overlapping(source).any(|old| !same.contains(&old))
         };
-        if (service.port == 0 && has_own_port) || reply_sources(service, pools).any(is_taken) {
+        if (service.ports.first == 0 && has_own_port) || reply_sources(service, pools).any(is_taken) {
             line.mark_lost(SHARED_PORT_REASON);
         } else {
             own.0.extend(reply_sources(service, pools).map(|source| (source, kept.len())));
@@ -179,11 +187,18 @@ fn translatable(
 /// Returns the sources of a service's NAT replies. `pools` are its pool and the backup.
 fn reply_sources(service: &Service, pools: &[Pool]) -> impl Iterator<Item = Socket> {
     let backends = pools.iter().filter(|pool| pool.mode == "nat").flat_map(|pool| &pool.backends);
-    backends.map(|backend| Socket {
-        address: backend.address,
-        protocol: service.protocol,
-        port: backend.port.unwrap_or(service.port),
+    backends.filter_map(|backend| {
+        Some(Socket {
+            address: backend.address()?,
+            protocol: service.protocol,
+            port: backend.port.unwrap_or(service.ports.first),
+        })
     })
+}
+
+/// Returns an address as part of a name, which has no colons.
+fn name_of(address: IpAddr) -> String {
+    address.to_string().replace(':', "_")
 }
 
 fn backup_name(pool: &str) -> String {
@@ -215,8 +230,10 @@ fn services<'a>(
     let mut services = Vec::<Service>::new();
     let mut sockets = Sockets::default();
     for &(vip, port, _) in &targets {
-        let mut service = Service { vip, protocol, port, balancing, pool: String::new() };
-        service.pool = services.first().unwrap_or(&service).name();
+        let ports = PortRange { first: port, last: if port == 0 { u16::MAX } else { port } };
+        let name = format!("{}-{protocol}-{ports}", name_of(vip));
+        let pool = services.first().map_or(&name, |first| &first.name).clone();
+        let service = Service { name, vip, protocol, ports, balancing, clients: Rc::default(), pool };
         if known.backends.contains(&vip) || site.members.contains(&Some(vip)) {
             return block.lose(format!("{vip} is the address of a node or backend: a VIP needs an address of its own"));
         }
@@ -283,7 +300,7 @@ fn range(entry: &Statement) -> Option<Vec<IpAddr>> {
 }
 
 /// Returns the `hash` or `scheduler` setting that replaces keepalived's scheduler, persistence and `ops`.
-fn balancing(block: &Statement, protocol: &str, has_all_ports: bool) -> Option<(&'static str, &'static str)> {
+fn balancing(block: &Statement, protocol: &str, has_all_ports: bool) -> Balancing {
     let algorithm = block.take("lb_algo|lvs_sched");
     // keepalived's default is wlc.
     let mut balancing = algorithm.map_or(Some(("scheduler", "least-connections")), |line| scheduler(block, line));
@@ -307,7 +324,7 @@ fn balancing(block: &Statement, protocol: &str, has_all_ports: bool) -> Option<(
     balancing
 }
 
-fn scheduler(block: &Statement, line: &Statement) -> Option<(&'static str, &'static str)> {
+fn scheduler(block: &Statement, line: &Statement) -> Balancing {
     match line.word(1) {
         "sh" | "mh" if block.take("sh-port|mh-port").is_some() => Some(("hash", "client-port")),
         "sh" | "mh" => Some(("hash", "client")),
@@ -358,7 +375,7 @@ impl<'a> VirtualServer<'a, '_> {
             None => "nat",
         };
         let name = self.first.pool.clone();
-        let mut pool = Pool { name, mode: default_mode, probe: None, backup: None, backends: Vec::new() };
+        let mut pool = Pool { name, mode: default_mode, ..Pool::default() };
         let mut servers = Vec::new();
         let mut names = BTreeSet::new();
         for block in self.block.all("real_server") {
@@ -366,8 +383,8 @@ impl<'a> VirtualServer<'a, '_> {
             servers.extend(self.add_backend(site, &mut pool, &mut names, block, own_mode));
         }
         if pool.backends.iter().all(|backend| backend.weight == 0) {
-            let cause = self.block.all("real_server").first().and_then(|first| first.outcome());
-            let cause = cause.filter(|(outcome, _)| *outcome == Outcome::Lost).map(|(_, reason)| format!(": {reason}"));
+            let cause = self.block.all("real_server").first().and_then(|first| first.loss());
+            let cause = cause.map(|reason| format!(": {reason}"));
             return self.block.lose(format!("it has no real_server that gets flows{}", cause.unwrap_or_default()));
         }
         for unused in self.block.all("weight").into_iter().filter(|line| line.outcome().is_none()) {
@@ -388,9 +405,9 @@ impl<'a> VirtualServer<'a, '_> {
         let line = self.block.take("sorry_server")?;
         let own_mode = self.block.take("sorry_server_lvs_method").map_or(Some(default_mode), mode);
         let name = backup_name(&of.name);
-        let mut pool = Pool { name, mode: default_mode, probe: None, backup: None, backends: Vec::new() };
+        let mut pool = Pool { name, mode: default_mode, ..Pool::default() };
         self.add_backend(site, &mut pool, &mut BTreeSet::new(), line, own_mode)?;
-        if of.backends.iter().any(|backend| backend.name() == pool.backends[0].name()) {
+        if of.backends.iter().any(|backend| backend.name == pool.backends[0].name) {
             line.lose("it is a real_server too")
         } else {
             Some(pool)
@@ -411,9 +428,12 @@ impl<'a> VirtualServer<'a, '_> {
         let mode = mode.or_else(|| block.lose("no mode stands for its method"))?;
         let differs = |port: &u16| ![0, own_port].contains(port);
         let is_translated = mode == "nat" && own_port != 0 && self.ports.iter().any(differs);
+        let port = is_translated.then_some(own_port);
         let backend = Backend {
-            address,
-            port: is_translated.then_some(own_port),
+            name: name_of(address) + &port.map(|port| format!("-{port}")).unwrap_or_default(),
+            host: Host::Address(address),
+            port,
+            is_out: false,
             weight: if block.word(0) == "real_server" { self.weight(block) } else { 1 },
             max_connections: block.value("uthreshold").filter(|limit| *limit != 0),
             probe: None,
@@ -429,13 +449,13 @@ impl<'a> VirtualServer<'a, '_> {
             return block.lose("NAT does not change the address family");
         } else if mode != pool.mode && !pool.backends.is_empty() {
             return block.lose(format!("a pool has one mode, and this one has {:?}", pool.mode));
-        } else if !names.insert(backend.name()) {
+        } else if !names.insert(backend.name.clone()) {
             return block.lose("an earlier real_server has this address");
         }
         block.mark_used();
         pool.mode = mode;
         pool.backends.push(backend);
-        let port = if own_port == 0 { self.first.port } else { own_port };
+        let port = if own_port == 0 { self.first.ports.first } else { own_port };
         Some(RealServer { node: self.node, virtual_server: self.block, block, address, port })
     }
 

@@ -1,10 +1,12 @@
 //! Turns keepalived's scripts into commands, chooses their user, and clamps their timing to what a probe allows.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::syntax;
 use crate::site::Timing;
 use crate::statement::Statement;
+use crate::values::{PROBE_INTERVALS, probe_timeouts};
 
 /// Longest script, in bytes. No word of a command may be longer.
 const SCRIPT_MAX: usize = 1024;
@@ -126,16 +128,16 @@ pub(crate) fn choose_user(node: &Statement, block: &Statement, check_user: &mut 
 
 /// Returns the timing of a probe within its limits. `defaults` applies where a statement is missing.
 pub(crate) fn timing(interval: Option<&Statement>, timeout: Option<&Statement>, defaults: Timing) -> Timing {
-    let interval = clamped_time(interval, defaults.interval, 50, Duration::from_secs(3600));
-    let timeout = clamped_time(timeout, defaults.timeout, 10, interval.min(Duration::from_secs(60)));
+    let interval = clamped_time(interval, defaults.interval, PROBE_INTERVALS);
+    let timeout = clamped_time(timeout, defaults.timeout, probe_timeouts(interval));
     Timing { interval, timeout, rise: defaults.rise.clamp(1, 100), fall: defaults.fall.clamp(1, 100) }
 }
 
 /// Returns the time in a statement, or the default if that is missing or 0, within limits.
 /// Marks the statement if a limit changes its value.
-fn clamped_time(statement: Option<&Statement>, default: Duration, shortest_ms: u64, longest: Duration) -> Duration {
+fn clamped_time(statement: Option<&Statement>, default: Duration, limits: RangeInclusive<Duration>) -> Duration {
     let wanted = statement.and_then(Statement::seconds).filter(|time| !time.is_zero()).unwrap_or(default);
-    let time = wanted.clamp(Duration::from_millis(shortest_ms), longest);
+    let time = wanted.clamp(*limits.start(), *limits.end());
     if let Some(statement) = statement.filter(|_| time != wanted) {
         statement.mark_changed(format!("it is {time:?}: a probe has limits, and ends within its interval"));
     }

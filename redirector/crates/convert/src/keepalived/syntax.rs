@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 
 use crate::site::NODES_MAX;
+use crate::source::{Include, Source};
 use crate::statement::{Location, Statement};
 
 /// Deepest nesting of blocks. keepalived needs four levels.
@@ -19,18 +20,6 @@ const REPLACEMENTS_MAX: usize = 100;
 const TEMPLATE_MAX: usize = 256;
 
 const ENDLESS: &str = "the files include each other without an end";
-
-/// A file and its text.
-#[derive(Clone, Debug)]
-pub struct Source {
-    /// Its path, for the report and for relative includes.
-    pub path: PathBuf,
-    /// The whole text, with its `include` lines not yet expanded.
-    pub text: String,
-}
-
-/// Returns the files that match a pattern, or why they cannot be read.
-pub type Include<'a> = &'a dyn Fn(&Path) -> Result<Vec<Source>, String>;
 
 /// The files of all nodes.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::election::{Election, WeightEffect};
 use super::instances::Group;
 use super::scripts::{self, shell_line, shell_word};
-use crate::site::{LocalCheck, Probe, ProbeRequest, Timing};
+use crate::site::{LocalCheck, Probe, ProbeRequest, Site, Timing};
 use crate::statement::Statement;
 
 /// The keywords that list what an instance tracks.
@@ -97,6 +97,25 @@ fn tracked_in<'a>(group: &Group<'a>, block: &'a Statement, check_user: &mut Opti
         tracked.weight = 0;
     }
     all
+}
+
+/// Marks what a block tracks, if all its VIPs are balanced.
+pub(crate) fn mark_without_probe(site: &Site, node: &Statement, block: &Statement) {
+    for list in block.all(LISTS) {
+        if site.replaces_haproxy && list.block.iter().all(|entry| watches_haproxy(node, entry)) {
+            list.mark_all_unneeded("it watches HAProxy, whose place the nodes take");
+        } else {
+            list.mark_lost("a balanced VIP follows no probe; `redirector supervise` drains a node");
+        }
+    }
+}
+
+/// Returns whether a tracked script or process has HAProxy in its name or in its command.
+fn watches_haproxy(node: &Statement, entry: &Statement) -> bool {
+    let name = entry.word(0);
+    let definition = node.named("vrrp_script", name).or_else(|| node.named("vrrp_track_process", name));
+    let command = definition.and_then(|definition| definition.all("script|process").pop());
+    [name, command.map_or("", |line| line.word(1))].iter().any(|text| text.to_lowercase().contains("haproxy"))
 }
 
 /// Marks the definitions that no probe uses.

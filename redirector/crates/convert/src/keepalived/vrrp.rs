@@ -83,10 +83,9 @@ fn add_router(site: &mut Site, peers: &[&Group<'_>]) {
         let reason = "a balanced VIP returns to the first of its `nodes`; only connections to its other ports break";
         election.line().mark_changed(reason);
     }
-    for block in peers.iter().flat_map(|group| group.blocks()) {
+    for (group, block) in peers.iter().flat_map(|group| group.blocks().map(move |block| (group, block))) {
         if leader.is_none() {
-            let reason = "a balanced VIP follows no probe; `redirector supervise` drains a node";
-            block.all(tracking::LISTS).iter().for_each(|list| list.mark_lost(reason));
+            tracking::mark_without_probe(site, group.node, block);
         } else if has_balanced {
             block.mark_changed("its balanced VIPs and gateways do not move with its floating ones");
         }

@@ -52,8 +52,30 @@ fn file_that_includes_itself_by_another_path_is_read_once() {
         calls.set(calls.get() + 1);
         Ok(vec![Source { path: path.to_owned(), text: text.to_owned() }])
     };
-    let site = convert(&[Source { path: "f".into(), text: text.to_owned() }], &include, &[], KEY);
+    let site = convert(&[Source { path: "f".into(), text: text.to_owned() }], &include, &|_| None, &[], KEY);
     assert_has(losses(&site), &["f:2: `include d/../f`: the files include each other"]);
     // Two lines, in the pass that looks for hosts and in that of the node.
     assert_eq!(calls.get(), 4);
+}
+
+#[test]
+fn many_proxies_inherit_from_large_defaults() {
+    let defaults = repeated(1, |address| format!("default-server weight 2\nhttp-check expect string {address}\n"));
+    let proxies =
+        repeated(1, |address| format!("listen {address}\nbind [::1:{address}]:80\nserver s [::2:{address}] check\n"));
+    let site = converted(&[&format!("defaults\noption httpchk\n{defaults}{proxies}")]);
+    assert_eq!(site.cluster.matches("weight = 2").count(), PARTS as usize);
+}
+
+#[test]
+fn many_servers_with_one_name() {
+    let servers = repeated(1, |address| format!("server s {address}:80\n"));
+    let site = converted(&[&format!("listen a\nbind :80\n{servers}")]);
+    assert_has(&site.cluster, &[&format!("name = \"s-{PARTS}\"")]);
+}
+
+#[test]
+fn variable_that_doubles_itself_has_a_limit() {
+    let site = converted(&[&format!("global\nsetenv A 12345678\n{}", "setenv A \"$A$A\"\n".repeat(100))]);
+    assert_has(losses(&site), &["a word has more than"]);
 }

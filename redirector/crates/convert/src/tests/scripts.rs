@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use super::{assert_has, converted, losses, valid};
+use crate::Source;
 use crate::keepalived::scripts::in_shell;
+use crate::keepalived::{read_site, syntax};
 use crate::site::Hook;
-use crate::{Source, read_site, syntax};
 
 /// A directory with the program `record`, which appends its user, groups and arguments to a log.
 struct Scratch(PathBuf);
@@ -52,7 +53,7 @@ impl Scratch {
     fn run(&self, text: &str, event: &str) -> Vec<bool> {
         valid(&[text]);
         let parsed = syntax::parse(&[Source { path: "n1".into(), text: text.into() }], &|_: &Path| Ok(Vec::new()));
-        let (site, hooks) = read_site(&parsed, &[]);
+        let (site, hooks) = read_site(&parsed, &[], |_, _| {});
         let passes = |words: &Vec<String>| {
             let variables = [
                 ("REDIRECTOR_EVENT", event),
