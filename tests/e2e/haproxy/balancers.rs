@@ -6,13 +6,12 @@ use std::os::unix::net::UnixStream;
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Config, Lab, Role, Vip, vip4, vip6};
-use serde::Serialize;
 use serde_json::Value;
-use toml::{Table, toml};
 use xtask::step;
 
-use super::catalogue::{Addressing, Case, Server};
+use super::catalogue::{Addressing, Case};
 use super::clients::Frontends;
+use super::conversion;
 use super::servers::{OTHER_PORT, SERVERS, Servers};
 use crate::harness::servers::start_dnsmasq;
 use crate::harness::wait_until;
@@ -34,17 +33,11 @@ defaults
     default-server check inter 1s
 ";
 
-/// The services and pools of the cluster's file.
-#[derive(Default, Serialize)]
-struct Tables {
-    service: Vec<Table>,
-    pool: Vec<Table>,
-}
-
 /// Starts both balancers, and returns their addresses for each case.
 pub(super) fn start(lab: &Lab, groups: &[Servers]) -> Result<Vec<Frontends>> {
-    let mut sections = String::new();
-    let mut tables = Tables::default();
+    // Both files have the same `listen` sections, apart from the address of `bind`.
+    let mut for_haproxy = first_sections(lab);
+    let mut for_cluster = first_sections(lab);
     let mut vips = Vec::new();
     let mut frontends = Vec::new();
     for (servers, number) in groups.iter().zip(1..) {
@@ -54,16 +47,18 @@ pub(super) fn start(lab: &Lab, groups: &[Servers]) -> Result<Vec<Frontends>> {
             let family = usize::from(case.setup.addressing == Addressing::Ipv6);
             let haproxy = SocketAddr::new(Role::Backend(HAPROXY_HOST).addresses()[family], case.port);
             let cluster = SocketAddr::new(own_vips[family], case.port);
-            sections += &listen_section(case, servers, haproxy);
-            tables.service.extend(services(case, cluster));
-            tables.pool.extend(pools(case, servers));
+            for_haproxy += &listen_section(case, servers, haproxy);
+            for_cluster += &other_frontends(case, cluster.ip());
+            for_cluster += &listen_section(case, servers, cluster);
             frontends.push(Frontends { haproxy, cluster, workload: case.setup.workload });
         }
     }
 
+    let cases = groups.iter().flat_map(|servers| servers.cases);
+    let dsr_pools: Vec<String> = cases.filter(|case| case.setup.is_dsr).map(Case::name).collect();
     start_name_server(lab)?;
-    start_cluster(lab, vips, &tables)?;
-    start_haproxy(lab, &sections, frontends[0].haproxy.port())?;
+    start_cluster(lab, vips, conversion::services_and_pools(lab, &for_cluster, &dsr_pools)?)?;
+    start_haproxy(lab, &for_haproxy, frontends[0].haproxy.port())?;
     Ok(frontends)
 }
 
@@ -92,16 +87,10 @@ fn start_name_server(lab: &Lab) -> Result<()> {
     lab.write_etc_file("resolv.conf", &format!("nameserver {}\n", Role::Client.v4()))
 }
 
-fn start_haproxy(lab: &Lab, sections: &str, port: u16) -> Result<()> {
-    let config = format!(
-        "global\nnbthread 1\nmaxconn 4000\nstats socket {}/haproxy.sock level admin\n\
-         resolvers lab\nnameserver only {}:53\n{HAPROXY_DEFAULTS}{sections}",
-        lab.directory().display(),
-        Role::Client.v4()
-    );
+fn start_haproxy(lab: &Lab, config: &str, port: u16) -> Result<()> {
     let host = lab.host(&format!("b{HAPROXY_HOST}"))?;
     let mut haproxy = host.command("haproxy");
-    haproxy.arg("-f").arg(lab.write_file("haproxy.cfg", &config)?);
+    haproxy.arg("-f").arg(lab.write_file("haproxy.cfg", config)?);
     lab.start_server(host.name(), "haproxy", haproxy, port)?;
     // It listens before it has resolved the names of its servers.
     wait_until("HAProxy has the addresses of all servers", || {
@@ -111,8 +100,8 @@ fn start_haproxy(lab: &Lab, sections: &str, port: u16) -> Result<()> {
     })
 }
 
-fn start_cluster(lab: &Lab, vip: Vec<Vip>, tables: &Tables) -> Result<()> {
-    let config = Config { vip, more: toml::to_string(tables)?, has_source_addresses: true, ..Config::default() };
+fn start_cluster(lab: &Lab, vip: Vec<Vip>, more: String) -> Result<()> {
+    let config = Config { vip, more, has_source_addresses: true, ..Config::default() };
     lab.configure(&config.with_holders())?;
     lab.route_vips_on_link()?;
     lab.start_agents()?;
@@ -125,64 +114,31 @@ fn start_cluster(lab: &Lab, vip: Vec<Vip>, tables: &Tables) -> Result<()> {
     })
 }
 
+fn first_sections(lab: &Lab) -> String {
+    format!(
+        "global\nnbthread 1\nmaxconn 4000\nstats socket {}/haproxy.sock level admin\n\
+         resolvers lab\nnameserver only {}:53\n{HAPROXY_DEFAULTS}",
+        lab.directory().display(),
+        Role::Client.v4()
+    )
+}
+
 fn listen_section(case: &Case, servers: &Servers, bind: SocketAddr) -> String {
     let mut section = format!("listen {}\nbind {bind}\n{}\n", case.name(), case.setup.haproxy.join("\n"));
-    for (number, server) in server_options(case).iter().enumerate() {
+    let server_options = case.setup.servers.clone().unwrap_or_else(|| vec![String::new(); SERVERS]);
+    for (number, options) in server_options.iter().enumerate() {
         let address = address(case, servers.hosts[number]);
-        section += &format!("server s{number} {address}:{} {}\n", case.port, server.haproxy);
+        section += &format!("server s{number} {address}:{} {options}\n", case.port);
     }
     section
 }
 
-fn services(case: &Case, frontend: SocketAddr) -> Vec<Table> {
-    let mut services = Vec::new();
-    for port in (OTHER_PORT..OTHER_PORT + case.setup.other_ports).chain([frontend.port()]) {
-        let mut service = toml! {
-            name = (format!("{}-{port}", case.name()))
-            vip = (frontend.ip().to_string())
-            protocol = "tcp"
-            ports = port
-            scheduler = "round-robin"
-            pool = (case.name())
-        };
-        service.extend(case.setup.service.clone());
-        services.push(service);
-    }
-    services
-}
-
-/// Returns the pool of a case, and any backup pool.
-fn pools(case: &Case, servers: &Servers) -> Vec<Table> {
-    let mut pool = toml! {
-        name = (case.name())
-        mode = "snat"
-    };
-    pool.extend(case.setup.pool.clone());
-
-    let mut backends = Vec::new();
-    let mut backups = Vec::new();
-    for (number, Server { mut backend, is_in_backup_pool, .. }) in server_options(case).into_iter().enumerate() {
-        backend.insert("name".into(), format!("s{number}").into());
-        backend.insert("address".into(), address(case, servers.hosts[number]).into());
-        if pool["mode"].as_str() == Some("snat") {
-            backend.insert("port".into(), i64::from(case.port).into());
-        }
-        if is_in_backup_pool { backups.push(backend) } else { backends.push(backend) }
-    }
-    pool.insert("backend".into(), backends.into());
-    if backups.is_empty() {
-        return vec![pool];
-    }
-
-    let mut backup = pool.clone();
-    backup["name"] = format!("{}-2", case.name()).into();
-    backup["backend"] = backups.into();
-    pool.insert("backup".into(), backup["name"].clone());
-    vec![pool, backup]
-}
-
-fn server_options(case: &Case) -> Vec<Server> {
-    case.setup.servers.clone().unwrap_or_else(|| vec![Server::default(); SERVERS])
+/// Returns the frontends without clients. HAProxy does not get them, since its cases share one address.
+fn other_frontends(case: &Case, vip: IpAddr) -> String {
+    let name = case.name();
+    let frontend =
+        |port| format!("frontend {name}-{port}\nbind {}\ndefault_backend {name}\n", SocketAddr::new(vip, port));
+    (OTHER_PORT..OTHER_PORT + case.setup.other_ports).map(frontend).collect()
 }
 
 fn address(case: &Case, host: u8) -> String {

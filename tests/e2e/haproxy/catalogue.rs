@@ -5,7 +5,6 @@ use std::fs;
 
 use anyhow::Result;
 use serde::Deserialize;
-use toml::Table;
 
 use super::clients::Workload;
 use super::comparison::{Aspect, Spread};
@@ -26,7 +25,7 @@ pub(super) struct Catalogue {
     untested: BTreeMap<String, Vec<String>>,
 }
 
-/// A configuration of HAProxy, and its translation by the guide.
+/// A configuration of HAProxy. `redirector convert` makes the cluster's from it.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Setup {
@@ -35,28 +34,16 @@ pub(super) struct Setup {
     rows: Vec<String>,
     /// Lines of HAProxy's `listen` section.
     pub(super) haproxy: Vec<String>,
-    /// Keys of `[[service]]`. The default scheduler is HAProxy's.
-    pub(super) service: Table,
-    /// Keys of `[[pool]]`. The default mode is `snat`.
-    pub(super) pool: Table,
-    /// By default, three servers without options.
-    pub(super) servers: Option<Vec<Server>>,
+    /// Whether the converted pool is then changed from source NAT to mode `l2`.
+    pub(super) is_dsr: bool,
+    /// The options of each `server` line. By default, three servers without options.
+    pub(super) servers: Option<Vec<String>>,
     pub(super) addressing: Addressing,
     /// The pool's number of further services, which come first and have no clients.
     pub(super) other_ports: u16,
     pub(super) database: Option<Database>,
     pub(super) workload: Workload,
     pub(super) spread: Spread,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct Server {
-    /// Options of HAProxy's `server` line.
-    pub(super) haproxy: String,
-    /// Keys of `[[pool.backend]]`.
-    pub(super) backend: Table,
-    pub(super) is_in_backup_pool: bool,
 }
 
 /// How the balancers address the servers.

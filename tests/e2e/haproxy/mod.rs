@@ -1,13 +1,14 @@
 //! Differential test: the same servers, clients and fault behind HAProxy and behind a cluster.
 //!
-//! A case is a setup from `haproxy.md` with a fault; `catalogue.toml` lists both. The cluster's clients must not fare
-//! worse than HAProxy's, unless the guide states the difference. Both balancers serve at the same time, so a busy machine
-//! slows down both.
+//! A case is a setup from `haproxy.md` with a fault; `catalogue.toml` lists both. The cluster gets the setup from
+//! `redirector convert`. Its clients must not fare worse than HAProxy's, unless the guide states the difference. Both
+//! balancers serve at the same time, so a busy machine slows down both.
 
 mod balancers;
 mod catalogue;
 mod clients;
 mod comparison;
+mod conversion;
 mod servers;
 
 use std::time::Instant;
