@@ -31,10 +31,8 @@ pub mod program {
     pub const SNAT_REQUEST: u32 = 6;
     /// The same for replies.
     pub const SNAT_REPLY: u32 = 7;
-    /// The fast path for the packets that a flow's owner must see.
-    pub const OWNER: u32 = 8;
     /// Length of the array.
-    pub const COUNT: usize = 9;
+    pub const COUNT: usize = 8;
 }
 
 /// Node ids are 1..=254; 0 means none.

@@ -5,21 +5,21 @@
 //! |---|---|
 //! | 0..2 | magic `RD` |
 //! | 2 | version, 1 |
-//! | 3 | kind: 1 forwarded, 2 final |
+//! | 3 | the packet's [mark](crate::pipeline::mark) |
 //! | 4 | id of the sender |
 //! | 5 | id of the heartbeat key; 0 if no agent has set one |
 //! | 6..8 | zero |
 //! | 8..12 | cluster id, big endian |
-//! | 12..16 | low half of the slot's version at the sender, big endian |
+//! | 12..16 | zero |
 //! | 16..24 | tag: SipHash-2-4 of bytes 0..16 and of the inner flow's hash, little endian |
 //!
-//! Within a network segment there is no header: the source MAC address identifies the sender, and a final packet has
-//! a [mark](crate::pipeline::mark).
+//! Within a network segment there is no header: the source MAC address identifies the sender, and the mark is in the frame.
 
 use crate::abi::FORWARD_PORT;
 use crate::flow_hash::FlowHash;
 use crate::packet::headers::{Ipv4, Udp, Wire};
 use crate::packet::{Frame, Packet, protocol};
+use crate::pipeline::mark::Mark;
 use crate::reason::{Reason, StageResult};
 use crate::siphash;
 use crate::tables::{ForwardedBy, HeartbeatConfig, LocalNode, Tables};
@@ -28,9 +28,9 @@ use crate::tables::{ForwardedBy, HeartbeatConfig, LocalNode, Tables};
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ForwardHeader {
-    /// Magic, version, kind, sender, key id and zeros.
+    /// Magic, version, mark, sender, key id and zeros.
     pub start: u64,
-    /// Cluster id and slot version.
+    /// Cluster id and zeros.
     pub middle: u64,
     /// The authentication tag.
     pub tag: u64,
@@ -47,17 +47,11 @@ pub const OVERHEAD: usize = 8 + core::mem::size_of::<ForwardHeader>();
 
 /// Creates the header for a packet that `node` forwards.
 #[inline(always)]
-pub fn header(
-    node: &LocalNode,
-    keys: &HeartbeatConfig,
-    forwarded_by: ForwardedBy,
-    version: u64,
-    hash: FlowHash,
-) -> ForwardHeader {
-    let kind = 1 + u64::from(forwarded_by.is_final());
+pub fn header(node: &LocalNode, keys: &HeartbeatConfig, mark: Mark, hash: FlowHash) -> ForwardHeader {
+    let mark = u64::from(mark.0);
     let start =
-        (MAGIC | VERSION << 16 | kind << 24 | u64::from(node.id) << 32 | u64::from(keys.key_ids[0]) << 40).to_le();
-    let middle = (u64::from(node.cluster) << 32 | version & 0xffff_ffff).to_be();
+        (MAGIC | VERSION << 16 | mark << 24 | u64::from(node.id) << 32 | u64::from(keys.key_ids[0]) << 40).to_le();
+    let middle = (u64::from(node.cluster) << 32).to_be();
     ForwardHeader { start, middle, tag: tag(node, &keys.keys[0], &[start, middle, hash.position_bits()]).to_le() }
 }
 
@@ -120,11 +114,10 @@ pub fn unwrap<F: Frame, T: Tables>(
     let start = u64::from_le(header.start);
     let middle = u64::from_be(header.middle);
     let sender = (start >> 32) as u8;
-    let forwarded_by = match start >> 24 & 0xff {
-        1 => ForwardedBy::forwarded(sender),
-        2 => ForwardedBy::forwarded_final(sender),
-        _ => return Err(Reason::ForwardMalformed),
-    };
+    let mark = Mark((start >> 24) as u8);
+    if mark == Mark::NONE || mark > Mark::FINAL {
+        return Err(Reason::ForwardMalformed);
+    }
     if start & 0xff_ffff != MAGIC | VERSION << 16 || start >> 48 != 0 || (middle >> 32) as u32 != node.cluster {
         return Err(Reason::ForwardMalformed);
     }
@@ -147,5 +140,5 @@ pub fn unwrap<F: Frame, T: Tables>(
         _ => return Err(Reason::ForwardMalformed),
     };
     crate::packet::unwrap_to(frame, inner, v6).ok_or(Reason::ResizeFailed)?;
-    Ok(UnverifiedForward { forwarded_by, header })
+    Ok(UnverifiedForward { forwarded_by: ForwardedBy::new(sender, mark), header })
 }

@@ -23,7 +23,7 @@
 //! | 72..80 | digest of its pools' tables |
 //! | 80 | its health score, 0 to 100 |
 //! | 81 | its load in per cent, 0 to 100 |
-//! | 82 | its shed level, 0 to 3; plus 128 if it asks for [headless forwarding](crate::pipeline::headless) |
+//! | 82 | its shed level, 0 to 3; plus 128 if its tables may be outdated |
 //! | 83 | the grade of its links; only agents interpret it |
 //! | 84..88 | age of its agent's last update, in milliseconds |
 //! | 88..120 | nodes that the sender sees alive, one bit for each id, lowest id first |
@@ -45,7 +45,7 @@ pub const WORDS: usize = 16;
 /// Bytes in a heartbeat.
 pub const BYTES: usize = WORDS * 8;
 /// Version of the wire format.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 
 const MAGIC: u16 = u16::from_le_bytes(*b"RB");
 const TAG: usize = WORDS - 1;
@@ -248,7 +248,7 @@ impl Heartbeat {
             health: detail as u8,
             load: (detail >> 8) as u8,
             shed: (detail >> 16) as u8 & 0x7f,
-            requests_headless: detail >> 23 & 1 == 1,
+            is_behind: detail >> 23 & 1 == 1,
             link_grade: (detail >> 24) as u8,
             agent_age: (detail >> 32) as u32,
         }
@@ -304,7 +304,7 @@ impl Heartbeat {
         self.words[10] = node_status.health as u64
             | (node_status.load as u64) << 8
             | (node_status.shed as u64) << 16
-            | (node_status.requests_headless as u64) << 23
+            | (node_status.is_behind as u64) << 23
             | (node_status.link_grade as u64) << 24
             | (node_status.agent_age as u64) << 32;
         self.words[11] = view.words[0];

@@ -9,7 +9,7 @@
 
 use crate::atomic::SharedU64;
 use crate::tables::liveness::SuspectLatch;
-use crate::tables::path::{REPLICA_DELAY_NS, alive};
+use crate::tables::path::alive;
 use crate::tables::path_monitor::{NO_MONITOR, PathMonitorRx, PathMonitorTx, TrackedPath};
 
 /// The tables that the check reads and writes.
@@ -79,9 +79,6 @@ pub fn update_alive_bit<T: PathLivenessTables>(tables: &T, position: u32, now: u
         _ if is_alive => alive::ON,
         _ if has_no_carrier => alive::UNPLUGGED,
         _ if is_bypassed => alive::BYPASSED,
-        alive::ON | alive::JUST_FAILED | alive::BYPASSED if now < latch.at.load() + REPLICA_DELAY_NS => {
-            alive::JUST_FAILED
-        }
         _ => alive::OFF,
     };
     // Does not write an unchanged value, since packets read the same cache line.

@@ -44,13 +44,6 @@ pub const LATE: u64 = 4 * ROUND;
 /// A service manager restarts an agent within this time, nanoseconds.
 const AGENT_RESTART_NS: u64 = 2_000_000_000;
 
-/// Headless forwarding uses a peer only while its agent's last update is younger than this, milliseconds.
-pub const HEADLESS_AGENT_AGE_MS: u32 = 500;
-
-/// Time for the last flows of headless forwarding to finish their handshakes and be replicated, in nanoseconds. It is
-/// the default of `tcp_syn`.
-pub const AFTER_HEADLESS: u64 = 60_000_000_000;
-
 /// The tables that the check reads and writes.
 pub trait PeerLivenessTables {
     /// Configuration of the heartbeats.
@@ -122,13 +115,13 @@ pub fn begin_round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<bool> 
 
     timer.alive.store(0);
     timer.unreachable.store(0);
-    timer.is_headless_requested.store(0);
-    timer.is_agent_missing.store(0);
+    timer.has_fit_peer.store(0);
     let mut word = 0;
     while word < 4 {
         timer.newly_unreachable[word].store(0);
         timer.alive_for_peers[word].store(0);
         timer.next_alive[word].store(0);
+        timer.next_unfit[word].store(0);
         word += 1;
     }
 
@@ -199,45 +192,31 @@ pub fn check_peer<W: PeerLivenessTables>(tables: &W, index: u32) -> Option<()> {
     Some(())
 }
 
-/// Records whether a peer asks for headless forwarding, and whether it could serve the forwarded packets.
+/// Records whether an alive peer is [fit](crate::pipeline::owner). If two agents have stopped, neither node hears the other.
 #[inline(always)]
-fn collect_headless_request<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
+fn check_fitness<W: PeerLivenessTables>(tables: &W, node: u8) -> Option<()> {
     let config = tables.heartbeat_config()?;
     let timer = tables.timer_state()?;
     let rx = tables.link_rx(link(node, tables.egress_interface(node)?.load() as u8))?;
-    let status = NodeStatus::of(rx.node_status.load());
-    timer.is_headless_requested.store(timer.is_headless_requested.load() | u64::from(status.requests_headless));
-    if is_overdue(config, &rx.at, timer.now.load()) || status.agent_age >= HEADLESS_AGENT_AGE_MS {
-        timer.is_agent_missing.store(1);
+    let is_unheard = timer.is_agent_stalled.load() != 0 && is_overdue(config, &rx.at, timer.now.load());
+    if is_unheard || !NodeStatus::of(rx.node_status.load()).is_fit() {
+        set(&timer.next_unfit, node);
+    } else {
+        timer.has_fit_peer.store(1);
     }
     Some(())
 }
 
-/// Decides whether this node uses [headless forwarding](crate::pipeline::headless), after all peers have been checked.
-///
-/// Headless forwarding begins without an agent. It lasts while a peer asks for it, since a new agent lacks the
-/// forwarded flows. It begins only after all peers have noticed that the agent is gone, so two nodes never forward to
-/// each other.
-///
-/// Forwarded flows may be missing for [`AFTER_HEADLESS`] more. That time starts again while an agent is missing, since
-/// only agents replicate flows.
+/// Records whether this node is fit, after all peers have been checked. Returns whether it is
+/// [stale](crate::pipeline::route).
 #[inline(always)]
-pub fn update_headless<W: PeerLivenessTables>(tables: &W) -> Option<()> {
-    let config = tables.heartbeat_config()?;
+pub fn check_own_fitness<W: PeerLivenessTables>(tables: &W, me: u8) -> Option<bool> {
     let timer = tables.timer_state()?;
-    let status = tables.local_status()?;
-
-    let noticed_ns = u64::from(HEADLESS_AGENT_AGE_MS) * 1_000_000 + 2 * u64::from(config.multiplier) * config.interval;
-    let is_agent_away = timer.now.load().saturating_sub(status.agent.load()) > noticed_ns;
-    let is_agent_missing = timer.is_agent_missing.load() != 0;
-    let may_be_headless = timer.is_headless.load() != 0 || is_agent_away;
-    let is_headless = may_be_headless && timer.is_headless_requested.load() != 0 && !is_agent_missing;
-    timer.is_headless.store(u64::from(is_headless));
-
-    if is_headless || timer.was_headless() && (is_agent_away || is_agent_missing) {
-        timer.headless_flows_until.store(timer.now.load() + AFTER_HEADLESS);
+    let status = tables.local_status()?.reported(timer.now.load());
+    if !status.is_fit() {
+        set(&timer.next_unfit, me);
     }
-    Some(())
+    Some(status.may_be_outdated() && timer.has_fit_peer.load() != 0)
 }
 
 /// Returns whether more than the timeout of heartbeats has passed since `last`.
@@ -383,14 +362,13 @@ pub fn update_alive_bit<W: PeerLivenessTables>(tables: &W, index: u32) -> Option
     }
 
     if is_unheard_without_agent(tables, node)? {
-        timer.is_agent_missing.store(1);
         return Some(());
     }
 
     set(&timer.next_alive, node);
     add_report(timer, node.into());
     skip_pause_if_overdue(tables, node)?;
-    collect_headless_request(tables, node)
+    check_fitness(tables, node)
 }
 
 /// Cancels the timer's idle pause from half an interval before a peer's timeout, so that it delays no detection.
@@ -454,13 +432,13 @@ pub fn round<W: PeerLivenessTables>(tables: &W, now: u64) -> Option<[u64; 4]> {
     decide_round(tables, can_suspect)?;
     (0..peers).try_for_each(|index| update_alive_bit(tables, index))?;
     (0..peers).try_for_each(|index| collect_reports(tables, index))?;
-    update_headless(tables)?;
     let alive = &tables.timer_state()?.next_alive;
     Some([alive[0].load(), alive[1].load(), alive[2].load(), alive[3].load()])
 }
 
+/// Adds a node to a set of the timer's state.
 #[inline(always)]
-fn set(words: &[SharedU64; 4], node: u8) {
+pub fn set(words: &[SharedU64; 4], node: u8) {
     let word = &words[usize::from(node >> 6)];
     word.store(word.load() | 1 << (node & 63));
 }

@@ -59,8 +59,8 @@ reasons! {
     NatReply "nat-reply" Transmit "A reply of a backend, translated and sent to its client.";
     NatReplyViaKernel "nat-reply-via-kernel" Pass "A reply of a backend, translated and passed to the kernel for routing.";
     NatReplyUnresolved "nat-reply-unresolved" Pass "A translated reply whose next hop is not resolved yet; the agent sends it.";
-    Forwarded "forwarded" Transmit "Forwarded to the slot's owner.";
-    ForwardedFinal "forwarded-final" Transmit "Forwarded to the slot's previous owner, or rerouted through a peer.";
+    Forwarded "forwarded" Transmit "Passed on to the node that should know or open its flow.";
+    ForwardedFinal "forwarded-final" Transmit "Passed on to a further node: this one does not know its flow, or lacks a path or a port.";
     ArpReplySent "arp-reply-sent" Transmit "Replied to an ARP request for a VIP that this node holds.";
     NdReplySent "nd-reply-sent" Transmit "Replied to a neighbour solicitation for a VIP that this node holds.";
     IcmpEchoReplySent "icmp-echo-reply-sent" Transmit "Replied to an echo request to a VIP.";
@@ -104,6 +104,7 @@ reasons! {
     ReplyLimit "reply-limit" Drop "Not replied to, because of the reply limit.";
     ReplyViaKernel "reply-via-kernel" Pass "A reply to a packet from another node; the agent sends it by the kernel's routes.";
     ResizeFailed "resize-failed" Drop "The frame could not be resized.";
+    ForwardLimit "forward-limit" Drop "A segment of an unknown connection, while too many others are being passed on.";
     ForwardUnknownNode "forward-unknown-node" Drop "A forward header from an unknown node.";
     ForwardMalformed "forward-malformed" Drop "A forward header that is truncated, or of another version or cluster.";
     ForwardBadAuth "forward-bad-auth" Drop "A forward header with a wrong authentication tag.";
@@ -127,14 +128,14 @@ reasons! {
     FlowBucketFull "flow-bucket-full" Pass "A flow was served but not inserted: both its buckets are full.";
     FlowEvicted "flow-evicted" Pass "A new flow replaced an unassured or expired one, or one of a service that fills the table.";
     FlowInserted "flow-inserted" Pass "A new flow was inserted.";
-    NoPathAlive "no-path-alive" Pass "No path of the backend is alive; the packet was rerouted or took the fallback path.";
+    NoPathAlive "no-path-alive" Pass "No path of the backend is alive; the packet was passed on or took the fallback path.";
     FlowEventLost "flow-event-lost" Pass "A flow event was lost: the ring buffer to the agent is full.";
     FlowReset "flow-reset" Pass "The backend of a TCP flow is down; its client got a reset.";
     SnatPortsExhausted "snat-ports-exhausted" Pass "A new flow was rejected: no source port is free for its backend.";
     SnatNoFlowEntry "snat-no-flow-entry" Pass "A new flow with source NAT was rejected: it could not be inserted.";
     SnatPortReused "snat-port-reused" Pass "A new flow got the source port of a half-open or just closed one.";
     SnatBackendReset "snat-backend-reset" Pass "A backend got a reset for a connection that no client has any more.";
-    SnatSynRetried "snat-syn-retried" Pass "A backend refused a SYN, so the connection got another backend.";
+    SnatSynRetried "snat-syn-retried" Pass "A backend refused a SYN, so the connection got another backend or source port.";
     BackendsFull "backends-full" Pass "A new flow had to wait or was rejected: all backends have their `max_connections`.";
     FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect or closed.";
 }

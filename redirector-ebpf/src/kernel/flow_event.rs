@@ -1,5 +1,6 @@
-//! Sends flow events to the agent. Runs only two or three times per flow.
+//! Sends flow events to the agent. Runs only two or three times per flow, and not at all for most short ones.
 
+use aya_ebpf::helpers::generated::bpf_get_smp_processor_id;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::flow_event::FlowEvent;
@@ -17,4 +18,13 @@ pub(crate) fn emit(v6: bool, index: u32, entry: FlowEntry, now: u64) -> bool {
     event.write(FlowEvent::new(v6, index, entry, now));
     event.submit(0);
     true
+}
+
+/// Adds the flow at this index to the deferred ones of this CPU. It is a global function, which the verifier checks once.
+#[inline(never)]
+#[unsafe(no_mangle)]
+pub(super) extern "C" fn defer_flow(v6: u32, index: u32) -> u32 {
+    // SAFETY: the helper has no arguments.
+    let Some(flows) = maps::DEFERRED_FLOWS.get(unsafe { bpf_get_smp_processor_id() }) else { return 0 };
+    (flows.push(v6 != 0, index) && emit(false, 0, FlowEvent::WAKE_UP, 0)).into()
 }

@@ -15,6 +15,7 @@ use redirector_ebpf::packet::Address;
 use redirector_ebpf::pipeline::PacketContext;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
+use redirector_ebpf::tables::deferred_flows::DeferredFlows;
 use redirector_ebpf::tables::eviction::Eviction;
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::flow_layout::{FlowSegment, SEGMENTS, SharedLayout};
@@ -192,6 +193,10 @@ pub(crate) static SLOTS: ArrayOfMaps<Array<Slot, 1, WHOLE>, 1> = ArrayOfMaps::ne
 #[btf_map]
 pub(crate) static ALIVE_NODES: Array<NodeSet, 1, MMAPABLE> = Array::new();
 
+/// The nodes that are not [fit](redirector_ebpf::pipeline::owner). Written by the timer.
+#[btf_map]
+pub(crate) static UNFIT_NODES: Array<NodeSet, 1, MMAPABLE> = Array::new();
+
 /// Configuration of the heartbeats between nodes. Written by the agent.
 #[btf_map]
 pub(crate) static HEARTBEAT_CONF: Array<HeartbeatConfig, 1> = Array::new();
@@ -339,6 +344,10 @@ pub(crate) static EVICTION: PerCpuArray<Eviction, 1> = PerCpuArray::new();
 /// Flow events for the agent, which replicates them. Written by XDP.
 #[btf_map]
 pub(crate) static FLOW_EVENTS: RingBuf<FlowEvent, { 1 << 20 }> = RingBuf::new();
+
+/// The connections whose copies are deferred, by CPU. Written by XDP.
+#[btf_map]
+pub(crate) static DEFERRED_FLOWS: Array<DeferredFlows, 1, MMAPABLE> = Array::new();
 
 /// Decisions for fragmented packets. Written by XDP.
 #[btf_map]

@@ -40,19 +40,6 @@ pub(crate) fn redirector(ctx: XdpContext) -> u32 {
     }
 }
 
-/// The fast path that opens and closes tracked flows, or forwards packets to their owner, after `redirector`.
-#[xdp(frags)]
-#[inline(always)]
-pub(crate) fn redirector_owner(ctx: XdpContext) -> u32 {
-    let Some(service) = maps::PACKET_CONTEXT.get(0).and_then(|context| context.service.as_ref()) else {
-        return leave_fast_path(&ctx);
-    };
-    match pipeline::fast_path::tracking::run(&mut XdpFrame::new(&ctx), &MapTables::new(&ctx), service) {
-        Some(verdict) => xdp_action(verdict),
-        None => leave_fast_path(&ctx),
-    }
-}
-
 /// The fast path for requests with source NAT, after `redirector`.
 #[xdp(frags)]
 #[inline(always)]

@@ -7,10 +7,12 @@ use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::flow::BucketKind;
+use redirector_ebpf::pipeline::owner::NodeList;
+use redirector_ebpf::pipeline::route::Hop;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, established, flow, hash_fallback, headless,
-    mark, neighbour, passive_check, path, redispatch, reroute, service, slow_path, snat,
+    PacketContext, admission, backend_search, canary, client_sequence, flow, hash_fallback, mark, neighbour,
+    passive_check, path, redispatch, route, service, snat,
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::eviction::Evictable;
@@ -66,14 +68,6 @@ extern "C" fn find_pool() -> u32 {
     canary::find_pool(&MapTables::new(&NO_PACKET), context).into()
 }
 
-/// Checks whether the current packet needs its owner. Not inlined, since it needs stack.
-#[inline(never)]
-#[unsafe(no_mangle)]
-extern "C" fn is_served_here() -> u32 {
-    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    slow_path::is_served_here(&MapTables::new(&NO_PACKET), context).into()
-}
-
 /// Looks up the last connection of the current packet's tuple. Not inlined, since it needs stack.
 #[inline(never)]
 #[unsafe(no_mangle)]
@@ -82,22 +76,54 @@ extern "C" fn follows_ended_connection() -> u32 {
     client_sequence::follows_ended_connection(&MapTables::new(&NO_PACKET), &context.packet).unwrap_or(false).into()
 }
 
-/// Finds the node to which the current packet is rerouted. Not inlined, since it needs stack.
+/// Returns the list of a slot. Not inlined, like the next functions, so that its branches end here.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn find_reroute_target() -> u32 {
-    let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
-    // SAFETY: as above.
-    reroute::find_reroute_target(&MapTables::new(&NO_PACKET), unsafe { &*context }).into()
+extern "C" fn node_list(slot: u32) -> u64 {
+    NodeList::of_slot(&MapTables::new(&NO_PACKET), slot).map_or(0, |list| list.0)
 }
 
-/// Finds the node to which a headless node forwards the current packet. Not inlined, since it needs stack.
+/// The result of [`hop_by_entry`] if no entry counts.
+const NO_ENTRY: u32 = u32::MAX;
+
+/// Finds the node for the current packet by the entry of its flow.
 #[inline(never)]
 #[unsafe(no_mangle)]
-extern "C" fn find_headless_target() -> u32 {
-    let Some(context) = maps::PACKET_CONTEXT.get_ptr(0) else { return 0 };
-    // SAFETY: as above.
-    headless::find_headless_target(&MapTables::new(&NO_PACKET), unsafe { &*context })
+extern "C" fn hop_by_entry() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return NO_ENTRY };
+    route::hop_by_entry(&MapTables::new(&NO_PACKET), context).map_or(NO_ENTRY, |hop| hop.0)
+}
+
+/// Finds the node for the current packet, whose flow is unknown.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn hop_without_entry() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return Hop::NONE.0 };
+    route::hop_without_entry(&MapTables::new(&NO_PACKET), context).unwrap_or(Hop::NONE).0
+}
+
+/// Finds the next node that may open the current packet's flow.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn next_opener() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return Hop::NONE.0 };
+    route::next_opener(&MapTables::new(&NO_PACKET), context).unwrap_or(Hop::NONE).0
+}
+
+/// Finds a node that may have a path for the current packet.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn detour() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return Hop::NONE.0 };
+    route::detour(&MapTables::new(&NO_PACKET), context).unwrap_or(Hop::NONE).0
+}
+
+/// Updates the entry of the current packet, which goes to another node.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn leave_flow() -> u32 {
+    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
+    route::leave_flow(&MapTables::new(&NO_PACKET), context).is_some().into()
 }
 
 /// Moves the current packet's flow to this backend. Separate from the search, since both together need too much stack.
@@ -142,30 +168,6 @@ extern "C" fn yields_to_diverted_flow(index: u32) -> u32 {
 extern "C" fn backend_by_hash(v6: u32, index: u32) -> u32 {
     let tables = MapTables::new(&NO_PACKET);
     hash_fallback::backend_by_hash(&tables, || tables.record(v6 != 0, index), v6 != 0).unwrap_or(0).into()
-}
-
-/// Returns the index of the current packet's flow record, plus 1; 0: none. Not inlined, so it is verified only once.
-#[inline(never)]
-#[unsafe(no_mangle)]
-extern "C" fn find_flow_index() -> u32 {
-    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    reroute::find_flow_index(&MapTables::new(&NO_PACKET), context).map_or(0, |index| index.wrapping_add(1))
-}
-
-/// Stops serving the current packet's flow from its replica. Not inlined, so that its branches end here.
-#[inline(never)]
-#[unsafe(no_mangle)]
-extern "C" fn distrust_replica() -> u32 {
-    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    established::distrust_replica(&MapTables::new(&NO_PACKET), &context.packet, context.hash).is_some().into()
-}
-
-/// Renews the record of the current packet's flow. Not inlined, so that its branches end here.
-#[inline(never)]
-#[unsafe(no_mangle)]
-extern "C" fn renew_record() -> u32 {
-    let Some(context) = maps::PACKET_CONTEXT.get(0) else { return 0 };
-    flow::renew_record(&MapTables::new(&NO_PACKET), context).is_some().into()
 }
 
 /// Checks the current packet's client. Not inlined, since its key needs stack.
@@ -294,13 +296,33 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn find_reroute_target(&self, _: &PacketContext) -> u8 {
-        find_reroute_target() as u8
+    fn node_list(&self, slot: u32) -> NodeList {
+        NodeList(node_list(slot))
     }
 
     #[inline(always)]
-    fn find_headless_target(&self, _: &PacketContext) -> u32 {
-        find_headless_target()
+    fn hop_by_entry(&self, _: &PacketContext) -> Option<Hop> {
+        Some(Hop(hop_by_entry())).filter(|hop| hop.0 != NO_ENTRY)
+    }
+
+    #[inline(always)]
+    fn hop_without_entry(&self, _: &PacketContext) -> Hop {
+        Hop(hop_without_entry())
+    }
+
+    #[inline(always)]
+    fn next_opener(&self, _: &PacketContext) -> Hop {
+        Hop(next_opener())
+    }
+
+    #[inline(always)]
+    fn detour(&self, _: &PacketContext) -> Hop {
+        Hop(detour())
+    }
+
+    #[inline(always)]
+    fn leave_flow(&self, _: &PacketContext) {
+        leave_flow();
     }
 
     #[inline(always)]
@@ -363,27 +385,6 @@ impl Subprograms for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn track<F: Frame>(&self, _: &mut F, service: &Service) -> Option<Verdict> {
-        begin_context()?.service = Some(*service);
-        Some(tail_call(self.ctx, program::OWNER))
-    }
-
-    #[inline(always)]
-    fn is_served_here(&self, _: &PacketContext) -> u8 {
-        is_served_here() as u8
-    }
-
-    #[inline(always)]
-    fn distrust_replica(&self, _: &PacketContext) {
-        distrust_replica();
-    }
-
-    #[inline(always)]
-    fn renew_record(&self, _: &PacketContext) {
-        renew_record();
-    }
-
-    #[inline(always)]
     fn evict_redundant_flow(&self, _: &PacketContext, bucket: BucketKind, evictable: Evictable) -> bool {
         evict_redundant_flow((bucket == BucketKind::Spare).into(), (evictable == Evictable::Handshakes).into()) != 0
     }
@@ -396,11 +397,6 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16> {
         Some(backend_by_hash(context.packet.v6.into(), index) as u16).filter(|backend| *backend != 0)
-    }
-
-    #[inline(always)]
-    fn find_flow_index(&self, _: &PacketContext) -> Option<u32> {
-        find_flow_index().checked_sub(1)
     }
 
     #[inline(always)]

@@ -99,7 +99,7 @@ extern "C" fn store_fragment(key: u64, word: u64, owner: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn try_acquire(service: u32, limit: u32, rate: u32) -> u32 {
-    let word = maps::RATE_LIMITS.get(service).map(|limits| &limits[limit as usize % limits.len()]);
+    let word = maps::RATE_LIMITS.get(service).and_then(|limits| limits.get(barrier_index(limit as usize)));
     admission::try_acquire(word, rate, clock::now()).into()
 }
 
@@ -229,6 +229,11 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn alive(&self) -> Option<&NodeSet> {
         maps::ALIVE_NODES.get(0)
+    }
+
+    #[inline(always)]
+    fn unfit(&self) -> Option<&NodeSet> {
+        maps::UNFIT_NODES.get(0)
     }
 
     #[inline(always)]
@@ -391,6 +396,11 @@ impl Tables for MapTables<'_> {
     #[inline(always)]
     fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {
         flow_event::emit(v6, index, entry, self.timestamp().now);
+    }
+
+    #[inline(always)]
+    fn defer_flow(&self, v6: bool, index: u32) {
+        flow_event::defer_flow(v6.into(), index);
     }
 
     #[inline(always)]

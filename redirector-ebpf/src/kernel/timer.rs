@@ -121,7 +121,6 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     let now = unsafe { aya_ebpf::helpers::bpf_ktime_get_ns() };
     let _ = check_peers(now);
     let _ = check_paths();
-    let _ = peer_liveness::update_headless(&MapLiveness);
     let _ = update_local_node(now);
     let _ = wake_agent();
 
@@ -134,7 +133,7 @@ extern "C" fn tick(_map: *mut c_void, _key: *mut u32, cell: *mut TimerCell) -> i
     0
 }
 
-/// Checks all tracked peers, and publishes their alive bits. This node's own bit is always set.
+/// Checks all tracked peers, and publishes which nodes are alive and fit. This node always counts as alive.
 #[inline(always)]
 fn check_peers(now: u64) -> Option<()> {
     let can_suspect = peer_liveness::begin_round(&MapLiveness, now)?;
@@ -143,23 +142,39 @@ fn check_peers(now: u64) -> Option<()> {
     peer_liveness::decide_round(&MapLiveness, can_suspect)?;
     repeat(peers, |index| update_peer(index));
 
-    let alive = &MapLiveness.timer_state()?.next_alive;
-    let me = maps::LOCAL_NODE.get(0)?.id;
-    let target = maps::ALIVE_NODES.get_ptr_mut(0)?;
-    let mut word = 0;
-    while word < 4 {
-        let own = if usize::from(me >> 6) == word { 1u64 << (me & 63) } else { 0 };
-        let next = alive[word].load() | own;
-        // SAFETY: a word of the map's value; whole-word accesses.
-        unsafe {
-            let target = (&raw mut (*target.cast::<NodeSet>()).words).cast::<u64>().add(word);
-            if target.read_volatile() != next {
-                target.write_volatile(next);
-            }
-        }
-        word += 1;
-    }
+    let node = maps::LOCAL_NODE.get_ptr_mut(0)?;
+    // SAFETY: the map's value, whose id never changes.
+    let me = unsafe { (*node).id };
+    let is_stale = peer_liveness::check_own_fitness(&MapLiveness, me)?;
+    let timer = MapLiveness.timer_state()?;
+    peer_liveness::set(&timer.next_alive, me);
+    publish_set(maps::ALIVE_NODES.get_ptr_mut(0)?, &timer.next_alive);
+    publish_set(maps::UNFIT_NODES.get_ptr_mut(0)?, &timer.next_unfit);
+    // SAFETY: a byte of the map's value.
+    unsafe { publish(&raw mut (*node).is_stale, is_stale.into()) };
     Some(())
+}
+
+#[inline(always)]
+fn publish_set(target: *mut NodeSet, words: &[SharedU64; 4]) {
+    for (at, word) in words.iter().enumerate() {
+        // SAFETY: a word of a map's value.
+        unsafe { publish(target.cast::<u64>().add(at), word.load()) };
+    }
+}
+
+/// Writes a value only if it has changed, since packets read the same cache line.
+///
+/// # Safety
+/// `target` must point into a map's value.
+#[inline(always)]
+unsafe fn publish<T: PartialEq>(target: *mut T, value: T) {
+    // SAFETY: valid by the caller's promise. Others access the value whole too.
+    unsafe {
+        if target.read_volatile() != value {
+            target.write_volatile(value);
+        }
+    }
 }
 
 /// Wakes the agent if the alive bits or the reports of peers have changed.
@@ -176,34 +191,15 @@ fn wake_agent() -> Option<()> {
     Some(())
 }
 
-/// Lowers the shed level if the agent has stopped, and begins or ends headless forwarding and a drill's simulated
-/// outage.
+/// Lowers the shed level if the agent has stopped, and begins or ends a drill's simulated outage.
 #[inline(always)]
 fn update_local_node(now: u64) -> Option<()> {
     let node = maps::LOCAL_NODE.get_ptr_mut(0)?;
     // SAFETY: the map's value. The agent also writes it, and corrects the level afterwards.
     unsafe {
-        let level = peer_liveness::shed_level(&*node, MapLiveness.local_status()?, now);
-        let target = &raw mut (*node).shed_level;
-        if target.read_volatile() != level {
-            target.write_volatile(level);
-        }
-        let is_in_drill = u8::from(MapLiveness.local_status()?.is_in_drill(now));
-        let target = &raw mut (*node).is_in_drill;
-        if target.read_volatile() != is_in_drill {
-            target.write_volatile(is_in_drill);
-        }
-        let timer = MapLiveness.timer_state()?;
-        let was_headless = u8::from(timer.was_headless());
-        let target = &raw mut (*node).was_headless;
-        if target.read_volatile() != was_headless {
-            target.write_volatile(was_headless);
-        }
-        let is_headless = timer.is_headless.load() as u8;
-        let target = &raw mut (*node).is_headless;
-        if target.read_volatile() != is_headless {
-            target.write_volatile(is_headless);
-        }
+        let status = MapLiveness.local_status()?;
+        publish(&raw mut (*node).shed_level, peer_liveness::shed_level(&*node, status, now));
+        publish(&raw mut (*node).is_in_drill, status.is_in_drill(now).into());
     }
     Some(())
 }

@@ -43,10 +43,16 @@ pub mod ethertype {
     pub const VLAN: u16 = 0x8100;
     /// Outer VLAN tag (IEEE 802.1ad).
     pub const SERVICE_VLAN: u16 = 0x88a8;
-    /// An IP packet that the receiving node must serve. This type and the next are for local use (IEEE 802).
-    pub const FINAL: u16 = 0x88b5;
-    /// An IP packet for a backend on the receiving node.
-    pub const DELIVER: u16 = 0x88b6;
+    /// An IPv4 packet with a [mark](crate::pipeline::mark). This type and the next are for local use (IEEE 802).
+    pub const MARKED_IPV4: u16 = 0x88b5;
+    /// An IPv6 packet with a mark.
+    pub const MARKED_IPV6: u16 = 0x88b6;
+
+    /// Returns the type of a marked packet of this IP version.
+    #[inline(always)]
+    pub const fn of_marked(v6: bool) -> u16 {
+        if v6 { MARKED_IPV6 } else { MARKED_IPV4 }
+    }
 
     /// Returns the type of an IP packet.
     #[inline(always)]

@@ -11,7 +11,7 @@
 //! priority there, from high to low.
 //!
 //! Priority critical is never denied. For UDP of a stateful service, only the flow table shows whether a flow is new,
-//! so the owner checks it at the flow stage. UDP and ICMP of a stateless service have no new flows: they are denied at
+//! so the flow stage checks it. UDP and ICMP of a stateless service have no new flows: they are denied at
 //! level 3 only.
 
 use super::context::PacketContext;

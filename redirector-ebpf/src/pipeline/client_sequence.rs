@@ -41,8 +41,8 @@ pub(super) fn record<F: Frame, T: Tables>(frame: &F, tables: &T, context: &Packe
     Some(())
 }
 
-/// Records the FIN of a backend with source NAT. A former owner of the flow forwards the client's FIN after that, so it
-/// would see no other end.
+/// Records the FIN of a backend with source NAT. Another node may get the client's FIN, so this one would see no other
+/// end.
 #[inline(always)]
 pub(super) fn record_backend_fin<T: Tables>(tables: &T, flow_bits: u64) {
     if let Some(cell) = tables.sequence_cell(SequenceCell::index_of_bits(flow_bits)) {
@@ -62,7 +62,7 @@ pub fn follows_ended_connection<T: Tables>(tables: &T, packet: &Packet) -> Optio
     if !known.has_ended || !is_recent(known, tables.timestamp().seconds as u32) {
         return Some(false);
     }
-    // An active backend may just be unreachable from here. A peer that gets the rerouted SYN would keep that backend.
+    // An active backend may just be unreachable from here. A peer that gets the SYN would keep that backend.
     let found = flow::find(tables, &flow::locate(tables, packet, hash).ok()?, packet)?;
     Some(tables.backend(found.entry.backend())?.state != BackendState::Active as u32)
 }

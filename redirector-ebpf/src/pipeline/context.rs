@@ -1,5 +1,7 @@
 //! The packet context: the state that the stages pass on. In XDP it is in a per-CPU map, so it survives tail calls.
 
+use super::maglev::MaglevLookup;
+use super::mark::Mark;
 use super::schedule_context::ScheduleContext;
 use super::snat_context::SnatContext;
 use crate::flow_hash::FlowHash;
@@ -28,30 +30,26 @@ pub struct PacketContext {
     pub reply_service: u16,
     /// For a fragment, the key that all fragments of its packet have.
     pub fragment_key: FragmentKey,
-    /// Its slot, if an owner was needed.
+    /// How far it has come. For a fragment this is at least [`Mark::FIRST`], since its first hop is taken.
+    pub mark: Mark,
+    /// Its Maglev entry.
+    pub lookup: MaglevLookup,
+    /// Its slot.
     pub slot: u32,
-    /// Version of the slot, which goes into the forward header.
-    pub version: u64,
-    /// The node that serves it; 0: no owner was needed.
+    /// The node that serves it or gets it next; 0: its flow is not tracked, and it stays here.
     pub owner: u8,
-    /// 1: this node [serves it](super::slow_path::is_served_here) even if another one is the owner.
-    pub is_served_here: u8,
     /// Whether the flow table has an entry of the flow.
     pub has_flow_entry: bool,
     /// That entry before this packet, as a word; 0: none.
     pub entry_before: u64,
     /// Whether this packet has created or reopened that entry.
     pub has_new_entry: bool,
-    /// The index of its record, if this packet has reopened it.
-    pub flow_index: u32,
     /// 1: it is a SYN, and the last connection of its tuple has certainly ended.
     pub follows_ended_connection: u8,
     /// Whether its flow is new, so that it may still get another backend.
     pub is_new_flow: bool,
     /// Its backend; 0: not chosen on this node.
     pub backend: u16,
-    /// The backend that it would get as an old flow without an entry.
-    pub previous_backend: u16,
     /// The path to the backend.
     pub path: u16,
     /// The rank of that path.
@@ -127,7 +125,7 @@ impl PacketContext {
         store_volatile(&mut self.forwarded_by, ForwardedBy::NONE);
         store_volatile(&mut self.reply_service, 0);
         store_volatile(&mut self.slot, 0);
-        store_volatile(&mut self.version, 0);
+        store_volatile(&mut self.has_new_entry, false);
         store_volatile(&mut self.owner, 0);
         store_volatile(&mut self.has_flow_entry, false);
         store_volatile(&mut self.backend, 0);

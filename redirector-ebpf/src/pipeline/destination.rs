@@ -1,13 +1,15 @@
 //! Where a packet goes: the result of all stages before sending.
 
 use super::context::PacketContext;
+use super::mark::Mark;
 use super::redispatch::Redispatch;
 use super::reply::Reply;
+use super::route::Hop;
 use super::subprograms::Subprograms;
 use super::{hash_fallback, path};
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult};
-use crate::tables::{BackendState, ForwardedBy, Service};
+use crate::tables::{BackendState, Service};
 
 /// Where a packet goes.
 ///
@@ -20,8 +22,8 @@ pub(super) struct Destination(u64);
 pub(super) enum DestinationKind {
     /// To the backend, over the path in the packet context.
     Backend,
-    /// To the owner in the packet context.
-    Node(ForwardedBy, Reason),
+    /// To the node in the packet context, with this mark.
+    Node(Mark),
     /// Back to the sender, as this reply.
     Reply(Reply),
     /// XDP replies if it is a link echo, or ARP or neighbour discovery for a VIP. Otherwise this reason is its verdict.
@@ -34,12 +36,14 @@ impl Destination {
     pub(super) const BACKEND: Self = Self(0);
     pub(super) const CLIENT: Self = Self(1 << 28);
     const NEIGHBOUR: u64 = 1 << 29;
-    const FINAL: u64 = 1 << 30;
     const REPLY: u64 = 1 << 31;
 
+    /// Sends the packet in this context to another node.
     #[inline(always)]
-    pub(super) fn node(forwarded_by: ForwardedBy, reason: Reason) -> Self {
-        Self(u64::from(forwarded_by.0) | if reason == Reason::ForwardedFinal { Self::FINAL } else { 0 })
+    pub(super) fn node(context: &mut PacketContext, hop: Hop) -> Self {
+        context.owner = hop.node();
+        context.backend = 0;
+        Self(hop.mark().0.into())
     }
 
     #[inline(always)]
@@ -82,10 +86,7 @@ impl Destination {
                 reason if reason == Reason::HeartbeatMalformed as u64 => Reason::HeartbeatMalformed,
                 _ => Reason::NdPass,
             }),
-            Self(word) if word & Self::FINAL != 0 => {
-                DestinationKind::Node(ForwardedBy((word ^ Self::FINAL) as u32), Reason::ForwardedFinal)
-            }
-            Self(word) => DestinationKind::Node(ForwardedBy(word as u32), Reason::Forwarded),
+            Self(word) => DestinationKind::Node(Mark(word as u8)),
         }
     }
 }

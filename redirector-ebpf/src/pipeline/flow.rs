@@ -5,8 +5,8 @@
 //! ends, or by another datagram at least 1 ms later. So floods of SYN, ACK or UDP evict only each other. Inserts have
 //! their own rate limit. A full bucket [evicts](crate::tables::eviction) an entry of the service that crowds it.
 //!
-//! Midstream pickup: a TCP packet of an unknown flow that is not a SYN. It belongs to a connection older than the last
-//! ownership or pool change, or to an ACK flood. This node sees one direction only and cannot tell. It serves the
+//! Midstream pickup: a TCP packet of an unknown flow that is not a SYN. It belongs to a connection that no live node
+//! knows, or to an ACK flood. This node sees one direction only and cannot tell. It serves the
 //! packet by its Maglev entry, without admission control. The flow becomes assured only after 4 s, and only while less
 //! than half of its bucket is assured. The other half is reserved for flows whose SYN was seen.
 //!
@@ -15,15 +15,18 @@
 
 use super::admission;
 use super::context::PacketContext;
-use super::destination::Destination;
+use super::decide::NewFlow;
 use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
 use crate::tables::eviction::Evictable;
-use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Timestamp, WAYS};
+use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Serial, Timestamp, WAYS};
 use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables, eviction};
 use crate::verifier::{barrier_index, barrier_var};
+
+/// A change of a flow has reached its copies when its stamp is this many seconds old.
+const REPLICATION_S: u64 = 2;
 
 /// The location of a flow's entry, existing or new.
 #[derive(Clone, Copy)]
@@ -65,23 +68,6 @@ impl FlowLocation<'_> {
         backend_by_hash: impl Fn(u32) -> Option<u16>,
     ) -> Option<usize> {
         eviction::evict_redundant(self.bucket, evictable, |way| backend_by_hash(tuple_index(self.index, way)))
-    }
-
-    /// Marks the flow's entry as [ambiguous](FlowEntry::ambiguous), if it has one.
-    #[inline(always)]
-    pub(super) fn mark_ambiguous(&self) {
-        for word in &self.bucket.entries {
-            // The first attempt fails if the agent refreshes the entry at the same time.
-            for _ in 0..2 {
-                let entry = FlowEntry(word.load());
-                if entry.tag() != self.tag
-                    || entry.is_empty()
-                    || word.compare_exchange(entry.0, entry.marked_ambiguous().0)
-                {
-                    break;
-                }
-            }
-        }
     }
 
     /// Whether a new flow has no room here.
@@ -228,35 +214,24 @@ pub fn close<T: Tables>(tables: &T, location: &FlowLocation<'_>, found: FoundFlo
 
 /// Replaces the entry of a flow that this packet opens again, perhaps on another backend.
 #[inline(always)]
-pub fn reopen<T: Tables>(
+pub(super) fn reopen<T: Tables>(
     tables: &T,
     location: &FlowLocation<'_>,
     found: FoundFlow,
-    node: &LocalNode,
     packet: &Packet,
-    backend: u16,
+    new: NewFlow,
 ) {
-    let ambiguous = found.entry.ambiguous();
-    let entry = FlowEntry::first(location.tag, backend, first_state(packet), ambiguous, tables.timestamp());
-    update_entry(tables, location, found, node, packet, entry, false);
-}
-
-/// Gives a reopened flow the current version of its slot, if this node serves it. With the version of the port's
-/// previous connection, the new connection could lose a conflict against an old replica. If the flow has got another
-/// backend, its age starts again too.
-#[inline(always)]
-pub fn renew_record<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
-    if !context.has_new_entry || !context.has_flow_entry || Destination::from_word(context.destination).is_node() {
-        return None;
+    let FoundFlow { way, entry: old } = found;
+    let now = tables.timestamp();
+    // The end of the last connection may not have reached its copies yet. Then this one must replace them.
+    let has_outdated_copies = old.is_replicated() && old.idle_wrapping(now) < REPLICATION_S;
+    let entry = FlowEntry::first(location.tag, new.backend, first_state(packet), old.ambiguous(), now)
+        .with_deferred(new.is_deferred && !has_outdated_copies);
+    if location.bucket.word(way).compare_exchange(old.0, entry.0)
+        && let Some(record) = tables.shared_record(packet.v6, tuple_index(location.index, way))
+    {
+        record.renew(now.now);
     }
-    let record = tables.shared_record(context.packet.v6, context.flow_index)?;
-    // Never lower it: a reopened flow's replica has a higher version than its slot, and a peer may still have that.
-    record.set_version(record.version().max(context.version as u32));
-    // The replicas still name the old backend, so the flow's age restarts. Source NAT sets that time itself.
-    if FlowEntry(context.entry_before).backend() != context.backend && !record.binding().is_bound() {
-        record.since.store(tables.timestamp().now);
-    }
-    Some(())
 }
 
 impl FoundFlow {
@@ -284,7 +259,7 @@ pub fn reassign_flow(location: &FlowLocation<'_>, found: FoundFlow, backend: u16
     location.bucket.word(found.way).compare_exchange(found.entry.0, found.entry.with_backend(backend).0)
 }
 
-/// Refreshes the entry of a known flow.
+/// Refreshes the entry of a known flow, and tells the agent what its copies must learn.
 #[inline(always)]
 pub fn refresh_entry<T: Tables>(
     tables: &T,
@@ -293,24 +268,9 @@ pub fn refresh_entry<T: Tables>(
     node: &LocalNode,
     packet: &Packet,
 ) {
-    let entry = found.entry;
-    let is_crowded = entry.needs_minimum_age() && location.bucket.is_half_assured();
-    let next_entry = next_entry(entry, packet, tables.timestamp(), is_crowded);
-    update_entry(tables, location, found, node, packet, next_entry, is_crowded);
-}
-
-/// Replaces the entry if it has changed. Sends an event if the change is replicated.
-#[inline(always)]
-fn update_entry<T: Tables>(
-    tables: &T,
-    location: &FlowLocation<'_>,
-    found: FoundFlow,
-    node: &LocalNode,
-    packet: &Packet,
-    new_entry: FlowEntry,
-    is_crowded: bool,
-) {
     let FoundFlow { way, entry } = found;
+    let is_crowded = entry.needs_minimum_age() && location.bucket.is_half_assured();
+    let new_entry = next_entry(entry, packet, tables.timestamp(), is_crowded);
     if new_entry.0 == entry.0 {
         return;
     }
@@ -325,11 +285,13 @@ fn update_entry<T: Tables>(
         after = next_entry(before, packet, tables.timestamp(), is_crowded);
         is_stored = before.tag() == location.tag && !before.is_empty() && word.compare_exchange(before.0, after.0);
     }
-    if node.emit_flow_events != 0
-        && is_stored
-        && (after.needs_replication(before) || after.ends_long_pause(before, &node.idle))
-    {
+    if node.emit_flow_events == 0 || !is_stored {
+        return;
+    }
+    if after.needs_replication(before) || after.ends_long_pause(before, &node.idle) {
         tables.emit_flow_event(packet.v6, tuple_index(location.index, way), after);
+    } else if after.is_assured() && !before.is_assured() {
+        tables.defer_flow(packet.v6, tuple_index(location.index, way));
     }
 }
 
@@ -349,7 +311,9 @@ fn next_entry(entry: FlowEntry, packet: &Packet, now: Timestamp, is_crowded: boo
         _ => FlowState::Other,
     };
     if entry.is_assured() {
-        return entry.refreshed(state, true, now);
+        // A connection that still has packets in a later second than its FIN is half-closed, and may last.
+        let is_half_closed = entry.is_closed() && !entry.has_stamp_of(now);
+        return entry.refreshed(state, true, now).with_deferred(entry.is_deferred() && !is_half_closed);
     }
     // The end of a handshake assures the flow at once, since the client may send nothing more for hours. The handshake
     // may also be forged, so the flow gets a state that is evicted before established ones.
@@ -387,16 +351,16 @@ pub(super) fn has_room<T: Tables>(tables: &T, node: &LocalNode, service: u16, lo
     !location.is_full() && (rate == 0 || tables.rate_limit(service, RateLimit::Inserts).is_none_or(allows))
 }
 
-/// Inserts a flow on `backend`, if its bucket has room and the rate limit allows it. Returns whether it did.
+/// Inserts a flow, if its bucket has room and the rate limit allows it. Returns whether it did.
 /// `yields_to` returns whether the entry at an index must not be evicted.
 #[inline(always)]
-pub fn insert<T: Tables>(
+pub(super) fn insert<T: Tables>(
     tables: &T,
     node: &LocalNode,
     location: &FlowLocation<'_>,
     packet: &Packet,
     service: &Service,
-    (backend, version): (u16, u64),
+    NewFlow { backend, is_deferred }: NewFlow,
     yields_to: impl Fn(u32) -> bool,
 ) -> bool {
     if backend == 0 || matches!(packet.kind, PacketKind::Error | PacketKind::LaterFragment) {
@@ -411,21 +375,26 @@ pub fn insert<T: Tables>(
         return false;
     };
     let now = tables.timestamp();
-    let entry = FlowEntry::first(location.tag, backend, first_state(packet), ambiguous, now);
+    let entry = FlowEntry::first(location.tag, backend, first_state(packet), ambiguous, now).with_deferred(is_deferred);
     if !location.bucket.word(way).compare_exchange(old.0, entry.0) {
         // Another CPU took the way first. The flow's next packet tries again.
         return false;
     }
-    let record = FlowRecord {
-        tuple: packet.tuple,
-        service: service.id,
-        since: now.now,
-        version: version as u32,
-        binding: Binding::NONE,
-    };
-    tables.store_record(packet.v6, tuple_index(location.index, way), &record);
+    tables.store_record(packet.v6, tuple_index(location.index, way), &first_record(packet, service.id, now));
     tables.count(if old.is_empty() { Reason::FlowInserted } else { Reason::FlowEvicted });
     true
+}
+
+#[inline(always)]
+fn first_record(packet: &Packet, service: u16, now: Timestamp) -> FlowRecord {
+    let is_guess = packet.tuple.protocol == protocol::TCP && !packet.is_syn();
+    FlowRecord {
+        tuple: packet.tuple,
+        service,
+        since: now.now,
+        serial: Serial::first(now, is_guess),
+        binding: Binding::NONE,
+    }
 }
 
 /// Forces an entry for a flow that [`insert`] had no room for. Otherwise a SYN flood would keep new connections on a
@@ -465,11 +434,12 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
     if !location.bucket.word(way).compare_exchange(old.0, entry.0) {
         return None;
     }
-    let since = tables.now();
     let packet = &context.packet;
-    let version = context.version as u32;
-    let record = FlowRecord { tuple: packet.tuple, service, since, version, binding: Binding::NONE };
-    tables.store_record(packet.v6, tuple_index(location.index, way), &record);
+    tables.store_record(
+        packet.v6,
+        tuple_index(location.index, way),
+        &first_record(packet, service, tables.timestamp()),
+    );
     tables.count(Reason::FlowEvicted);
     Some(())
 }

@@ -1,21 +1,22 @@
 //! IP fragments. Only the first has ports, so all fragments of a packet go to one node: the owner of their *fragment
 //! slot*, by a hash of source, destination and protocol. It applies its decision for the first one to the later ones.
 //!
-//! If the flow of the first fragment has another owner, all fragments are forwarded there as final: their second and
-//! last forward. If they came from that owner, they are served here instead.
+//! If that node [passes the first fragment on](super::route), each node on its way stores where it went, and the later
+//! fragments follow it.
 //!
 //! A packet without a service stays on the node where it arrives: that node replies to it, or its kernel gets it.
 
 use super::context::PacketContext;
-use super::destination::{Destination, select_path};
-use super::owner::{Cause, Owners, choose_node};
+use super::destination::{Destination, DestinationKind, select_path};
+use super::mark::Mark;
 use super::reply::Reply;
+use super::route::Hop;
 use super::service::{self, DefaultAction};
 use super::subprograms::Subprograms;
 use crate::packet::PacketKind;
 use crate::reason::{Reason, StageResult};
 use crate::tables::service::{option, unmatched};
-use crate::tables::{ForwardedBy, LocalNode, Service, Tables, Vip};
+use crate::tables::{LocalNode, Service, Tables, Vip};
 
 /// Values in the fragment table for packets without a service. With `ECHO_REPLY`, the lowest 16 bits are the offset of
 /// the last fragment that got a reply.
@@ -44,47 +45,41 @@ pub(super) fn choose_destination<T: Subprograms>(
         return Ok(Some(Destination::CLIENT));
     }
 
-    let first = FirstDecision::from_word(word);
-    if let Some(decision) = &first
-        && decision.node == 0
-    {
-        // Decided on this node. It owns the slot, or the owner has forwarded the first fragment to it.
-        let service =
-            Service { id: decision.service, pool: decision.pool, options: decision.options, ..Service::default() };
-        context.service = Some(service);
-        return select_path(tables, context, &service, decision.backend).map(Some);
-    }
-
-    let forwarded_by = context.forwarded_by(tables);
-    let slot = tables.slot(context.hash.slot(node.slot_mask)).ok_or(Reason::TablesMissing)?;
-    let alive = tables.alive().ok_or(Reason::TablesMissing)?;
-    if let Some(to) = choose_node(Cause::Tracked, &Owners::of(slot, alive, node.id), forwarded_by).target() {
-        context.version = slot.version;
-        context.owner = to;
-        return Ok(Some(Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded)));
+    // Only now is a stored decision used. On any other node, it may be that of an older packet with this identification.
+    let mark = context.forwarded_by(tables).mark();
+    let list = tables.node_list(context.hash.slot(node.slot_mask));
+    if mark == Mark::NONE && !list.is_owner(node.id) {
+        return Ok(Some(Destination::node(context, Hop::to(list.owner(), Mark::FIRST))));
     }
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
         return Ok(None);
     }
 
-    // A later fragment follows the first one to its flow's owner, unless it is final or came from there.
-    let to = first.ok_or(Reason::FragmentWithoutFirst)?.node;
-    if forwarded_by.is_final() || to == forwarded_by.sender() {
+    let first = FirstDecision::from_word(word).ok_or(Reason::FragmentWithoutFirst)?;
+    if first.mark == Mark::NONE {
+        let service = Service { id: first.service, pool: first.pool, options: first.options, ..Service::default() };
+        context.service = Some(service);
+        return select_path(tables, context, &service, first.target).map(Some);
+    }
+    if first.mark <= mark {
+        // The first fragment has not come back from its round yet.
         return Err(Reason::FragmentWithoutFirst);
     }
-    context.owner = to;
-    Ok(Some(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::Forwarded)))
+    Ok(Some(Destination::node(context, Hop::to(first.target as u8, first.mark))))
 }
 
-/// Stores the decision for a first fragment: the node that it is forwarded to, or its backend.
+/// Stores where the first fragment of a service's packet goes.
 #[inline(always)]
-pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext, destination: Destination) {
-    let (node, backend) = if destination.is_node() { (context.owner, 0) } else { (0, context.backend) };
-    let service = context.service.map_or(0, |service| service.id);
-    let pool = tables.backend(backend).map_or(0, |backend| backend.pool);
-    let options = context.service.map_or(0, |service| service.options & option::PER_DATAGRAM);
-    let decision = FirstDecision { node, backend, service, pool, options };
-    tables.store_fragment(context.fragment_key, decision.to_word(), service);
+pub(super) fn store_decision<T: Tables>(tables: &T, context: &PacketContext) {
+    let Some(service) = &context.service else { return };
+    let (mark, target) = match Destination::from_word(context.destination).kind() {
+        DestinationKind::Node(mark) => (mark, context.owner.into()),
+        _ => (Mark::NONE, context.backend),
+    };
+    let pool = tables.backend(context.backend).map_or(0, |backend| backend.pool);
+    let options = service.options & option::PER_DATAGRAM;
+    let decision = FirstDecision { mark, target, service: service.id, pool, options };
+    tables.store_fragment(context.fragment_key, decision.to_word(), service.id);
 }
 
 /// Stores the action for a first fragment without a service, if its later fragments need it.
@@ -114,11 +109,13 @@ fn follow_default_action<T: Tables>(tables: &T, context: &PacketContext, word: u
     Ok(Destination::reply(Reply::Echo))
 }
 
-/// The decision for a fragmented packet. As a word, from bit 0: pool (16 bits), service (16), backend (16), a bit that
-/// is always set, node (8), [`option::PER_DATAGRAM`] (1).
+/// The decision for a fragmented packet. As a word, from bit 0: pool (16 bits), service (16), target (16), a bit that
+/// is always set, mark (8), [`option::PER_DATAGRAM`] (1).
 struct FirstDecision {
-    node: u8,
-    backend: u16,
+    /// The mark with which it went to another node; [`Mark::NONE`]: it was served here.
+    mark: Mark,
+    /// That node, or else its backend.
+    target: u16,
     service: u16,
     pool: u16,
     /// [`option::PER_DATAGRAM`], or 0.
@@ -130,9 +127,9 @@ impl FirstDecision {
     fn to_word(&self) -> u64 {
         u64::from(self.pool)
             | u64::from(self.service) << 16
-            | u64::from(self.backend) << 32
+            | u64::from(self.target) << 32
             | 1 << 48
-            | u64::from(self.node) << 49
+            | u64::from(self.mark.0) << 49
             | u64::from(self.options) << 50
     }
 
@@ -144,8 +141,8 @@ impl FirstDecision {
         Some(Self {
             pool: word as u16,
             service: (word >> 16) as u16,
-            backend: (word >> 32) as u16,
-            node: (word >> 49) as u8,
+            target: (word >> 32) as u16,
+            mark: Mark((word >> 49) as u8),
             options: (word >> 50) as u8 & option::PER_DATAGRAM,
         })
     }

@@ -1,5 +1,5 @@
-//! Falls back on the Maglev hash when the flow table is full or a flow's owner is unreachable. Most tracked TCP
-//! connections are on the backend that their hash selects, so they work without their entry and their owner. Tracking
+//! Falls back on the Maglev hash when the flow table is full. Most tracked TCP
+//! connections are on the backend that their hash selects, so they work without their entry. Tracking
 //! must not fail a client that a stateless service would serve.
 //!
 //! The entry of such a connection is *redundant*. A connection on another backend is *diverted*. In a full table:
@@ -11,43 +11,20 @@
 
 use super::context::PacketContext;
 use super::flow::{BucketKind, tuple_index};
-use super::maglev::MaglevLookup;
 use super::subprograms::Subprograms;
-use super::transmit::Link;
 use super::{flow, maglev};
 use crate::flow_hash::{DestinationHash, FlowHash};
-use crate::packet::{PacketKind, protocol};
+use crate::packet::PacketKind;
 use crate::reason::Reason;
 use crate::tables::eviction::Evictable;
 use crate::tables::flow::{FlowEntry, FlowRecord, WAYS};
-use crate::tables::service::{option, tracking};
-use crate::tables::{BackendState, Path, Service, Tables, service_cache};
+use crate::tables::{BackendState, MaglevEntry, Service, Tables, service_cache};
 use crate::verifier::barrier_index;
-
-/// Whether this node serves a segment itself, by the flow's replica or Maglev entry, since it cannot reach the owner:
-/// the segment is too long for the forward header, or the owner's MAC address is unknown.
-#[inline(always)]
-pub(super) fn bypasses_owner<T: Tables>(tables: &T, context: &PacketContext, path_to_owner: &Path) -> bool {
-    Link::of(tables, &context.packet, path_to_owner).is_err() && stateless_backend(tables, context).is_some()
-}
-
-/// Returns the backend of a segment that would need no owner with `stateful = false`. `None` for any other packet.
-#[inline(always)]
-pub(super) fn stateless_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<u16> {
-    let packet = &context.packet;
-    let service = context.service.as_ref()?;
-    let is_segment = packet.tuple.protocol == protocol::TCP && matches!(packet.kind, PacketKind::Unfragmented);
-    if !is_segment || service.tracking != tracking::STATEFUL || service.has(option::SCHEDULED) {
-        return None;
-    }
-    let hash = maglev::entry_hash(service, &tables.node()?.hash_key, &packet.tuple, packet.v6, context.hash);
-    let maglev_entry = maglev::find(tables, service, hash).ok()?.maglev_entry;
-    (!maglev_entry.is_migrating()).then_some(maglev_entry.backend())
-}
 
 /// Returns the backend for a new flow that had no room in the flow table: the one that its later packets will reach.
 #[inline(always)]
-pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &PacketContext, lookup: &MaglevLookup) -> u16 {
+pub(super) fn backend_without_entry<T: Subprograms>(tables: &T, context: &PacketContext) -> u16 {
+    let lookup = &context.lookup;
     let current = lookup.maglev_entry.backend();
     let previous = lookup.maglev_entry.previous_backend();
     let has_fallback = context.service.is_none_or(|service| service.has_hash_fallback(context.packet.tuple.protocol));
@@ -153,6 +130,12 @@ fn has_redundant_flow<T: Subprograms>(tables: &T, context: &PacketContext, bucke
 /// without it, or its service is not in the service cache.
 #[inline(always)]
 pub fn backend_by_hash<T: Tables>(tables: &T, record: impl Fn() -> Option<FlowRecord>, v6: bool) -> Option<u16> {
+    entry_by_hash(tables, record, v6).map(MaglevEntry::previous_backend)
+}
+
+/// Returns the Maglev entry with that backend as its previous one. With a pool override, it counts as migrating.
+#[inline(always)]
+pub fn entry_by_hash<T: Tables>(tables: &T, record: impl Fn() -> Option<FlowRecord>, v6: bool) -> Option<MaglevEntry> {
     let tuple = &record().filter(|record| !record.binding.is_bound())?.tuple;
     let key = &tables.node()?.hash_key;
     let destination_hash = DestinationHash::of(key, tuple, v6);
@@ -170,5 +153,5 @@ pub fn backend_by_hash<T: Tables>(tables: &T, record: impl Fn() -> Option<FlowRe
     let hash = maglev::entry_hash(service, key, tuple, v6, FlowHash::of(key, tuple, v6));
     let pool = if service.has_override() { tables.pool_override(service.id)?.previous_pool } else { service.pool };
     let lookup = maglev::find(tables, &Service { pool, ..*service }, hash).ok()?;
-    Some(lookup.maglev_entry.previous_backend())
+    Some(lookup.maglev_entry.overridden_if(service.has_override()))
 }

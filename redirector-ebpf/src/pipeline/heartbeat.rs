@@ -13,7 +13,7 @@ use crate::heartbeat::{BYTES, Heartbeat, HeartbeatKind, WORDS};
 use crate::packet::headers::{Ethernet, Ipv4, Ipv6, Mac, Ports, Udp};
 use crate::packet::{Frame, Packet, checksum, protocol};
 use crate::reason::Reason;
-use crate::tables::liveness::{LinkTx, NodeStatus, REMEMBERED, link, measures_round_trip, slot};
+use crate::tables::liveness::{LinkTx, REMEMBERED, link, measures_round_trip, slot};
 use crate::tables::{HeartbeatConfig, LinkRx, NodeSet, Tables};
 
 /// Length of a heartbeat with its UDP header.
@@ -192,21 +192,12 @@ fn make_reply<T: Tables>(
     let requester = heartbeat.source();
     let nonce = heartbeat.nonce();
     let boot_id = heartbeat.boot_id();
-    let mut node_status = NodeStatus::of(status.node_status.load());
-    node_status.agent_age = age_ms(status.agent.load(), now);
     heartbeat.set_head(config, cluster, HeartbeatKind::Reply, me, requester);
     heartbeat.set_sequence(last_request, nonce, boot_id, now);
     let digests = [status.applied.load(), status.slots.load(), status.pools.load()];
-    heartbeat.set_status(node_status, digests, alive);
+    heartbeat.set_status(status.reported(now), digests, alive);
     heartbeat.seal(config);
     Some(())
-}
-
-/// Returns the whole milliseconds from `then` to `now`, at most [`u32::MAX`].
-#[inline(always)]
-pub fn age_ms(then: u64, now: u64) -> u32 {
-    let age = now.saturating_sub(then) / 1_000_000;
-    if age > 0xffff_ffff { u32::MAX } else { age as u32 }
 }
 
 /// Sends the frame back to its sender, with this heartbeat.

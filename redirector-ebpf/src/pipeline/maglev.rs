@@ -1,5 +1,5 @@
 //! The Maglev stage (consistent hashing): looks up the flow's entry in its pool's table. The entry has the current and
-//! the previous backend, and shows whether the flow's owner must decide.
+//! the previous backend, and shows whether the flow must be tracked.
 
 use crate::flow_hash::{FlowHash, HashKey, hash_by};
 use crate::packet::{Packet, Tuple, protocol};
@@ -7,17 +7,23 @@ use crate::reason::{Reason, StageResult};
 use crate::tables::{MaglevEntry, Pool, Service, Tables};
 
 /// Result of the lookup.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct MaglevLookup {
     /// The Maglev entry.
     pub maglev_entry: MaglevEntry,
     /// [`MaglevEntry::migrating_until`].
     pub migrating_until: u64,
-    /// Whether the slot's owner must decide: the service is stateful or has a pool override, or the entry is migrating.
-    pub needs_owner: bool,
+    /// Whether the flow is tracked: the service is stateful or has a pool override, or the entry is migrating.
+    pub is_tracked: bool,
 }
 
 impl MaglevLookup {
+    /// Whether all nodes send the packet's connection to this entry's backend, even those that do not know it.
+    #[inline(always)]
+    pub(super) fn is_stable(&self, service: &Service, packet: &Packet) -> bool {
+        service.has_hash_fallback(packet.tuple.protocol) && !service.has_override() && !self.maglev_entry.is_migrating()
+    }
+
     /// Whether this packet starts its unknown flow. Otherwise the flow may predate the pool's last change. Only TCP
     /// shows the start of a flow, so other unknown flows count as old for a while after a change.
     #[inline(always)]
@@ -70,6 +76,6 @@ pub fn find<T: Tables>(tables: &T, service: &Service, hash: FlowHash) -> StageRe
     Ok(MaglevLookup {
         maglev_entry,
         migrating_until: maglev_entry.migrating_until(pool),
-        needs_owner: service.tracking != 0 || maglev_entry.is_migrating(),
+        is_tracked: service.tracking != 0 || maglev_entry.is_migrating(),
     })
 }

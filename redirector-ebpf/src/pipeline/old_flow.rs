@@ -96,15 +96,6 @@ pub(super) fn stays_in_pool<T: Tables>(tables: &T, service: &Service, packet: &P
     pool != 0 && (packet.tuple.protocol == protocol::TCP || service.has_override() && is_no_backup())
 }
 
-/// Whether [`rule`] may move or reset a packet's flow, now or at its next SYN. The fast path leaves these packets to
-/// the slow path.
-#[inline(always)]
-pub const fn may_leave(state: u32, is_tcp: bool) -> bool {
-    let keeps_datagrams = BackendState::Draining as u32;
-    // Without a branch: TCP may leave a draining backend, at its next SYN. Other flows leave only in the later states.
-    state + is_tcp as u32 > keeps_datagrams
-}
-
 #[cfg(test)]
 mod tests {
     use super::OldFlow::{Moves, Reset, Stays};
@@ -143,7 +134,6 @@ mod tests {
             (BackendState::Fenced, BackendState::Unreachable),
         ] {
             assert_eq!(BackendState::from_number(state as u32), state);
-            assert!(may_leave(state as u32, false), "the fast path would serve a {state:?} backend");
             for (packet, idle_s, _) in TABLE {
                 assert_eq!(rule(state, packet, idle_s), rule(like, packet, idle_s), "{packet:?}, {state:?}");
             }
@@ -156,8 +146,6 @@ mod tests {
             for (state, expected) in STATES.into_iter().zip(expected) {
                 assert_eq!(rule(state, packet, idle_s), expected, "{packet:?}, silent for {idle_s:?}, {state:?}");
                 assert_eq!(BackendState::from_number(state as u32), state);
-                let is_seen = may_leave(state as u32, matches!(packet, PacketOf::Syn | PacketOf::Tcp));
-                assert!(is_seen || expected == Stays, "the fast path would keep {packet:?} on a {state:?} backend");
             }
         }
     }

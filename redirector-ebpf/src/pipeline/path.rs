@@ -4,13 +4,12 @@
 //! Also decides which packets count as new connections.
 
 use super::context::PacketContext;
-use super::old_flow;
 use super::subprograms::Subprograms;
 use crate::abi::PATHS;
 use crate::packet::{Packet, PacketKind, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::path::alive;
-use crate::tables::{Backend, Path, Service, Tables};
+use crate::tables::{Backend, BackendState, Path, Service, Tables};
 
 /// A selected path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,22 +49,20 @@ pub(super) struct Target<'a> {
     pub(super) rank: u8,
 }
 
-/// Selects a live path to a backend that keeps the packet's flow. `allows_pool` is asked if the backend is not in the
+/// Selects a live path to an active backend. `allows_pool` is asked if the backend is not in the
 /// service's pool.
 #[inline(always)]
 pub(super) fn select_target<'a, T: Tables>(
     tables: &'a T,
     service: &Service,
-    packet: &Packet,
     id: u16,
     allows_pool: impl Fn(u16) -> bool,
 ) -> Option<Target<'a>> {
     let backend = tables.backend(id)?;
-    // Most backends are active. Their state is 0, which is cheaper to test than `may_leave`.
     if id == 0
         || backend.pool != service.pool && !allows_pool(backend.pool)
         || backend.may_be_closed_for(service)
-        || backend.state != 0 && old_flow::may_leave(backend.state, packet.tuple.protocol == protocol::TCP)
+        || backend.state != BackendState::Active as u32
     {
         return None;
     }

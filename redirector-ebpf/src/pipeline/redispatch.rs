@@ -2,7 +2,7 @@
 //! path is alive, but the backend is not committed as down. The flow keeps the new backend, like any tracked flow.
 //! The same holds for a backend that is closed for the flow's service.
 //!
-//! Only the flow's owner redispatches, since it records the new backend. An untracked flow stays with its Maglev entry,
+//! Only a tracked flow is redispatched, since its entry records the new backend. Any other stays with its Maglev entry,
 //! on which all nodes must agree. In panic mode suspect backends keep their flows, since too few others are left.
 //! Closed ones do not.
 

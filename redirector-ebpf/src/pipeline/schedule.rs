@@ -1,8 +1,8 @@
 //! The schedule stage: chooses a new flow's backend by round robin or least connections, in place of the hash, and
 //! enforces `max_connections`.
 //!
-//! All flows of a VIP's scheduled services share one slot. So its owner sees each connection begin and end, and has
-//! exact counts. After a failover, the next owner has the counts from its replicas.
+//! One node sees each connection begin and end, and so has exact counts: the VIP's holder, or else the owner of the slot
+//! that all flows of a VIP's scheduled services share. After a failover, the next one has the counts from its copies.
 //!
 //! Only established connections count against a limit, or a SYN flood would fill all backends. So the limit is checked
 //! again when a handshake ends, before the backend accepts the connection. In both cases, a TCP client
@@ -14,14 +14,13 @@ use super::connection_count::{self, entry_word};
 use super::context::PacketContext;
 use super::destination::{Destination, reject};
 use super::old_flow::MIN_IDLE_S;
-use super::owner::{Cause, Owners, choose_node};
 use super::subprograms::Subprograms;
-use super::{backend_search, flow, fragment, owner, path, snat, verdict};
+use super::{backend_search, flow, path, snat, syn_data, verdict};
 use crate::packet::{Frame, Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult, Verdict};
+use crate::tables::Tables;
 use crate::tables::flow::{FlowEntry, FlowState};
 use crate::tables::service::option;
-use crate::tables::{ForwardedBy, Tables};
 use crate::verifier::barrier_ref;
 
 /// How long the end of a handshake may wait for room, in nanoseconds. Linux repeats its SYN-ACK for the last time after
@@ -46,20 +45,15 @@ pub(super) fn keeps_open(packet: &Packet, entry: FlowEntry) -> bool {
 /// Schedules and counts the packet's flow. Then sends the packet, and counts the verdict.
 #[inline(always)]
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
-    match schedule(tables, context) {
-        Err(Reason::BackendsFull) => {
-            tables.count(Reason::BackendsFull);
-            context.backend = 0;
-        }
-        Err(Reason::FlowBucketFull) if forward_unrecorded_syn(tables, barrier_ref(context)).is_some() => {
-            return tables.transmit(frame, context);
-        }
-        _ => {}
+    if syn_data::remove(frame, context).is_none() {
+        context.verdict = Verdict { reason: Reason::ResizeFailed, interface: 0 };
+        return verdict::finish(tables, context);
+    }
+    if schedule(tables, barrier_ref(context)) == Err(Reason::BackendsFull) {
+        tables.count(Reason::BackendsFull);
+        context.backend = 0;
     }
     let context = barrier_ref(context);
-    if matches!(context.packet.kind, PacketKind::FirstFragment) {
-        fragment::store_decision(tables, context, Destination::BACKEND);
-    }
     if context.backend == 0 {
         match queue_or_reject(tables, context) {
             Ok(reply) => context.destination = reply.word(),
@@ -71,23 +65,6 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
     }
     let context = barrier_ref(context);
     if snat::is_needed(tables, context) { tables.snat(frame, context) } else { tables.transmit(frame, context) }
-}
-
-/// Forwards a SYN that got no flow entry to the node that will get the later segments of that unknown flow. That node
-/// may have a stale replica of the port's last connection, and send them to another backend. `None`: served here.
-#[inline(always)]
-fn forward_unrecorded_syn<T: Tables>(tables: &T, context: &mut PacketContext) -> Option<()> {
-    let is_whole_syn = context.packet.is_syn() && matches!(context.packet.kind, PacketKind::Unfragmented);
-    if !is_whole_syn || snat::is_needed(tables, context) {
-        return None;
-    }
-    let me = tables.node()?.id;
-    let owners = Owners::of(tables.slot(context.slot)?, tables.alive()?, me);
-    let target = |cause| choose_node(cause, &owners, context.forwarded_by(tables)).target();
-    context.owner = target(Cause::UnknownFlow).or_else(|| target(Cause::AfterHeadless))?;
-    context.backend = 0;
-    context.destination = Destination::node(ForwardedBy::forwarded_final(me), Reason::ForwardedFinal).word();
-    Some(())
 }
 
 /// Returns the rejection for a packet whose flow has no room, or why the packet is dropped.
@@ -109,8 +86,7 @@ fn queue_or_reject<T: Tables>(tables: &T, context: &PacketContext) -> StageResul
 /// Writes the packet's backend and path to its context.
 ///
 /// # Errors
-/// [`Reason::BackendsFull`] if no backend has room for the flow, and [`Reason::FlowBucketFull`] if the flow table has
-/// no room for a new flow. With any error but the first, the packet keeps its backend.
+/// [`Reason::BackendsFull`] if no backend has room for the flow. With any other error, the packet keeps its backend.
 #[inline(always)]
 fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageResult<()> {
     context.schedule.service = context.service.ok_or(Reason::TablesMissing)?;
@@ -125,11 +101,7 @@ fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageRes
     let Some(index) = flow::find_exactly(tables, &location, &context.packet) else {
         // Without an entry, its later packets will follow the hash.
         note_unrecorded_flow(tables, barrier_ref(context));
-        if !context.is_new_flow {
-            return Ok(());
-        }
-        check_limit(tables, context.backend)?;
-        return Err(Reason::FlowBucketFull);
+        return if context.is_new_flow { check_limit(tables, context.backend) } else { Ok(()) };
     };
     context.schedule.flow_index = index;
     if opens_flow(tables, barrier_ref(context)) {
@@ -178,9 +150,6 @@ fn open_flow<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageRe
     let context = barrier_ref(context);
     if context.packet.is_syn() {
         connection_count::begin_handshake(tables, context.backend);
-        // A reused port still has the record of its last connection, so its start time is reset.
-        let record = tables.shared_record(context.packet.v6, context.schedule.flow_index);
-        record.ok_or(Reason::TablesMissing)?.since.store(tables.timestamp().now);
     }
     Ok(())
 }
@@ -203,20 +172,7 @@ fn keeps_backend<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool>
     {
         return Some(true);
     }
-    let has_scheduler = context.schedule.service.has(option::ROUND_ROBIN | option::LEAST_CONNECTIONS);
-    Some(!has_scheduler || !is_scheduling_node(tables, context)?)
-}
-
-/// Whether this node schedules the packet's flow. A rerouted SYN is not scheduled: its owner has recorded the backend
-/// of its Maglev entry.
-#[inline(always)]
-fn is_scheduling_node<T: Tables>(tables: &T, context: &PacketContext) -> Option<bool> {
-    let me = tables.node()?.id;
-    let slot = tables.slot(context.slot)?;
-    if context.forwarded_by.is_final() && context.packet.is_syn() {
-        return Some(false);
-    }
-    Some(slot.previous == me || owner::first_alive(slot, tables.alive()?) == me)
+    Some(!context.schedule.service.has(option::ROUND_ROBIN | option::LEAST_CONNECTIONS))
 }
 
 /// Returns the backend for a new flow; 0: all are full.

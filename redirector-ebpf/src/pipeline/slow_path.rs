@@ -1,20 +1,21 @@
 //! The slow path, for all that the fast path does not handle: two VLAN tags, IP options or extension headers,
 //! fragments, ICMP errors, packets with a forward header or a mark, and packets that get a reply.
 //!
-//! It normalises them, and then takes the same steps as the fast path: [`decide`](super::decide) and
+//! It normalises them, and then runs all stages: [`route`], [`decide`](super::decide) and
 //! [`transmit`]. In the kernel it is two programs, since both together need too much stack.
 
 use super::context::PacketContext;
 use super::decide::{Decision, commit, decide, follow_backend_state};
 use super::destination::{Destination, DestinationKind, select_path};
 use super::flow::FoundFlow;
-use super::owner::Owners;
+use super::mark::Mark;
 use super::reply::{self, Reply};
+use super::route::Hop;
 use super::subprograms::Subprograms;
 use super::verdict::finish;
 use super::{
-    client_sequence, drill, established, flow, fragment, hash_fallback, headless, heartbeat, link_echo, maglev,
-    neighbour, old_flow, parse, passive_check, path, queue, schedule, service, snat, transmit,
+    client_sequence, drill, fragment, hash_fallback, heartbeat, link_echo, maglev, neighbour, parse, passive_check,
+    path, queue, route, schedule, service, snat, transmit,
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
@@ -23,7 +24,7 @@ use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::{alive, kind};
 use crate::tables::service::{option, unmatched};
 use crate::tables::{
-    BackendState, DenyReason, ForwardedBy, FragmentKey, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
+    BackendState, DenyReason, FragmentKey, LocalNode, Path, Service, Vip, XdpInterface, service_cache,
 };
 use crate::verifier::barrier_ref;
 
@@ -56,10 +57,13 @@ pub fn process_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, conte
 pub fn transmit_packet<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Verdict {
     client_sequence::record(frame, tables, context);
     let context = barrier_ref(context);
-    if context.service.is_some() && Destination::from_word(context.destination).is_node() {
-        tables.distrust_replica(context);
+    if matches!(context.packet.kind, PacketKind::FirstFragment) {
+        fragment::store_decision(tables, context);
     }
-    tables.renew_record(context);
+    let context = barrier_ref(context);
+    if context.service.is_some() && context.lookup.is_tracked && Destination::from_word(context.destination).is_node() {
+        tables.leave_flow(context);
+    }
     let context = barrier_ref(context);
     context.verdict = match send(frame, tables, context) {
         Ok(verdict) => verdict,
@@ -129,13 +133,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     if service.has(option::SHARED_SLOT) {
         tables.select_shared_slot(context);
     }
-    let destination = serve(tables, node, &service, context)?;
-    // Without the barrier, the packet's kind stays on the stack during the whole decision.
-    let context = barrier_ref(context);
-    if matches!(context.packet.kind, PacketKind::FirstFragment) {
-        fragment::store_decision(tables, context, destination);
-    }
-    Ok(destination)
+    serve(tables, node, &service, context)
 }
 
 /// Returns the packet's VIP. Removes the forward header of a packet from another node first.
@@ -199,63 +197,25 @@ fn serve<T: Subprograms>(
     service: &Service,
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
-    let target = if node.is_headless == 0 { 0 } else { tables.find_headless_target(context) };
-    if target != 0 {
-        return forward_headless(tables, node, service, context, target);
+    look_up(tables, node, service, context)?;
+    let hop = route::first_hop(tables, context).ok_or(Reason::TablesMissing)?;
+    if hop != Hop::NONE {
+        return pass_on(tables, node, service, context, hop);
     }
+
+    context.owner = if context.lookup.is_tracked { node.id } else { 0 };
     context.follows_ended_connection = tables.follows_ended_connection(&context.packet);
-    context.is_served_here = tables.is_served_here(context);
-    let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
-    let packet = &context.packet;
-    let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
-    let mut lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash)?;
-    // A headless node always searches its flow table: a restarted agent inserts replicas before it has updated the
-    // tables that mark their flows as tracked.
-    lookup.needs_owner |= node.is_headless != 0;
-    lookup.needs_owner &= !service.has(option::PER_DATAGRAM);
-    context.previous_backend = lookup.maglev_entry.previous_backend();
-    if lookup.needs_owner {
-        context.slot = context.hash.slot(node.slot_mask);
-        context.version = tables.slot(context.slot).ok_or(Reason::TablesMissing)?.version;
-        context.owner = node.id;
-    }
-    let is_valid = |location: &flow::FlowLocation<'_>, found: FoundFlow| {
-        let pool = tables.backend(found.entry.backend()).map_or(0, |backend| backend.pool);
-        let is_valid = pool == service.pool || old_flow::stays_in_pool(tables, service, packet, pool);
-        if !is_valid {
-            flow::remove(location, found);
-        }
-        is_valid
-    };
-    // A packet that this node must serve itself is presented as final, so that `decide` does not forward it.
-    let sender = || {
-        Some(if context.is_served_here != 0 {
-            ForwardedBy::forwarded_final(node.id)
-        } else {
-            context.forwarded_by(tables)
-        })
-    };
-    let decision =
-        decide(tables, node, &lookup, context.hash, &context.packet, sender, is_valid).ok_or(Reason::TablesMissing)?;
-    if matches!(decision, Decision::New(..))
-        && let Some(to) = headless::find_former_target(tables, node, context)
-    {
-        context.owner = to;
-        return Ok(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
-    }
-    // Set before `follow_backend_state`: a flow may leave its backend with each packet, and would then bounce between
-    // nodes if that counted as a new entry.
+    let context = barrier_ref(context);
+    let decision = decide(tables, service, context).ok_or(Reason::TablesMissing)?;
+    // Set before `follow_backend_state`, since a flow that leaves its backend is no new connection.
     context.has_new_entry = matches!(decision, Decision::New(..) | Decision::Reopened(..));
     context.entry_before = match decision {
         Decision::Known(_, found) | Decision::Reopened(_, found, _) => found.entry.0,
         _ => 0,
     };
-    if let Decision::Reopened(location, found, _) = decision {
-        context.flow_index = location.index_of(found);
-    }
-    let (decision, is_new_flow) = follow_backend_state(tables, service, &lookup, context, decision);
+    let (decision, is_new_flow) = follow_backend_state(tables, service, context, decision);
     context.is_new_flow = is_new_flow;
-    let is_forwarded = || !context.forwarded_by(tables).is_none();
+    let is_forwarded = || !context.forwarded_by.is_none();
     let update = match decision {
         // Source NAT sees both directions, and updates the entry by stricter rules.
         Decision::Known(_, FoundFlow { entry, .. }) if tables.is_snat_backend(entry.backend()) => {
@@ -271,54 +231,68 @@ fn serve<T: Subprograms>(
     context.has_new_entry &= is_recorded;
     let backend = match decision {
         Decision::New(..) if !is_recorded && context.is_new_flow => {
-            hash_fallback::backend_without_entry(tables, context, &lookup)
+            hash_fallback::backend_without_entry(tables, context)
         }
-        Decision::Untracked(backend) | Decision::Reopened(_, _, backend) | Decision::New(_, backend, _) => backend,
+        Decision::Untracked(backend) => backend,
+        Decision::Reopened(_, _, new) | Decision::New(_, new) => new.backend,
         Decision::Known(_, found) => found.entry.backend(),
-        Decision::Forward(to) => {
-            context.owner = to;
-            return Ok(Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
-        }
-        Decision::ForwardFinal(to) => {
-            context.owner = to;
-            return Ok(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal));
-        }
-        Decision::Reset(_) => return reset_client(context),
+        Decision::Forward | Decision::Reset(_) => return reset_client(context),
     };
     context.has_flow_entry = matches!(decision, Decision::Known(..) | Decision::Reopened(..));
     let destination = select_path(tables, context, service, backend)?;
     if destination == Destination::BACKEND && tables.path_alive(context.path) == alive::ON {
         return Ok(destination);
     }
-    let via = tables.find_reroute_target(context);
-    if via == 0 {
-        return unless_paused(tables, context, destination);
+    match tables.detour(context) {
+        Hop::NONE => unless_paused(tables, context, destination),
+        hop => Ok(Destination::node(context, hop)),
     }
-    // The other node will choose by the Maglev entry, so undo the redispatch of an earlier SYN. That is not needed if
-    // this SYN has made the entry, since the other node makes the same one: a reused port may keep its backend on both.
-    if context.is_new_flow && !context.has_new_entry && context.backend != lookup.maglev_entry.backend() {
-        tables.reassign_flow(context, lookup.maglev_entry.backend());
-    }
-    context.owner = via;
-    context.backend = 0;
-    Ok(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }
 
-/// Whether this node serves a packet although another one owns its slot.
+/// Writes the packet's Maglev entry, its slot and its mark to the context.
 #[inline(always)]
-pub fn is_served_here<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
-    let Some(path) = path_to_owner(tables, context) else { return false };
-    hash_fallback::bypasses_owner(tables, context, path)
-        || established::applies(tables, context)
-        || snat::is_reset_of_own_port(tables, context) == Some(true)
+fn look_up<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    service: &Service,
+    context: &mut PacketContext,
+) -> StageResult<()> {
+    let pool = if service.has_override() { tables.find_pool(context) } else { service.pool };
+    let packet = &context.packet;
+    let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, context.hash);
+    context.lookup = maglev::find_with_previous_pool(tables, service, pool, entry_hash)?;
+    // A restarted agent inserts copies before it has updated the tables that mark their flows as tracked.
+    context.lookup.is_tracked |= node.is_stale != 0;
+    context.lookup.is_tracked &= !service.has(option::PER_DATAGRAM);
+
+    let context = barrier_ref(context);
+    context.slot = context.hash.slot(node.slot_mask);
+    context.forwarded_by = context.forwarded_by(tables);
+    context.mark = context.forwarded_by.mark();
+    if context.packet.is_fragment() {
+        context.mark = context.mark.max(Mark::FIRST);
+    }
+    barrier_ref(context);
+    Ok(())
 }
 
-/// Returns the path to the owner of a packet's slot. `None` if that is this node.
+/// Admits a packet, and sends it to another node.
 #[inline(always)]
-fn path_to_owner<'a, T: Subprograms>(tables: &'a T, context: &PacketContext) -> Option<&'a Path> {
-    let node = tables.node()?;
-    let owners = Owners::of(tables.slot(context.hash.slot(node.slot_mask))?, tables.alive()?, node.id);
-    if owners.is_own() { None } else { tables.peer(owners.owner) }
+fn pass_on<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    service: &Service,
+    context: &mut PacketContext,
+    hop: Hop,
+) -> StageResult<Destination> {
+    if hop == Hop::OVER_LIMIT {
+        return Err(Reason::ForwardLimit);
+    }
+    let is_forwarded = || !context.forwarded_by.is_none();
+    match commit(tables, node, service, &context.packet, &Decision::Forward, is_forwarded, |_| false) {
+        Ok(_) => Ok(Destination::node(context, hop)),
+        Err(deny_reason) => deny(node, context, deny_reason),
+    }
 }
 
 /// Drops a packet of a TCP connection whose backend is paused, instead of resetting the connection.
@@ -333,29 +307,6 @@ fn unless_paused<T: Subprograms>(
         return Err(Reason::NoBackend);
     }
     Ok(destination)
-}
-
-/// Admits a packet, and sends it to another node by [headless forwarding](super::headless).
-#[inline(always)]
-fn forward_headless<T: Subprograms>(
-    tables: &T,
-    node: &LocalNode,
-    service: &Service,
-    context: &mut PacketContext,
-    target: u32,
-) -> StageResult<Destination> {
-    let to = target as u8;
-    let is_forwarded = target & headless::FINAL != 0;
-    let decision = Decision::Forward(to);
-    if let Err(deny_reason) = commit(tables, node, service, &context.packet, &decision, || is_forwarded, |_| false) {
-        return deny(node, context, deny_reason);
-    }
-    context.owner = to;
-    Ok(if is_forwarded {
-        Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal)
-    } else {
-        Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded)
-    })
 }
 
 /// Denies a packet. Replies to its sender if configured, but never to fragments or ICMP.
@@ -388,14 +339,10 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
     let context = barrier_ref(context);
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     let reply = 'reply: {
-        let (path, forwarded_by, reason) = match Destination::from_word(context.destination).kind() {
+        let (path, mark) = match Destination::from_word(context.destination).kind() {
             DestinationKind::Backend if is_futile_syn(tables, context) => return Err(Reason::NoBackend),
-            DestinationKind::Backend => {
-                (tables.path(context.path).ok_or(Reason::NoPath)?, ForwardedBy::NONE, Reason::Served)
-            }
-            DestinationKind::Node(forwarded_by, reason) => {
-                (tables.peer(context.owner).ok_or(Reason::TablesMissing)?, forwarded_by, reason)
-            }
+            DestinationKind::Backend => (tables.path(context.path).ok_or(Reason::NoPath)?, Mark::NONE),
+            DestinationKind::Node(mark) => (tables.peer(context.owner).ok_or(Reason::TablesMissing)?, mark),
             DestinationKind::Client => return Err(Reason::SnatUnknownReply),
             DestinationKind::Reply(reply) => break 'reply reply,
             DestinationKind::Neighbour(reason) => {
@@ -409,7 +356,7 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
         };
         // No errors about error messages and later fragments (RFC 1812, section 4.3.2.7).
         let may_report = !matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment);
-        match send_on_path(frame, tables, node, context, path, (forwarded_by, reason)) {
+        match send_on_path(frame, tables, node, context, path, mark) {
             Err(Reason::MtuExceeded) if may_report => Reply::TooBig(transmit::max_packet_len(path)),
             Err(Reason::TtlExceeded) if may_report => Reply::TimeExceeded,
             result => return result,
@@ -431,7 +378,7 @@ fn is_futile_syn<T: Subprograms>(tables: &T, context: &PacketContext) -> bool {
         && tables.backend(context.backend).is_some_and(|backend| backend.state == BackendState::Unreachable as u32)
 }
 
-/// Sends the packet over a path, with this mark and reason, and counts it.
+/// Sends the packet over a path, with this mark, and counts it.
 #[inline(always)]
 fn send_on_path<F: Frame, T: Subprograms>(
     frame: &mut F,
@@ -439,7 +386,7 @@ fn send_on_path<F: Frame, T: Subprograms>(
     node: &LocalNode,
     context: &PacketContext,
     path: &Path,
-    (forwarded_by, reason): (ForwardedBy, Reason),
+    mark: Mark,
 ) -> StageResult<Verdict> {
     let packet = &context.packet;
     // All fragments of a packet need the same hash, for the tunnel's entropy and for the forward header's tag.
@@ -453,14 +400,19 @@ fn send_on_path<F: Frame, T: Subprograms>(
     };
     let forward = if path.kind == kind::HOP {
         let keys = tables.heartbeat_config().ok_or(Reason::ForwardBadAuth)?;
-        forward_header::header(node, keys, forwarded_by, context.version, hash)
+        forward_header::header(node, keys, mark, hash)
     } else {
         // With `None`, LLVM spills registers without a value, which the verifier rejects.
         forward_header::ForwardHeader::default()
     };
-    let reason = match path.kind {
-        kind::LOCAL => Reason::Delivered,
-        _ => transmit::send_any(frame, tables, packet, path, hash, forwarded_by, forward).map(|()| reason)?,
+    if path.kind != kind::LOCAL {
+        transmit::send_any(frame, tables, packet, path, hash, mark, forward)?;
+    }
+    let reason = match mark {
+        Mark::NONE if path.kind == kind::LOCAL => Reason::Delivered,
+        Mark::NONE => Reason::Served,
+        Mark::FIRST => Reason::Forwarded,
+        _ => Reason::ForwardedFinal,
     };
     if let Some(service) = context.service {
         tables.count_service(service.id, u64::from(packet.l3_len));

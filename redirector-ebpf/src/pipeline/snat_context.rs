@@ -13,8 +13,6 @@ pub struct SnatContext {
     pub(super) place: u32,
     /// The member whose port it is.
     pub(super) member: u8,
-    /// Whether this node could not send replies to the client of a request.
-    pub(super) cannot_reply: bool,
     /// The backend in the entry of a reply's flow.
     pub(super) backend: u16,
     /// For a fragment: the ports and the missing length that later fragments need, as a word.
@@ -36,8 +34,6 @@ pub(super) struct Segment {
     pub(super) ack: u32,
     /// The sender's timestamp; 0: none.
     pub(super) timestamp: u32,
-    /// Whether it is a FIN or RST that a peer has forwarded. That peer may have served the data before it.
-    pub(super) may_follow_unseen_data: bool,
 }
 
 /// A flow's state after a packet. It starts as the present state, and the rules of the protocol change it.

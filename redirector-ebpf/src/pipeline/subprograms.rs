@@ -3,6 +3,8 @@
 
 use super::context::PacketContext;
 use super::flow::BucketKind;
+use super::owner::NodeList;
+use super::route::Hop;
 use crate::packet::{Frame, Packet};
 use crate::reason::Verdict;
 use crate::tables::eviction::Evictable;
@@ -32,10 +34,18 @@ pub trait Subprograms: Tables {
     fn follows_ended_connection(&self, packet: &Packet) -> u8;
     /// [`find_pool`](super::canary::find_pool).
     fn find_pool(&self, context: &PacketContext) -> u16;
-    /// [`find_reroute_target`](super::reroute::find_reroute_target).
-    fn find_reroute_target(&self, context: &PacketContext) -> u8;
-    /// [`find_headless_target`](super::headless::find_headless_target).
-    fn find_headless_target(&self, context: &PacketContext) -> u32;
+    /// [`NodeList::of_slot`]. The list is empty if a table is missing.
+    fn node_list(&self, slot: u32) -> NodeList;
+    /// [`hop_by_entry`](super::route::hop_by_entry).
+    fn hop_by_entry(&self, context: &PacketContext) -> Option<Hop>;
+    /// [`hop_without_entry`](super::route::hop_without_entry).
+    fn hop_without_entry(&self, context: &PacketContext) -> Hop;
+    /// [`next_opener`](super::route::next_opener).
+    fn next_opener(&self, context: &PacketContext) -> Hop;
+    /// [`detour`](super::route::detour).
+    fn detour(&self, context: &PacketContext) -> Hop;
+    /// [`leave_flow`](super::route::leave_flow).
+    fn leave_flow(&self, context: &PacketContext);
     /// [`reassign_flow`](super::redispatch::reassign_flow).
     fn reassign_flow(&self, context: &PacketContext, backend: u16) -> bool;
     /// [`replace_handshake`](super::flow::replace_handshake). Returns whether it did.
@@ -56,22 +66,12 @@ pub trait Subprograms: Tables {
     fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
     /// [`fast_path::snat::reply`](super::fast_path::snat::reply), as a tail call.
     fn snat_reply<F: Frame>(&self, frame: &mut F) -> Option<Verdict>;
-    /// [`fast_path::tracking::run`](super::fast_path::tracking::run), as a tail call.
-    fn track<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
-    /// [`is_served_here`](super::slow_path::is_served_here), as 0 or 1.
-    fn is_served_here(&self, context: &PacketContext) -> u8;
-    /// [`distrust_replica`](super::established::distrust_replica).
-    fn distrust_replica(&self, context: &PacketContext);
-    /// [`renew_record`](super::flow::renew_record).
-    fn renew_record(&self, context: &PacketContext);
     /// [`evict_redundant_flow`](super::hash_fallback::evict_redundant_flow). Returns whether it did.
     fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind, evictable: Evictable) -> bool;
     /// [`yields_to_diverted_flow`](super::hash_fallback::yields_to_diverted_flow).
     fn yields_to_diverted_flow(&self, context: &PacketContext, index: u32) -> bool;
     /// [`backend_by_hash`](super::hash_fallback::backend_by_hash) for the record at `index` in the packet's flow table.
     fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16>;
-    /// [`find_flow_index`](super::reroute::find_flow_index).
-    fn find_flow_index(&self, context: &PacketContext) -> Option<u32>;
     /// [`is_snat_backend`](super::snat::is_snat_backend).
     fn is_snat_backend(&self, backend: u16) -> bool;
     /// [`select_shared_slot`](super::service::select_shared_slot).

@@ -3,13 +3,14 @@
 //!
 //! Headers are written with few wide stores at fixed offsets. These are the offsets in an untagged frame.
 
+use super::mark::{self, Mark};
 use crate::flow_hash::FlowHash;
 use crate::forward_header::{self, ForwardHeader};
 use crate::packet::headers::{DONT_FRAGMENT, Gue, Ipv4Ttl, Vlan, ethertype};
 use crate::packet::{Address, Frame, HeadMut, Packet, checksum, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::path::{RESOLVED, kind};
-use crate::tables::{ForwardedBy, Path, Tables};
+use crate::tables::{Path, Tables};
 
 /// TTL of outer headers.
 const OUTER_TTL: u8 = 64;
@@ -129,24 +130,23 @@ pub(super) fn send_any<F: Frame, T: Tables>(
     packet: &Packet,
     path: &Path,
     hash: FlowHash,
-    forwarded_by: ForwardedBy,
+    mark: Mark,
     forward: ForwardHeader,
 ) -> StageResult<()> {
     let link = Link::of(tables, packet, path)?;
     send(frame, packet, path, &link, hash, packet.v6, Some(forward)).ok_or(Reason::ResizeFailed)?;
     let mark = match path.kind {
-        kind::L2 if forwarded_by.is_final() => ethertype::FINAL,
-        kind::NODE => ethertype::DELIVER,
+        kind::L2 if mark > Mark::FIRST => mark,
+        kind::NODE => Mark::DELIVER,
         _ => return Ok(()),
     };
-    write_mark(frame, path, mark).ok_or(Reason::ResizeFailed)
+    write_mark(frame, path, packet.v6, mark).ok_or(Reason::ResizeFailed)
 }
 
 /// Gives a frame that is ready for its path a [mark](super::mark).
 #[inline(always)]
-pub(super) fn write_mark<F: Frame>(frame: &mut F, path: &Path, mark: u16) -> Option<()> {
-    frame.head_mut::<14>(tag_len(path.vlan))?.put::<12, _>(mark.to_be());
-    Some(())
+pub(super) fn write_mark<F: Frame>(frame: &mut F, path: &Path, v6: bool, mark: Mark) -> Option<()> {
+    mark::write(frame, tag_len(path.vlan), v6, mark)
 }
 
 /// Rewrites the packet for its path. None if the frame cannot be resized.

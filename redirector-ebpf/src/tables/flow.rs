@@ -20,8 +20,8 @@ pub const WAYS: usize = 8;
 /// A real client sends its request within this time after its handshake, in seconds.
 pub const REQUEST_DELAY_S: u64 = 3;
 
-/// Maximum tag: 29 bits.
-pub const TAG_MAX: u32 = 0x1fff_ffff;
+/// Maximum tag: 28 bits.
+pub const TAG_MAX: u32 = 0x0fff_ffff;
 
 /// Longest idle timeout, in seconds.
 pub const TIMEOUT_MAX_S: u64 = 24 * 3600;
@@ -153,7 +153,8 @@ impl FlowState {
     }
 }
 
-/// An entry, in one word: tag (29 bits), coarse (1), backend (16), ambiguous (1), assured (1), state (3), stamp (13).
+/// An entry, in one word: tag (28 bits), deferred (1), coarse (1), backend (16), ambiguous (1), assured (1), state (3),
+/// stamp (13).
 ///
 /// The stamp is the time of the last packet modulo 8192: in seconds for an assured entry, else in milliseconds. A
 /// coarse stamp counts in units of 16 s.
@@ -205,6 +206,7 @@ impl From<u64> for Timestamp {
 
 impl FlowEntry {
     // The lowest bit of each field.
+    const DEFERRED: u32 = 28;
     const COARSE: u32 = 29;
     const BACKEND: u32 = 30;
     const AMBIGUOUS: u32 = 46;
@@ -249,8 +251,7 @@ impl FlowEntry {
         (self.0 >> Self::BACKEND) as u16
     }
 
-    /// Whether the tag may stand for another connection: a second flow in the bucket has it, or the client may have
-    /// [reused its port](crate::pipeline::established). Lookups then compare the full tuple, and only the owner serves.
+    /// Whether a second flow in the bucket has the same tag. Lookups then compare the full tuple.
     #[inline(always)]
     pub const fn ambiguous(self) -> bool {
         self.0 >> Self::AMBIGUOUS & 1 == 1
@@ -260,6 +261,24 @@ impl FlowEntry {
     #[inline(always)]
     pub const fn is_assured(self) -> bool {
         self.0 >> Self::ASSURED & 1 == 1
+    }
+
+    /// Whether its copies are [deferred](super::deferred_flows), so that no other node has it.
+    #[inline(always)]
+    pub const fn is_deferred(self) -> bool {
+        self.0 >> Self::DEFERRED & 1 == 1
+    }
+
+    /// The same entry, deferred or not.
+    #[inline(always)]
+    pub const fn with_deferred(self, is_deferred: bool) -> Self {
+        Self(self.0 & !(1 << Self::DEFERRED) | (is_deferred as u64) << Self::DEFERRED)
+    }
+
+    /// Whether other nodes have a copy, or are about to get one.
+    #[inline(always)]
+    pub const fn is_replicated(self) -> bool {
+        self.0 & (1 << Self::ASSURED | 1 << Self::DEFERRED) == 1 << Self::ASSURED
     }
 
     /// Whether a packet at time `now` makes the flow assured: 1 ms after the first packet, or [`MIDSTREAM_MIN_AGE_MS`]
@@ -370,7 +389,7 @@ impl FlowEntry {
     #[inline(always)]
     pub const fn needs_replication(self, before: Self) -> bool {
         let closes = self.is_closed() != before.is_closed();
-        self.is_assured() && (!before.is_assured() || closes || self.backend() != before.backend())
+        self.is_replicated() && (!before.is_replicated() || closes || self.backend() != before.backend())
     }
 
     /// Whether an assured flow was idle for more than half of its timeout between `before` and this entry. Its replicas
@@ -380,7 +399,7 @@ impl FlowEntry {
         let pause = (self.0 >> Self::STAMP).wrapping_sub(before.0 >> Self::STAMP) & STAMP_MASK;
         // A coarse stamp always counts as a long pause: its flag, read as a number, exceeds any timeout.
         let pause = pause | before.0 & 1 << Self::COARSE;
-        self.is_assured() && 2 * pause > idle[before.state_bits() as usize] as u64
+        before.is_assured() && 2 * pause > idle[before.state_bits() as usize] as u64
     }
 
     /// Whether the client has sent a SYN, an ACK and nothing else. This node does not see the SYN-ACK, so both may be
@@ -451,10 +470,10 @@ impl FlowEntry {
         (TCP | OTHERS) >> (self.0 >> Self::ASSURED & 0xf) & 1 == 1
     }
 
-    /// The same entry with another backend.
+    /// The same entry with another backend. The hash does not find that one, so its copies are not deferred.
     #[inline(always)]
     pub const fn with_backend(self, backend: u16) -> Self {
-        Self(self.0 & !(0xffff << Self::BACKEND) | (backend as u64) << Self::BACKEND)
+        Self(self.0 & !(0xffff << Self::BACKEND) | (backend as u64) << Self::BACKEND).with_deferred(false)
     }
 
     /// The same word without the assured bit. It equals this entry only if that is unassured.
@@ -494,6 +513,43 @@ impl Binding {
     }
 }
 
+/// Tells a flow from earlier and later ones with the same tuple, on all nodes.
+///
+/// A node that replaces an entry counts on from its serial. Otherwise it takes its clock, in milliseconds. The highest bit
+/// is set if the node has not seen the connection's SYN, and has guessed its backend.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Serial(pub u32);
+
+impl Serial {
+    const GUESS: u32 = 1 << 31;
+
+    /// Serials that are further apart than this come from the clocks.
+    const SUCCESSORS: u32 = 64;
+
+    /// Returns the serial of a flow that replaces no entry.
+    #[inline(always)]
+    pub const fn first(now: Timestamp, is_guess: bool) -> Self {
+        Self(now.milliseconds as u32 & !Self::GUESS | (is_guess as u32) << 31)
+    }
+
+    /// Returns the serial of the flow that replaces this one.
+    #[inline(always)]
+    pub const fn next(self) -> Self {
+        Self(self.0.wrapping_add(1) & !Self::GUESS)
+    }
+
+    /// Whether the flow's backend was guessed.
+    pub const fn is_guess(self) -> bool {
+        self.0 & Self::GUESS != 0
+    }
+
+    /// Whether its flow has replaced the other one, or a successor of that.
+    pub const fn succeeds(self, other: Self) -> bool {
+        matches!(self.0.wrapping_sub(other.0) & !Self::GUESS, 1..Self::SUCCESSORS) && !self.is_guess()
+    }
+}
+
 /// The record of a flow: what is needed to list it and to replicate it.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowRecord {
@@ -501,10 +557,10 @@ pub struct FlowRecord {
     pub tuple: Tuple,
     /// Id of its service.
     pub service: u16,
-    /// Time of the insert, monotonic nanoseconds.
+    /// Time of its first packet, monotonic nanoseconds.
     pub since: u64,
-    /// Version of its slot at the insert.
-    pub version: u32,
+    /// Tells it from the other flows with this tuple.
+    pub serial: Serial,
     /// Its source with source NAT.
     pub binding: Binding,
 }
@@ -527,10 +583,10 @@ pub struct FlowRecord4 {
     pub protocol: u8,
     /// Zero.
     pub pad: u8,
-    /// Time of the insert, monotonic nanoseconds.
+    /// Time of its first packet, monotonic nanoseconds.
     pub since: u64,
-    /// Version of its slot at the insert.
-    pub version: u32,
+    /// Tells it from the other flows with this tuple.
+    pub serial: Serial,
     /// Its source with source NAT.
     pub binding: Binding,
 }
@@ -553,20 +609,20 @@ pub struct FlowRecord6 {
     pub protocol: u8,
     /// Zero.
     pub pad: u8,
-    /// Time of the insert, monotonic nanoseconds.
+    /// Time of its first packet, monotonic nanoseconds.
     pub since: u64,
-    /// Version of its slot at the insert.
-    pub version: u32,
+    /// Tells it from the other flows with this tuple.
+    pub serial: Serial,
     /// Its source with source NAT.
     pub binding: Binding,
 }
 
-/// The last two words of a [`FlowRecord4`] or [`FlowRecord6`], which source NAT changes during a flow.
+/// The last two words of a [`FlowRecord4`] or [`FlowRecord6`], which change while its entry stays.
 #[repr(C)]
 pub struct SharedRecord {
     /// Time of the flow's first packet, monotonic nanoseconds.
     pub since: SharedU64,
-    version_and_binding: SharedU64,
+    serial_and_binding: SharedU64,
 }
 
 impl SharedRecord {
@@ -580,30 +636,25 @@ impl SharedRecord {
     /// Returns the binding.
     #[inline(always)]
     pub fn binding(&self) -> Binding {
-        Binding((self.version_and_binding.load() >> Self::BINDING) as u32)
+        Binding((self.serial_and_binding.load() >> Self::BINDING) as u32)
     }
 
     /// Replaces the binding if it is still `old`. Returns whether it did.
     #[inline(always)]
     pub fn replace_binding(&self, old: Binding, new: Binding) -> bool {
-        let version = self.version_and_binding.load() & !(u64::from(u32::MAX) << Self::BINDING);
-        let word = |binding: Binding| version | u64::from(binding.0) << Self::BINDING;
-        self.version_and_binding.compare_exchange(word(old), word(new))
+        let serial = self.serial_and_binding.load() & !(u64::from(u32::MAX) << Self::BINDING);
+        let word = |binding: Binding| serial | u64::from(binding.0) << Self::BINDING;
+        self.serial_and_binding.compare_exchange(word(old), word(new))
     }
 
-    /// Returns the version.
+    /// Makes it the record of the tuple's next flow, which begins at this time.
     #[inline(always)]
-    pub fn version(&self) -> u32 {
-        (self.version_and_binding.load() >> (32 - Self::BINDING)) as u32
-    }
-
-    /// Sets the version. Of two conflicting entries, the one with the higher version wins. Returns whether it changed.
-    #[inline(always)]
-    pub fn set_version(&self, version: u32) -> bool {
-        let old = self.version_and_binding.load();
+    pub fn renew(&self, now: u64) {
+        self.since.store(now);
+        let old = self.serial_and_binding.load();
+        let serial = Serial((old >> (32 - Self::BINDING)) as u32).next();
         let binding = old & u64::from(u32::MAX) << Self::BINDING;
-        let new = binding | u64::from(version) << (32 - Self::BINDING);
-        old != new && self.version_and_binding.compare_exchange(old, new)
+        self.serial_and_binding.compare_exchange(old, binding | u64::from(serial.0) << (32 - Self::BINDING));
     }
 }
 
@@ -614,7 +665,7 @@ impl FlowRecord4 {
     /// Converts a record to its IPv4 form.
     #[inline(always)]
     pub fn of(record: &FlowRecord) -> Self {
-        let FlowRecord { tuple, service, since, version, binding } = record;
+        let FlowRecord { tuple, service, since, serial, binding } = record;
         Self {
             src: tuple.src.words[0],
             dst: tuple.dst.words[0],
@@ -624,7 +675,7 @@ impl FlowRecord4 {
             protocol: tuple.protocol,
             pad: 0,
             since: *since,
-            version: *version,
+            serial: *serial,
             binding: *binding,
         }
     }
@@ -649,7 +700,7 @@ impl FlowRecord4 {
             dport: self.dport,
             protocol: self.protocol,
         };
-        FlowRecord { tuple, service: self.service, since: self.since, version: self.version, binding: self.binding }
+        FlowRecord { tuple, service: self.service, since: self.since, serial: self.serial, binding: self.binding }
     }
 }
 
@@ -657,7 +708,7 @@ impl FlowRecord6 {
     /// Converts a record to its IPv6 form.
     #[inline(always)]
     pub fn of(record: &FlowRecord) -> Self {
-        let FlowRecord { tuple, service, since, version, binding } = record;
+        let FlowRecord { tuple, service, since, serial, binding } = record;
         Self {
             src: tuple.src,
             dst: tuple.dst,
@@ -667,7 +718,7 @@ impl FlowRecord6 {
             protocol: tuple.protocol,
             pad: 0,
             since: *since,
-            version: *version,
+            serial: *serial,
             binding: *binding,
         }
     }
@@ -687,7 +738,7 @@ impl FlowRecord6 {
     pub fn record(&self) -> FlowRecord {
         let Self { src, dst, sport, dport, protocol, .. } = *self;
         let tuple = Tuple { src, dst, sport, dport, protocol };
-        FlowRecord { tuple, service: self.service, since: self.since, version: self.version, binding: self.binding }
+        FlowRecord { tuple, service: self.service, since: self.since, serial: self.serial, binding: self.binding }
     }
 }
 

@@ -4,7 +4,7 @@ use super::flow::FlowEntry;
 use super::no_padding;
 
 /// Version of [`FlowEvent`].
-pub const EVENT_VERSION: u16 = 2;
+pub const EVENT_VERSION: u16 = 3;
 
 /// A change of a flow that is replicated to other nodes. The agent reads the flow's record itself: that cache miss
 /// would cost the packet a third of its time.
@@ -24,6 +24,9 @@ pub struct FlowEvent {
 }
 
 impl FlowEvent {
+    /// The entry of an event that only wakes the agent for its [deferred flows](super::deferred_flows).
+    pub const WAKE_UP: FlowEntry = FlowEntry(0);
+
     /// Creates the event for a packet that changed the entry at `index` to `entry`.
     #[inline(always)]
     pub fn new(v6: bool, index: u32, entry: FlowEntry, time: u64) -> Self {

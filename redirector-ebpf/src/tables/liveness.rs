@@ -22,6 +22,9 @@ pub const MULTIPLIER_MAX: u32 = 8;
 /// The agent counts as stopped after this time without an update, nanoseconds.
 pub const AGENT_TIMEOUT: u64 = 5_000_000_000;
 
+/// A node whose agent has been silent for this many milliseconds may have outdated tables.
+pub const SILENT_AGENT_MS: u32 = 500;
+
 /// Number of links: the size of maps with one element per link.
 pub const LINKS: usize = crate::abi::NODES * INTERFACES_MAX;
 
@@ -75,14 +78,11 @@ pub struct LocalStatus {
     pub drill_until: SharedU64,
     /// When the drill last dropped a client's packet, monotonic nanoseconds. XDP writes it.
     pub last_loss: SharedU64,
-    /// 1: the maps are new, and a reachable peer has not sent its flows yet. Source NAT then forwards new flows.
+    /// 1: the maps are new, and a reachable peer has not sent its flows yet. Source NAT then resets no unknown flow.
     pub lacks_flows: SharedU64,
     /// 1: this node serves, so a restarted agent keeps serving. `node_status` does not show that: a node also reports
     /// `syncing` while it serves and catches up with a peer that suspects it.
     pub serves: SharedU64,
-    /// Until when this node may [serve flows from their replicas](crate::pipeline::established), monotonic nanoseconds.
-    /// The agent renews it while replication is in sync in both directions.
-    pub replica_lease_until: SharedU64,
     /// When a stateful service may last have had connections without an entry, monotonic nanoseconds; 0: never. Only
     /// the drains of the next agent read it.
     pub untracked_at: SharedU64,
@@ -102,10 +102,17 @@ impl LocalStatus {
     /// A value of `synced_at` for maps that have no earlier incarnation, as in tests and benchmarks.
     pub const SYNCED_LONG_AGO: u64 = 1;
 
-    /// Whether the agent has missed its updates for half a second, and so may have ended.
+    /// Whether the agent has missed its updates for [`SILENT_AGENT_MS`], and so may have ended.
     #[inline(always)]
     pub fn is_agent_late(&self, now: u64) -> bool {
-        now.saturating_sub(self.agent.load()) >= 500_000_000
+        now.saturating_sub(self.agent.load()) >= u64::from(SILENT_AGENT_MS) * 1_000_000
+    }
+
+    /// Returns what it reports at this time, in monotonic nanoseconds.
+    #[inline(always)]
+    pub fn reported(&self, now: u64) -> NodeStatus {
+        let age_ms = (now.saturating_sub(self.agent.load()) / 1_000_000).min(u32::MAX.into());
+        NodeStatus { agent_age: age_ms as u32, ..NodeStatus::of(self.node_status.load()) }
     }
 
     /// Whether a drill keeps the node unreachable at this time.
@@ -126,8 +133,8 @@ pub struct NodeStatus {
     pub load: u8,
     /// Shed level, 0 to 3.
     pub shed: u8,
-    /// Whether peers without an agent must use [headless forwarding](crate::pipeline::headless).
-    pub requests_headless: bool,
+    /// Whether its agent has been away or cut off, and may still lack changes, copies or results of its checks.
+    pub is_behind: bool,
     /// How well the node's links work. Only agents interpret it.
     pub link_grade: u8,
     /// Milliseconds since the agent's last update.
@@ -135,12 +142,24 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Whether the node's tables may be outdated.
+    #[inline(always)]
+    pub const fn may_be_outdated(self) -> bool {
+        self.is_behind || self.agent_age >= SILENT_AGENT_MS || self.state < state::ACTIVE
+    }
+
+    /// Whether the node is [fit](crate::pipeline::owner).
+    #[inline(always)]
+    pub const fn is_fit(self) -> bool {
+        self.state == state::ACTIVE && !self.may_be_outdated()
+    }
+
     /// Packs it into a word.
     #[inline(always)]
     pub const fn word(self) -> u64 {
         self.state as u64
             | (self.shed as u64) << 4
-            | (self.requests_headless as u64) << 7
+            | (self.is_behind as u64) << 7
             | (self.health as u64) << 8
             | (self.load as u64) << 16
             | (self.link_grade as u64) << 24
@@ -155,7 +174,7 @@ impl NodeStatus {
             health: (word >> 8) as u8,
             load: (word >> 16) as u8,
             shed: (word >> 4) as u8 & 7,
-            requests_headless: word >> 7 & 1 == 1,
+            is_behind: word >> 7 & 1 == 1,
             link_grade: (word >> 24) as u8,
             agent_age: (word >> 32) as u32,
         }
@@ -368,14 +387,10 @@ pub struct TimerState {
     pub alive_for_peers: [SharedU64; 4],
     /// This round: peers that stay alive.
     pub next_alive: [SharedU64; 4],
-    /// This round: 1 if an alive peer asks for headless forwarding.
-    pub is_headless_requested: SharedU64,
-    /// This round: 1 if an alive peer is unreachable or has no agent.
-    pub is_agent_missing: SharedU64,
-    /// 1 while this node uses [headless forwarding](crate::pipeline::headless).
-    pub is_headless: SharedU64,
-    /// Until this time, a peer may have flows from headless forwarding that this node lacks.
-    pub headless_flows_until: SharedU64,
+    /// This round: nodes that are not [fit](crate::pipeline::owner).
+    pub next_unfit: [SharedU64; 4],
+    /// This round: 1 if an alive peer is fit.
+    pub has_fit_peer: SharedU64,
     /// Delay of the next round beyond the usual [`ROUND`](crate::peer_liveness::ROUND), nanoseconds.
     pub pause: SharedU64,
     /// This round: a hash of the states and views that peers report, and of the alive bits.
@@ -394,12 +409,6 @@ impl TimerState {
         self.seconds.store(seconds);
     }
 
-    /// Whether a peer may have flows from headless forwarding that this node lacks.
-    #[inline(always)]
-    pub fn was_headless(&self) -> bool {
-        self.now.load() < self.headless_flows_until.load()
-    }
-
     /// Whether the last round has found a change for which the agent must wake up.
     #[inline(always)]
     pub fn has_changes(&self) -> bool {
@@ -416,10 +425,10 @@ impl TimerState {
     }
 }
 
-const _: () = assert!(size_of::<LocalStatus>() == 26 * 8);
+const _: () = assert!(size_of::<LocalStatus>() == 25 * 8);
 const _: () = assert!(size_of::<LinkTx>() == (4 + REMEMBERED) * 8);
 const _: () = assert!(size_of::<LinkRx>() == (17 + REMEMBERED) * 8);
 const _: () = assert!(size_of::<TrackedPeerCell>() == 2 * 8);
 const _: () = assert!(size_of::<SuspectLatch>() == 3 * 8);
-const _: () = assert!(size_of::<TimerState>() == 36 * 8);
+const _: () = assert!(size_of::<TimerState>() == 37 * 8);
 super::no_padding! { HeartbeatConfig = 32 + 24 + 4 + 4 + 2 + 2 + 4 }

@@ -9,6 +9,7 @@
 //! half of a change.
 
 pub mod client_sequence;
+pub mod deferred_flows;
 pub mod eviction;
 pub mod flow;
 pub mod flow_event;
@@ -46,7 +47,9 @@ use crate::abi::{NODES, RANKS};
 use crate::atomic::SharedU64;
 use crate::flow_hash::HashKey;
 use crate::packet::Address;
+use crate::pipeline::mark::Mark;
 use crate::reason::Reason;
+use crate::verifier::barrier_index;
 
 /// The tables that the stages read. The XDP programs implement it with maps, tests and `why` with ordinary memory.
 pub trait Tables {
@@ -94,6 +97,8 @@ pub trait Tables {
     fn slot(&self, slot: u32) -> Option<&Slot>;
     /// The alive bits of all nodes.
     fn alive(&self) -> Option<&NodeSet>;
+    /// The nodes that are not [fit](crate::pipeline::owner).
+    fn unfit(&self) -> Option<&NodeSet>;
     /// The path to another node.
     fn peer(&self, node: u8) -> Option<&Path>;
     /// The node with this source MAC address, if it is a node's.
@@ -151,6 +156,8 @@ pub trait Tables {
     fn port_share(&self, service: u16) -> snat::PortShare;
     /// Sends an event to the agent: a packet changed the entry at this index to `entry`.
     fn emit_flow_event(&self, v6: bool, index: u32, entry: flow::FlowEntry);
+    /// Tells the agent that the connection at this index is open, and its copies are [deferred](deferred_flows).
+    fn defer_flow(&self, v6: bool, index: u32);
     /// Loads the record at this index into the CPU cache, since it will be compared or written.
     fn prefetch_record(&self, _v6: bool, _index: u32) {}
     /// Whether the record at this index has this tuple.
@@ -217,6 +224,8 @@ pub enum RateLimit {
     Replies = 2,
     /// Replies that wait for the agent, while their queue is crowded.
     UnsentReplies = 3,
+    /// [Rounds](crate::pipeline::route) of packets whose flow is unknown.
+    Rounds = 4,
 }
 
 /// Why admission control denied a packet.
@@ -268,7 +277,7 @@ impl DeniedKey {
 }
 
 /// Number of [`RateLimit`]s.
-pub const RATE_LIMITS: usize = 4;
+pub const RATE_LIMITS: usize = 5;
 
 /// The rate of [`RateLimit::UnsentReplies`], per second.
 pub const UNSENT_REPLIES_PER_S: u32 = 500;
@@ -313,17 +322,14 @@ pub struct LocalNode {
     pub reply_to_denied: u8,
     /// Minimum shed level, independent of the load.
     pub min_shed_level: u8,
-    /// 1: the node uses [headless forwarding](crate::pipeline::headless). The timer writes it in every round.
-    pub is_headless: u8,
+    /// 1: the node is [stale](crate::pipeline::route). The timer writes it in every round.
+    pub is_stale: u8,
     /// 1: packets that are for no VIP may be replies to [translate](crate::pipeline::nat).
     pub has_nat: u8,
     /// 1: the node is unreachable for a [drill](crate::pipeline::drill). The timer writes it in every round.
     pub is_in_drill: u8,
-    /// 1: a peer may have flows from [headless forwarding](crate::pipeline::headless) that this node lacks. The timer
-    /// writes it in every round.
-    pub was_headless: u8,
     /// Zero.
-    pub pad: [u8; 5],
+    pub pad: [u8; 6],
     /// This node's first source address for IPv4 and for IPv6; zero: none. Replies to it skip the service lookup.
     pub first_sources: [Address; 2],
     /// The members' addresses for [source NAT](crate::pipeline::snat).
@@ -364,13 +370,13 @@ impl NodeSet {
     /// Returns whether a node is alive.
     #[inline(always)]
     pub fn is_alive(&self, node: u8) -> bool {
-        let word = match node >> 6 {
-            0 => self.words[0],
-            1 => self.words[1],
-            2 => self.words[2],
-            _ => self.words[3],
-        };
-        word >> (node & 63) & 1 == 1
+        self.bit(node) == 1
+    }
+
+    /// Returns the bit of a node.
+    #[inline(always)]
+    pub fn bit(&self, node: u8) -> u64 {
+        self.words[barrier_index(usize::from(node >> 6)) % (NODES / 64)] >> (node & 63) & 1
     }
 
     /// Sets or clears a node's bit.
@@ -381,13 +387,13 @@ impl NodeSet {
     }
 
     /// Returns whether the bit of a node is set, for sets that do not mean "alive".
+    #[inline(always)]
     pub fn contains(&self, node: u8) -> bool {
         self.is_alive(node)
     }
 }
 
-/// The node that forwarded a packet, and in bit 8 whether the packet is final; 0: not forwarded. The receiver of a
-/// final packet must serve it. It may forward any other packet once more, to the slot's previous owner.
+/// The node that forwarded a packet, and from bit 8 on its [`Mark`]; 0: not forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct ForwardedBy(pub u32);
@@ -395,31 +401,29 @@ pub struct ForwardedBy(pub u32);
 impl ForwardedBy {
     /// Not forwarded.
     pub const NONE: Self = Self(0);
-    const FINAL: u32 = 0x100;
-    const DELIVERED: u32 = 0x200;
 
-    /// Forwarded by this node.
+    /// Forwarded by this node, with this mark.
+    #[inline(always)]
+    pub const fn new(node: u8, mark: Mark) -> Self {
+        Self(node as u32 | (mark.0 as u32) << 8)
+    }
+
+    /// Forwarded by this node, as the packet's first hop.
     #[inline(always)]
     pub const fn forwarded(node: u8) -> Self {
-        Self(node as u32)
+        Self::new(node, Mark::FIRST)
     }
 
-    /// Forwarded by this node, as final.
+    /// What the sender expects of the receiver.
     #[inline(always)]
-    pub const fn forwarded_final(node: u8) -> Self {
-        Self(node as u32 | Self::FINAL)
-    }
-
-    /// Sent by this node to a backend on the receiver.
-    #[inline(always)]
-    pub const fn delivered(node: u8) -> Self {
-        Self(node as u32 | Self::DELIVERED)
+    pub const fn mark(self) -> Mark {
+        Mark((self.0 >> 8) as u8)
     }
 
     /// Whether the sender has chosen a backend on the receiver.
     #[inline(always)]
     pub const fn is_delivered(self) -> bool {
-        self.0 & Self::DELIVERED != 0
+        self.mark().0 == Mark::DELIVER.0
     }
 
     /// The node that forwarded it; 0: none.
@@ -432,12 +436,6 @@ impl ForwardedBy {
     #[inline(always)]
     pub const fn is_none(self) -> bool {
         self.0 == 0
-    }
-
-    /// Whether the receiver must serve it.
-    #[inline(always)]
-    pub const fn is_final(self) -> bool {
-        self.0 & Self::FINAL != 0
     }
 }
 

@@ -158,7 +158,7 @@ pub enum BackendState {
     Closed = 7,
     /// It gets only the resets of its tracked connections. Clients whose Maglev entry names it are rejected.
     Fenced = 8,
-    /// This node does not know whether it is fenced, so its packets are rerouted. Without another node, packets of TCP
+    /// This node does not know whether it is fenced, so its packets are passed on. Without another node, packets of TCP
     /// connections are dropped, and other clients are rejected.
     Paused = 9,
 }
@@ -188,9 +188,6 @@ impl BackendState {
     }
 }
 
-/// Time for a handshake, and for the replica that follows it, in nanoseconds.
-pub const REPLICA_DELAY_NS: u64 = 1_000_000_000;
-
 /// Values of a path's alive word.
 pub mod alive {
     /// Not alive.
@@ -199,10 +196,8 @@ pub mod alive {
     pub const ON: u64 = 1;
     /// Not alive, and its interface has no carrier. Not used as a fallback.
     pub const UNPLUGGED: u64 = 2;
-    /// Not alive, for less than [`REPLICA_DELAY_NS`](super::REPLICA_DELAY_NS). Its last flows may have no replicas yet.
-    pub const JUST_FAILED: u64 = 3;
     /// Not alive, and another path to its backend fails fewer checks. Not used as a fallback.
-    pub const BYPASSED: u64 = 4;
+    pub const BYPASSED: u64 = 3;
 }
 
 /// Kinds of paths.

@@ -76,7 +76,7 @@ pub struct Service {
     pub pool: u16,
     /// Priority: 0 critical, 1 high, 2 normal, 3 low.
     pub class: u8,
-    /// Why the slot's owner tracks each flow: bits of [`tracking`]. 0: any node serves a packet by its Maglev entry.
+    /// Why each flow is tracked: bits of [`tracking`]. 0: any node serves a packet by its Maglev entry.
     pub tracking: u8,
     /// Bits of [`option`].
     pub options: u8,
@@ -92,6 +92,8 @@ pub mod tracking {
     pub const HAS_OVERRIDE: u8 = 2;
     /// The service's own pool is in mode `snat`.
     pub const SNAT: u8 = 4;
+    /// The service is scheduled, and its packets may arrive at several nodes: by routes, or from clients on nodes.
+    pub const SPREAD: u8 = 8;
 }
 
 /// Bits of [`Service::options`].
@@ -146,6 +148,12 @@ impl Service {
     #[inline(always)]
     pub const fn has_hash_fallback(&self, flow_protocol: u8) -> bool {
         flow_protocol == protocol::TCP && !self.has(option::SCHEDULED) && self.tracking & tracking::SNAT == 0
+    }
+
+    /// Whether only a slot's owner opens its flows: to give a client one source address, or to keep exact counts.
+    #[inline(always)]
+    pub const fn is_opened_by_owner(&self) -> bool {
+        self.has(option::PAIRED) || self.tracking & tracking::SPREAD != 0
     }
 
     /// Whether it has a [`PoolOverride`].
@@ -216,9 +224,16 @@ impl MaglevEntry {
     const SAME: u16 = u16::MAX;
 
     /// Creates an entry. It is migrating if `migrating` is set or its backends differ.
+    #[inline(always)]
     pub const fn new(current: u16, previous: u16, migrating: bool) -> Self {
         let previous = if migrating && current == previous { Self::SAME } else { previous };
         Self { backends: current as u32 | (previous as u32) << 16, head_start_ms: 0 }
+    }
+
+    /// The same entry, as migrating if its service has a [`PoolOverride`].
+    #[inline(always)]
+    pub const fn overridden_if(self, has_override: bool) -> Self {
+        Self::new(self.backend(), self.previous_backend(), self.is_migrating() || has_override)
     }
 
     /// The part that is equal on all nodes.
@@ -254,7 +269,7 @@ impl MaglevEntry {
         if chosen == Self::SAME { self.backend() } else { chosen }
     }
 
-    /// Whether flows of this entry must go to their slot's owner. Also set while a change is announced and both
+    /// Whether flows of this entry are tracked, and opened by their slot's owner. Also set while a change is announced and both
     /// backends are still equal: nodes learn of a change at slightly different times and must not disagree.
     #[inline(always)]
     pub const fn is_migrating(self) -> bool {

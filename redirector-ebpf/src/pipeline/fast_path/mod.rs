@@ -1,24 +1,25 @@
 //! The fast path, for most packets: unfragmented TCP and UDP with at most one VLAN tag, without IP options or extension
-//! headers. They go to a service on one address, over a path that is alive, without `trace`, headless forwarding or a
-//! drill.
+//! headers. They go to a service on one address, over a path that is alive, without `trace` or a drill.
 //!
 //! It makes the same decisions as the [slow path](super::slow_path), but needs no [`super::PacketContext`], and reads
 //! the [`crate::tables::service_cache`] instead of several tables. If it cannot handle a packet, it returns `None`
 //! before it changes the packet, a table or a counter.
 //!
-//! In the kernel, one short program serves stateless packets and [established](super::established) flows. It tail-calls
-//! [`snat`] for source NAT, [`tracking`] for other packets of tracked flows, and the slow path for the rest.
+//! In the kernel, one program parses and hashes a packet once, and serves stateless and [tracked](tracking) flows. It
+//! tail-calls [`snat`] for source NAT, and the slow path for the rest.
 
 mod parse;
 pub mod snat;
-pub mod tracking;
+mod tracking;
 
-use super::decide::{Decision, commit};
-use super::established::{EstablishedFlow, opens_or_closes};
+use self::tracking::Request;
+use super::decide::Decision;
+use super::established::opens_or_closes;
+use super::mark::Mark;
 use super::path::{Target, select_target};
 use super::subprograms::Subprograms;
 use super::transmit::{self, Link};
-use super::{admission, maglev, nat, passive_check, queue};
+use super::{admission, nat, passive_check, queue};
 use crate::abi::{FORWARD_PORT, HEARTBEAT_PORT};
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::packet::headers::ethertype;
@@ -35,7 +36,7 @@ use crate::tables::{DeniedKey, DenyReason, ForwardedBy, LocalNode, Path, Service
 pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T) -> Option<Verdict> {
     let node = tables.node()?;
     let (ingress, interface) = tables.ingress()?;
-    if node.trace | node.is_headless | node.is_in_drill != 0 {
+    if node.trace | node.is_in_drill != 0 {
         return None;
     }
     let link = parse::link(frame, interface.mac)?;
@@ -91,63 +92,33 @@ fn serve<F: Frame, T: Subprograms>(
         return Some(finish(tables, Reason::ClientNotAllowed, ingress));
     }
     if service.tracking & SNAT != 0 {
-        return tables.snat_request(frame, service);
+        return if opens_or_closes(packet) { None } else { tables.snat_request(frame, service) };
     }
     if service.has(option::PAIRED | option::PER_DATAGRAM) {
         return None;
     }
     let hash = FlowHash::from(&node.hash_key, destination_hash, &packet.tuple.src, packet.tuple.sport, v6);
-    balance(frame, tables, node, service, packet, hash)
-}
-
-/// Sends a packet to the backend of its Maglev entry, or of its established flow.
-#[inline(always)]
-fn balance<F: Frame, T: Subprograms>(
-    frame: &mut F,
-    tables: &T,
-    node: &LocalNode,
-    service: &Service,
-    packet: &Packet,
-    hash: FlowHash,
-) -> Option<Verdict> {
-    let (target, link) = if let Some(backend) = untracked_backend(tables, node, service, packet, hash) {
-        let target = select_target(tables, service, packet, backend, |_| false)?;
-        let link = link_to(frame, tables, packet, target.path)?;
-        if may_reply_to_denial(node) {
-            return None;
+    let request = Request { node, service, packet, hash };
+    let admitted = match untracked_backend(tables, &request) {
+        Some(backend) => {
+            let target = select_target(tables, service, backend, |_| false)?;
+            request.admit(frame, tables, target, &Decision::Untracked(backend))?
         }
-        let decision = Decision::Untracked(backend);
-        let is_forwarded = || is_forwarded(tables, packet);
-        if let Err(deny_reason) = commit(tables, node, service, packet, &decision, is_forwarded, |_| false) {
-            return deny(tables, service, packet, deny_reason);
-        }
-        (target, link)
-    } else if let Some(flow) = EstablishedFlow::find(tables, packet, hash)
-        && let Some(target) = flow.target(tables, node, service, packet, hash)
-    {
-        let link = link_to(frame, tables, packet, target.path)?;
-        flow.stamp(tables, node, packet.v6);
-        (target, link)
-    } else {
-        return tables.track(frame, service);
+        None => tracking::track(frame, tables, &request)?,
     };
-    Some(deliver(frame, tables, service, packet, &target, &link, hash))
+    Some(match admitted {
+        Ok((target, link)) => deliver(frame, tables, service, packet, &target, &link, hash),
+        Err(denied) => denied,
+    })
 }
 
-/// Returns the backend of a packet's Maglev entry. `None` if its flow is tracked.
+/// Returns the backend of a packet's Maglev entry. `None` if its flow is tracked, or this node may not choose.
 #[inline(always)]
-fn untracked_backend<T: Tables>(
-    tables: &T,
-    node: &LocalNode,
-    service: &Service,
-    packet: &Packet,
-    hash: FlowHash,
-) -> Option<u16> {
-    if service.tracking != 0 {
+fn untracked_backend<T: Tables>(tables: &T, request: &Request<'_>) -> Option<u16> {
+    if request.service.tracking | request.node.is_stale != 0 {
         return None;
     }
-    let entry_hash = maglev::entry_hash(service, &node.hash_key, &packet.tuple, packet.v6, hash);
-    let entry = maglev::find(tables, service, entry_hash).ok()?.maglev_entry;
+    let entry = request.lookup(tables)?.maglev_entry;
     (!entry.is_migrating()).then_some(entry.backend())
 }
 
@@ -228,7 +199,7 @@ fn send<F: Frame>(frame: &mut F, packet: &Packet, path: &Path, link: &Link, hash
     }
     transmit::send(frame, packet, path, link, hash, v6, None)?;
     if path.kind == kind::NODE {
-        transmit::write_mark(frame, path, ethertype::DELIVER)?;
+        transmit::write_mark(frame, path, v6, Mark::DELIVER)?;
     }
     Some(())
 }

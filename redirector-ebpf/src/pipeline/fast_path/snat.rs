@@ -1,7 +1,8 @@
-//! The fast path for [established] flows with source NAT: one program for requests, and
+//! The fast path for established flows with source NAT: one program for requests, and
 //! one for replies. Both return `None` for any other packet, before they change anything.
 
-use super::{finish, parse};
+use super::tracking::Request;
+use super::{deliver, finish, parse};
 use crate::flow_hash::FlowHash;
 use crate::packet::headers::ethertype;
 use crate::packet::{Frame, Packet, Tuple};
@@ -12,7 +13,7 @@ use crate::pipeline::snat::mtu;
 use crate::pipeline::snat::open_claim::OpenClaim;
 use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::transmit::{self, Link};
-use crate::pipeline::{PacketContext, flow, passive_check};
+use crate::pipeline::{PacketContext, flow, passive_check, route};
 use crate::reason::{Reason, Verdict};
 use crate::tables::Tables;
 use crate::tables::nat::REPLY_COUNTER;
@@ -57,21 +58,19 @@ fn serve_request<F: Frame, T: Subprograms>(
     let service = context.service.as_ref()?;
     let hash = FlowHash::of(&node.hash_key, &packet.tuple, packet.v6);
     flow::prefetch_record(tables, packet.v6, hash);
-    let (flow, Target { path, backend, rank }) = if let Some(flow) = EstablishedFlow::find(tables, packet, hash)
-        && let Some(target) = flow.target(tables, node, service, packet, hash)
-    {
-        (flow, target)
-    } else if established::is_owner(tables, node, service.slot_hash(hash, &node.hash_key, &packet.tuple, packet.v6))? {
-        // Only the slow path binds and releases source ports. Other nodes just forward the packet to the owner.
-        return None;
-    } else if packet.is_rst() {
-        // The flow's source port may be this node's. Then the slow path verifies the RST here.
-        return None;
-    } else {
-        return tables.track(frame, service);
+    let request = Request { node, service, packet, hash };
+    let location = flow::locate(tables, packet, hash).ok()?;
+    let Some(found) = flow::find(tables, &location, packet) else {
+        let list = request.node_list(tables);
+        return if list.is_owner(node.id) { None } else { pass_on(frame, tables, &request, list.owner()) };
     };
-
+    let flow = EstablishedFlow::of(tables, &location, found)?;
+    let Target { path, backend, rank } = request.target_of(tables, flow.entry.backend())?;
     let claim = OpenClaim::of_request(tables, node, packet, hash, &flow, path, &mut context.translated)?;
+    if claim.member != node.id && route::keeps_its_ports(request.node_list(tables), tables.unfit()?, claim.member) {
+        return pass_on(frame, tables, &request, claim.member);
+    }
+
     let link = Link::of(tables, packet, path).ok()?;
     let packet = &parse::with_hidden_offsets(frame, packet);
     if path.kind != kind::SNAT || unfinished::is_unfinished(frame, packet) {
@@ -90,6 +89,12 @@ fn serve_request<F: Frame, T: Subprograms>(
     tables.count_service(service.id, packet.l3_len.into());
     tables.count_backend(backend, rank, packet.l3_len.into());
     Some(finish(tables, Reason::Served, path.interface))
+}
+
+#[inline(always)]
+fn pass_on<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, request: &Request<'_>, to: u8) -> Option<Verdict> {
+    let (target, link) = request.first_hop(frame, tables, to)?.ok()?;
+    Some(deliver(frame, tables, request.service, request.packet, &target, &link, request.hash))
 }
 
 #[inline(always)]

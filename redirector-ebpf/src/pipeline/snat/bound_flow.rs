@@ -67,6 +67,12 @@ impl<'a> BoundFlow<'a> {
         self.word.compare_exchange(self.entry.without_assured_bit().0, 0);
     }
 
+    /// Takes the source port from a flow, so that its next SYN gets another one.
+    #[inline(always)]
+    pub(super) fn unbind(&self, binding: Binding) -> Option<()> {
+        self.record.replace_binding(binding, Binding::NONE).then_some(())
+    }
+
     /// Moves the flow to another backend. `None` if its handshake has ended.
     #[inline(always)]
     pub(super) fn move_handshake(&self, backend: u16) -> Option<()> {
@@ -82,7 +88,7 @@ impl<'a> BoundFlow<'a> {
         if !self.word.compare_exchange(self.entry.0, first.0) || !self.record.replace_binding(old, new) {
             return Err(Reason::SnatContention);
         }
-        self.record.since.store(now.now);
+        self.record.renew(now.now);
         Ok(())
     }
 }
@@ -210,6 +216,9 @@ fn refresh_entry<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCo
     }
 
     let now = tables.timestamp();
+    if update.action == Action::Renew {
+        flow.record.renew(now.now);
+    }
     let before = flow.entry;
     let after = if context.packet.tuple.protocol != protocol::TCP {
         before.refreshed(FlowState::UdpStream, true, now)

@@ -21,7 +21,6 @@
 //! [rewritten](super::nat::translate) last.
 
 mod bound_flow;
-mod client_reset;
 mod fragments;
 mod identification;
 pub(super) mod mtu;
@@ -33,19 +32,17 @@ mod retry;
 mod tcp;
 mod udp;
 
-pub use client_reset::is_reset_of_own_port;
 pub use identification::try_next_identification;
 pub use ports::{TRIES, try_next_port};
 
 use super::context::PacketContext;
 use super::destination::Destination;
-use super::owner::{Cause, Owners, choose_node};
 use super::subprograms::Subprograms;
-use super::verdict;
+use super::{syn_data, verdict};
 use crate::packet::{Frame, Packet, PacketKind};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::kind;
-use crate::tables::{ForwardedBy, LocalNode, Path, Tables};
+use crate::tables::{Path, Tables};
 use crate::verifier::barrier_ref;
 
 /// Whether the packet needs this stage on the way to the destination in its context.
@@ -98,6 +95,8 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     if context.packet.is_fragment() {
         fragments::share_ports(frame, tables, context)?;
+    } else if context.destination == Destination::BACKEND.word() {
+        syn_data::remove(frame, context).ok_or(Reason::ResizeFailed)?;
     }
     let PacketContext { packet, snat, .. } = barrier_ref(context);
     tcp::read_segment(frame, packet, &mut snat.segment);
@@ -112,7 +111,7 @@ fn choose_destination<F: Frame, T: Subprograms>(
     }
     context.destination = destination?.word();
     let context = barrier_ref(context);
-    if context.packet.is_fragment() {
+    if context.packet.is_fragment() && !Destination::from_word(context.destination).is_node() {
         identification::translate(frame, tables, node, context)?;
     }
     Ok(Destination::from_word(barrier_ref(context).destination))
@@ -128,24 +127,4 @@ fn has_transport_header(packet: &Packet) -> bool {
 #[inline(always)]
 fn lacks_flows<T: Tables>(tables: &T) -> bool {
     tables.local_status().is_some_and(|status| status.lacks_flows.load() != 0)
-}
-
-/// Leaves a packet to the first other live owner of its slot. `None` if there is none, or the packet is final.
-#[inline(always)]
-fn leave_to_peer<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
-    forward_for(Cause::NoBinding, tables, node, context)
-}
-
-/// Sends a packet to the node that [`choose_node`] has for this cause. `None` if that is this node.
-#[inline(always)]
-fn forward_for<T: Tables>(
-    cause: Cause,
-    tables: &T,
-    node: &LocalNode,
-    context: &mut PacketContext,
-) -> Option<Destination> {
-    let owners = Owners::of(tables.slot(context.slot)?, tables.alive()?, node.id);
-    context.owner = choose_node(cause, &owners, context.forwarded_by).target()?;
-    context.backend = 0;
-    Some(Destination::node(ForwardedBy::forwarded_final(node.id), Reason::ForwardedFinal))
 }

@@ -1,4 +1,4 @@
-//! Source NAT on the fast path, for [established](crate::pipeline::established) flows. Like the [full stage](super), it
+//! Source NAT on the fast path, for established flows. Like the [full stage](super), it
 //! checks that the tuple, the flow record and the [`Claim`] on the source port belong to one flow. But it handles only
 //! connections that are open and stay open.
 

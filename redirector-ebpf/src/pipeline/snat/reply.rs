@@ -14,13 +14,15 @@
 //! is translated here: its client has reconnected from the same port, after a RST that no node could verify.
 
 use super::bound_flow::{self, BoundFlow};
-use super::{fragments, has_transport_header, lacks_flows, leave_to_peer, mtu, path_to, retry, tcp, udp};
+use super::{fragments, has_transport_header, lacks_flows, mtu, path_to, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
 use crate::packet::tcp::{FIN, SYN};
 use crate::packet::{Frame, Packet, PacketKind, Tuple, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
+use crate::pipeline::mark::Mark;
 use crate::pipeline::reply::Reply;
+use crate::pipeline::route::Hop;
 use crate::pipeline::snat_context::Action;
 use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::transmit::{self, Link};
@@ -32,7 +34,7 @@ use crate::tables::service::SNAT_BACKENDS;
 use crate::tables::snat::{
     Binding, CHECK_MAC_PREFIX, CHECK_PORTS, Claim, ClaimState, ONE_WAY_PORTS, Phase, PortRange, ReplyKey,
 };
-use crate::tables::{ForwardedBy, LocalNode, Route, Tables};
+use crate::tables::{LocalNode, Route, Tables};
 use crate::verifier::barrier_ref;
 
 /// Writes the new tuple and the verdict of a reply to its context, unless the reply gets another destination.
@@ -63,10 +65,9 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
 
     let has_flow = find_flow(tables, node, barrier_ref(context)).is_some();
     let context = barrier_ref(context);
-    let is_for_member = context.snat.member != node.id && !context.forwarded_by.is_final();
+    let is_for_member = context.snat.member != node.id && context.forwarded_by.mark() < Mark::FINAL;
     if is_for_member && !(has_flow && may_translate_replica(tables, context)) {
-        context.owner = context.snat.member;
-        return Ok(Destination::node(ForwardedBy::forwarded(node.id), Reason::Forwarded));
+        return Ok(Destination::node(context, Hop::to(context.snat.member, context.forwarded_by.mark().next())));
     }
     if !has_flow {
         return reject_unknown_reply(tables, node, context);
@@ -81,6 +82,7 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     let context = barrier_ref(context);
     match context.snat.update.action {
         Action::Drop => return Err(Reason::SnatOutOfState),
+        Action::Reset if retry::leave_port(tables, context).is_some() => return Err(Reason::SnatSynRefused),
         Action::Reset => return reset_backend(tables, &context.packet),
         _ => commit(tables, node, bound_flow::claim(tables, context).ok_or(Reason::SnatContention)?, context)?,
     }
@@ -201,7 +203,7 @@ fn reset_backend<T: Tables>(tables: &T, packet: &Packet) -> StageResult<Destinat
 
 /// Rejects a reply without a flow. Its backend has kept a flow that this node has lost, and should close it.
 #[inline(always)]
-fn reject_unknown_reply<T: Tables>(
+fn reject_unknown_reply<T: Subprograms>(
     tables: &T,
     node: &LocalNode,
     context: &mut PacketContext,
@@ -222,7 +224,13 @@ fn reject_unknown_reply<T: Tables>(
     }
 
     if may_peer_have_flow(tables, barrier_ref(context)) != Some(false) {
-        return forward_while_headless(tables, node, barrier_ref(context)).ok_or(Reason::SnatUnknownReply);
+        // The peers serve the UDP flows of a stale node by their copies. These still have the old port if a flow has moved
+        // or expired here without an agent. That port is reserved, so it has no other client.
+        let context = barrier_ref(context);
+        if node.is_stale == 0 || context.packet.tuple.protocol != protocol::UDP {
+            return Err(Reason::SnatUnknownReply);
+        }
+        return leave_to_peer(tables, node, context).ok_or(Reason::SnatUnknownReply);
     }
     let packet = &barrier_ref(context).packet;
     if matches!(packet.kind, PacketKind::Unfragmented) && !packet.is_rst() {
@@ -231,15 +239,16 @@ fn reject_unknown_reply<T: Tables>(
     Err(Reason::SnatUnknownReply)
 }
 
-/// Leaves an unknown UDP reply to a peer, if this node is [headless](crate::pipeline::headless). The peers then serve
-/// its UDP flows by their replicas, which still have the old port if a flow has moved or expired here without an agent.
-/// That port is reserved, so it has no other client.
+/// Leaves a reply to a peer. `None` if none is alive, or a peer has left it to this node.
 #[inline(always)]
-fn forward_while_headless<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
-    if node.is_headless == 0 || context.packet.tuple.protocol != protocol::UDP {
+fn leave_to_peer<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
+    // All members have all flows, so any slot will do.
+    let list = tables.node_list(0);
+    let peer = if list.owner() == node.id { list.after(node.id) } else { list.owner() };
+    if peer == 0 || peer == node.id || context.forwarded_by.mark() >= Mark::FINAL {
         return None;
     }
-    leave_to_peer(tables, node, context)
+    Some(Destination::node(context, Hop::to(peer, Mark::FINAL)))
 }
 
 /// Keeps a UDP port from new flows for as long as its backend sends to it.

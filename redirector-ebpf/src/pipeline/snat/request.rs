@@ -3,24 +3,20 @@
 //! `barrier_ref` returns its argument unchanged. It only serves the verifier: see the [pipeline](crate::pipeline).
 
 use super::bound_flow::{self, BoundFlow};
-use super::{client_reset, forward_for, has_transport_header, lacks_flows, leave_to_peer, mtu, ports, retry, tcp, udp};
+use super::{has_transport_header, lacks_flows, mtu, ports, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
-use crate::packet::tcp::{FIN, RST};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::{Destination, reject};
-use crate::pipeline::owner::Cause;
+use crate::pipeline::route::Hop;
 use crate::pipeline::snat_context::Action;
 use crate::pipeline::subprograms::Subprograms;
-use crate::pipeline::{flow, maglev, owner};
+use crate::pipeline::{flow, maglev};
 use crate::reason::{Reason, StageResult};
 use crate::tables::service::option;
 use crate::tables::snat::{Binding, ONE_WAY_PORTS, Phase, ReplyKey, address_index};
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::{barrier_ref, store_volatile};
-
-/// How long an unknown connection may wait for its replica. Then it is reset, or its client would retry for minutes.
-const REPLICA_TIMEOUT_NS: u64 = 2_000_000_000;
 
 /// Writes the new tuple of a client's packet to its context, unless the packet gets another destination.
 #[inline(always)]
@@ -33,9 +29,6 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     if context.service.as_ref().is_some_and(|service| service.has(option::PER_DATAGRAM)) {
         return use_shared_port(tables, node, context);
     }
-    // Looked up first, since the verifier would check the lookup again for each branch that leads to `bind`.
-    context.snat.cannot_reply = cannot_reply(tables, context);
-    let context = barrier_ref(context);
     if let Some(destination) = find_flow(tables, node, context)? {
         return Ok(destination);
     }
@@ -48,12 +41,10 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     }
 
     let context = barrier_ref(context);
-    context.snat.segment.may_follow_unseen_data =
-        context.packet.tcp_flags & (FIN | RST) != 0 && !context.forwarded_by(tables).is_none();
-    track(tables, &BoundFlow::read(tables, barrier_ref(context))?, context);
-    if let Some(member) = client_reset::leave_to_member(tables, node, barrier_ref(context)) {
-        return Ok(member);
+    if let Some(destination) = leave_foreign_segment(tables, node, context)? {
+        return Ok(destination);
     }
+    track(tables, &BoundFlow::read(tables, barrier_ref(context))?, context);
     let context = barrier_ref(context);
     match context.snat.update.action {
         Action::Drop => return Err(Reason::SnatOutOfState),
@@ -89,14 +80,15 @@ fn use_shared_port<T: Tables>(tables: &T, node: &LocalNode, context: &mut Packet
 
 /// Writes the flow's index and fingerprint to the context. Returns another destination if the flow has no entry.
 #[inline(always)]
-fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<Option<Destination>> {
+fn find_flow<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    context: &mut PacketContext,
+) -> StageResult<Option<Destination>> {
     let packet = &context.packet;
     // The context of a later fragment has a hash without ports.
     let hash = FlowHash::of(&node.hash_key, &packet.tuple, packet.v6);
     context.snat.fingerprint = hash.flow_bits();
-    if matches!(packet.kind, PacketKind::LaterFragment) {
-        context.slot = hash.slot(node.slot_mask);
-    }
     let location = flow::locate(tables, packet, hash)?;
     if let Some(index) = flow::find_exactly(tables, &location, packet) {
         context.snat.flow_index = index;
@@ -104,14 +96,17 @@ fn find_flow<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContex
     }
 
     if !opens_flow(packet) {
-        return leave_to_peer(tables, node, barrier_ref(context)).map(Some).ok_or(Reason::SnatNoBinding);
+        return handle_unknown_packet(tables, barrier_ref(context)).map(Some);
     }
     // Another CPU has taken or evicted the new entry. The client's next try finds room.
     if flow::has_room(tables, node, context.service_id(), &location) {
         return Err(Reason::SnatContention);
     }
+    if let Some(peer) = leave_to_next_opener(tables, barrier_ref(context)) {
+        return Ok(Some(peer));
+    }
     tables.count(Reason::SnatNoFlowEntry);
-    reject(packet).map(Some)
+    reject(&context.packet).map(Some)
 }
 
 #[inline(always)]
@@ -174,32 +169,14 @@ fn set_addresses<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketCo
 #[inline(always)]
 fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> StageResult<Option<Destination>> {
     context.binding = Binding::NONE;
-    let addresses = node.snat_sources.of(node.id).map_or(0, |source| source.count(context.packet.v6));
-    let address = choose_address(tables, node, context, addresses);
-    let opens_flow = opens_flow(&context.packet);
-    // The slot's next owner gets the packet if, in the order of the conditions:
-    // - this node has no usable source address;
-    // - the flow is already open, so that owner may have bound it while this node was away, and not yet replicated it;
-    // - this node has lost its maps, so even a flow that looks new may have a binding there;
-    // - the packet is a fragment, and another node owns its flow;
-    // - this node could not deliver the replies.
-    if (address.is_none()
-        || !opens_flow
-        || lacks_flows(tables)
-        || is_fragment_of_peer(tables, node, context)
-        || context.snat.cannot_reply)
-        && let Some(destination) = leave_to_peer(tables, node, context)
-    {
-        // An assured entry may be a replica whose claim the agent is about to write. Its sender would not resend it.
+    if !opens_flow(&context.packet) {
+        // An assured entry may be a copy whose claim the agent is about to write. Its sender would not resend it.
         BoundFlow::read(tables, context)?.remove_unless_assured();
-        return Ok(Some(destination));
+        return handle_unknown_packet(tables, barrier_ref(context)).map(Some);
     }
-    if !opens_flow {
-        return reset_lost_connection(tables, context).map(Some);
-    }
-
-    let Some(address) = address else {
-        return leave_to_any_member(tables, node, barrier_ref(context)).map(Some).ok_or(Reason::SnatNotReady);
+    let addresses = node.snat_sources.of(node.id).map_or(0, |source| source.count(context.packet.v6));
+    let Some(address) = choose_address(tables, node, context, addresses) else {
+        return leave_to_next_opener(tables, barrier_ref(context)).map(Some).ok_or(Reason::SnatNotReady);
     };
     context.binding = Binding::new(node.id, address, 0);
     set_addresses(tables, node, barrier_ref(context)).ok_or(Reason::SnatNotReady)?;
@@ -211,6 +188,9 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
     let flow = BoundFlow::read(tables, context)?;
     let Some(port) = port else {
         flow.remove();
+        if let Some(peer) = leave_to_next_opener(tables, context) {
+            return Ok(Some(peer));
+        }
         tables.count(Reason::SnatPortsExhausted);
         return reject(&context.packet).map(Some);
     };
@@ -246,48 +226,56 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
     (quarantine_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
 }
 
-/// Forwards a new flow to any peer with a source address, even if its slot has no other owner: peers that drain or are
-/// unhealthy own no slots, but may have a free port. The entry stays, so that the packet cannot loop.
+/// Passes a new flow on, since a peer may have a port and room for it. `None`: this node is the last one.
 #[inline(always)]
-fn leave_to_any_member<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
-    let alive = tables.alive()?;
-    let last_resort = node.snat_sources.find_member(|member| member != node.id && alive.is_alive(member)).unwrap_or(0);
-    forward_for(Cause::NoSourceAddress { has_new_entry: context.has_new_entry, last_resort }, tables, node, context)
+fn leave_to_next_opener<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option<Destination> {
+    let hop = tables.next_opener(context);
+    (hop != Hop::NONE).then(|| Destination::node(context, hop))
+}
+
+/// Passes on a packet that opens no flow, and has no source port here. If no node knows its connection, that is lost, and
+/// its client learns it at once.
+#[inline(always)]
+fn handle_unknown_packet<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageResult<Destination> {
+    if matches!(context.packet.kind, PacketKind::LaterFragment) {
+        return Err(Reason::SnatNoBinding);
+    }
+    match tables.hop_without_entry(context) {
+        Hop::OVER_LIMIT => Err(Reason::ForwardLimit),
+        Hop::NONE if lacks_flows(tables) || !matches!(context.packet.kind, PacketKind::Unfragmented) => {
+            Err(Reason::SnatNoBinding)
+        }
+        Hop::NONE => reject(&context.packet),
+        hop => Ok(Destination::node(context, hop)),
+    }
+}
+
+/// Passes on a segment that does not fit its flow. `None`: the flow gets it.
+#[inline(always)]
+fn leave_foreign_segment<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    context: &mut PacketContext,
+) -> StageResult<Option<Destination>> {
+    let PacketContext { packet, snat, .. } = &*context;
+    let is_segment = packet.tuple.protocol == protocol::TCP && has_transport_header(packet);
+    if !is_segment || !tcp::is_foreign(&snat.update, &snat.segment) {
+        return Ok(None);
+    }
+    match tables.hop_without_entry(context) {
+        Hop::OVER_LIMIT => Err(Reason::ForwardLimit),
+        // The port's next connection has died with its node. No reply would ever reach its client.
+        Hop::NONE if snat.update.phase.is_finished() && snat.member != node.id && snat.segment.has_data() => {
+            reject(packet).map(Some)
+        }
+        Hop::NONE => Ok(None),
+        hop => Ok(Some(Destination::node(context, hop))),
+    }
 }
 
 #[inline(always)]
 fn has_one_reply(context: &PacketContext) -> bool {
     context.service.as_ref().is_some_and(|service| service.has(option::ONE_REPLY))
-}
-
-/// Whether a fragment has come here although its flow has another owner. Only the owner may bind the flow, or the
-/// backend would get its long and its short datagrams from two sources.
-#[inline(always)]
-fn is_fragment_of_peer<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> bool {
-    let Some((slot, alive)) = tables.slot(context.slot).zip(tables.alive()) else { return false };
-    context.packet.is_fragment() && owner::first_alive(slot, alive) != node.id
-}
-
-/// Whether the client's replies would be lost here: its next hop is unresolved, and only an agent can send to those.
-#[inline(always)]
-fn cannot_reply<T: Tables>(tables: &T, context: &PacketContext) -> bool {
-    if !tables.local_status().is_some_and(|status| status.is_agent_late(tables.now())) {
-        return false;
-    }
-    let route = tables.client_route(&context.packet.tuple.src, context.packet.v6);
-    route.has_interface() && !route.is_direct()
-}
-
-/// Drops a packet whose source port is unknown, or resets its connection if no replica has come in time.
-#[inline(always)]
-fn reset_lost_connection<T: Tables>(tables: &T, context: &PacketContext) -> StageResult<Destination> {
-    let flow = BoundFlow::read(tables, context)?;
-    let is_segment = matches!(context.packet.kind, PacketKind::Unfragmented);
-    if !is_segment || flow.age_ns(tables.timestamp().now) < REPLICA_TIMEOUT_NS {
-        return Err(Reason::SnatNoBinding);
-    }
-    flow.remove();
-    reject(&context.packet)
 }
 
 /// Applies the rules of the packet's protocol to the update in its context.

@@ -1,11 +1,12 @@
-//! Gives a connection another backend if its first one refuses the SYN, as `option redispatch` of HAProxy does.
+//! Gives a connection another backend if its first one refuses the SYN, as `option redispatch` of HAProxy does. Gives
+//! it another source port if the backend still has an old connection on this one, as after a reboot of the node.
 //!
 //! XDP cannot hold a packet, so it saves the SYN's header. It turns the backend's refusal into that SYN, which passes
-//! the pipeline again. If the header is lost or the SYN had data, the client's own retransmission takes its place.
+//! the pipeline again. If the header is lost, the client's own retransmission takes its place.
 
 use super::bound_flow::BoundFlow;
 use crate::packet::headers::{Icmp, Tcp, icmp, icmpv6};
-use crate::packet::tcp::RST;
+use crate::packet::tcp::{ACK, RST};
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::snat_context::Action;
@@ -85,6 +86,26 @@ pub(super) fn handle_refusal<T: Subprograms>(tables: &T, context: &mut PacketCon
     queue::holds_refusal(tables, context.reply_service, connection).then_some(Reason::ConnectionQueued)
 }
 
+/// Takes the source port from a flow whose backend has answered the SYN with a challenge ACK (RFC 5961, section 4.2).
+/// Otherwise the client would wait a second. `None` for any other segment, or if the retries are used up.
+#[inline(always)]
+pub(super) fn leave_port<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+    let is_challenge = context.snat.update.phase == Phase::SYN_SENT && context.packet.tcp_flags == ACK;
+    if !is_challenge || !context.snat.segment.is_empty() || !matches!(context.packet.kind, PacketKind::Unfragmented) {
+        return None;
+    }
+    let (cell, connection) = find_cell(tables, context)?;
+    // No backend has the highest id, so this uses a retry up and excludes none.
+    let refused_by = cell.refused_by.load() << u16::BITS | u64::from(u16::MAX);
+    if cell.connection.load() != connection || refused_by >> (RETRIES * u16::BITS) != 0 {
+        return None;
+    }
+    cell.refused_by.store(refused_by);
+    BoundFlow::read(tables, context).ok()?.unbind(context.snat.update.binding)?;
+    tables.count(Reason::SnatSynRetried);
+    Some(())
+}
+
 /// Moves the flow of a refusal to another backend. `None` if there is none to try.
 #[inline(always)]
 fn redispatch<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option<()> {
@@ -131,8 +152,7 @@ fn choose_backend<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Op
 pub(super) fn rebuild_syn<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketContext) -> Option<()> {
     let (cell, connection) = find_cell(tables, context)?;
     let numbers = context.snat.update.numbers;
-    let had_data = numbers.backend != numbers.client;
-    if cell.connection.load() != connection || had_data {
+    if cell.connection.load() != connection {
         return None;
     }
     let packet = &mut context.packet;

@@ -7,15 +7,11 @@
 //! ```
 //!
 //! In `SYN_SENT`, the backend may still have the connection of the port's previous client. So nothing passes but the
-//! SYN and the response to it. Any other segment of the backend gets a RST, which ends that connection.
+//! SYN and the response to it. After any other segment of the backend, the SYN [gets another port](super::retry).
 //!
 //! Later, all segments pass, and the endpoints validate them. But a FIN or RST changes the phase only with the sequence
 //! number that the other end expects (RFC 5961, section 3.2). A node learns the numbers from the backend's segments.
 //! With only a replica, it ignores a client's FIN or RST until it has seen such a segment.
-//!
-//! A peer that serves from its replica forwards only the client's FIN or RST, which may be ahead of what the backend
-//! has acknowledged. Such a FIN counts if its acknowledgement number is exact, which is as hard to guess. Such a RST
-//! only marks the connection as unanswered.
 //!
 //! A backend that gives up on a vanished client may send no FIN or RST: its FIN waits behind unacknowledged data. So
 //! its retransmissions mark the connection as [unanswered](Phase::is_unanswered), and the agent ends one that stays so.
@@ -32,8 +28,8 @@ const WINDOW: u32 = 1 << 24;
 /// A backend's FIN counts even if it follows up to this many bytes that the node has not seen.
 const FIN_GAP_MAX: i32 = 1 << 15;
 
-/// A SYN and its data take at most this many sequence numbers.
-const SYN_LENGTH_MAX: u32 = 1 << 16;
+/// A client retransmits at most this many bytes before the end of a finished connection.
+const LAST_BYTES: u32 = 1 << 16;
 
 /// Kind and length of the timestamps option (RFC 7323, section 3.2).
 const TIMESTAMPS: u16 = 0x080a_u16.to_be();
@@ -50,10 +46,10 @@ impl Segment {
         self.end.wrapping_sub(self.seq) == u32::from(self.has(FIN))
     }
 
-    /// Whether the gap between the known numbers and this segment may be data that a peer has served.
+    /// Whether it has data.
     #[inline(always)]
-    fn follows_unseen_data(&self, known: SequenceNumbers) -> bool {
-        self.may_follow_unseen_data && self.seq.wrapping_sub(known.client) < WINDOW
+    pub(super) fn has_data(&self) -> bool {
+        !self.is_empty() && !self.has(SYN)
     }
 
     /// Whether a backend in TIME_WAIT accepts this SYN at once (RFC 6191). Otherwise the client loses a second.
@@ -137,7 +133,19 @@ fn later(number: u32, other: u32) -> u32 {
 /// port: the backend may still wait for that handshake, and would reject the SYN with a challenge ACK.
 #[inline(always)]
 pub(super) fn replaces_handshake(update: &Update, syn: &Segment) -> bool {
-    update.phase.is_handshake() && update.numbers.client.wrapping_sub(syn.seq) > SYN_LENGTH_MAX
+    update.phase.is_handshake() && update.numbers.client != syn.end
+}
+
+/// Whether a client's segment may belong to another connection from the same port, which another node has opened.
+#[inline(always)]
+pub(super) fn is_foreign(update: &Update, segment: &Segment) -> bool {
+    if segment.has(SYN) {
+        return false;
+    }
+    if update.phase.is_handshake() {
+        return segment.has(ACK) && (update.phase == Phase::SYN_SENT || segment.ack != update.numbers.backend);
+    }
+    update.phase.is_finished() && update.numbers.client.wrapping_sub(segment.seq) > LAST_BYTES
 }
 
 /// Follows a segment of the client. `is_assured` is the state of its flow entry.
@@ -176,20 +184,15 @@ pub(super) fn track_request(update: &mut Update, segment: &Segment, is_assured: 
 
 #[inline(always)]
 fn begin_handshake(update: &mut Update, syn: &Segment) {
-    let first = syn.seq.wrapping_add(1);
-    let known = update.numbers;
-    // A retransmitted SYN must not undo the backend's SYN-ACK. With TCP Fast Open it lacks the data of the first one, which
-    // the SYN-ACK acknowledges (RFC 7413, section 4.2.2). A reset of that SYN-ACK would deliver the data twice.
-    let is_answered = update.phase == Phase::SYN_RECEIVED && !replaces_handshake(update, syn);
-    let is_shorter = update.phase == Phase::SYN_SENT && known.client == first && is_after(known.backend, syn.end);
-    if is_answered || is_shorter {
+    // A retransmitted SYN must not undo the backend's SYN-ACK.
+    if update.phase == Phase::SYN_RECEIVED && !replaces_handshake(update, syn) {
         return;
     }
     if !update.phase.is_handshake() {
         update.action = Action::Restart;
     }
     update.phase = Phase::SYN_SENT;
-    update.numbers = SequenceNumbers { client: first, backend: syn.end };
+    update.numbers = SequenceNumbers { client: syn.end, backend: syn.end };
 }
 
 #[inline(always)]
@@ -200,16 +203,12 @@ fn track_client_reset(update: &mut Update, segment: &Segment) {
         return finish(update, Phase::CLOSED);
     }
     update.action = Action::Pass;
-    if segment.follows_unseen_data(update.numbers) {
-        update.phase = update.phase.unanswered();
-    }
 }
 
 /// Returns the numbers after a client's segment. `None` if it does not fit them.
 #[inline(always)]
 pub(super) fn after_client_data(known: SequenceNumbers, segment: &Segment) -> Option<SequenceNumbers> {
-    let is_in_order = known.client.wrapping_sub(segment.seq) <= segment.end.wrapping_sub(segment.seq)
-        || segment.follows_unseen_data(known) && segment.ack == known.backend;
+    let is_in_order = known.client.wrapping_sub(segment.seq) <= segment.end.wrapping_sub(segment.seq);
     let has_valid_ack = segment.has(ACK) && known.backend.wrapping_sub(segment.ack) < WINDOW;
     (known.are_known() && is_in_order && has_valid_ack).then_some(SequenceNumbers { client: segment.end, ..known })
 }
@@ -255,17 +254,15 @@ pub(super) fn track_reply(update: &mut Update, segment: &Segment) {
 
 #[inline(always)]
 fn track_handshake_reply(update: &mut Update, segment: &Segment) {
-    let SequenceNumbers { client, backend } = update.numbers;
+    let client = update.numbers.client;
     if update.phase == Phase::SYN_SENT {
-        let answers_syn = segment.has(ACK) && segment.ack.wrapping_sub(client) <= backend.wrapping_sub(client);
+        let answers_syn = segment.has(ACK) && segment.ack == client;
         if segment.has(RST) {
             update.action = if answers_syn { Action::Pass } else { Action::Drop };
             return;
         }
         if !answers_syn || !segment.has(SYN) {
-            // With Fast Open, the response to the SYN's data may arrive although the SYN-ACK was lost.
-            let answers_data = answers_syn && segment.ack != client;
-            update.action = if answers_data { Action::Drop } else { Action::Reset };
+            update.action = Action::Reset;
             return;
         }
     } else if segment.has(RST) {

@@ -10,6 +10,7 @@ use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
 use redirector_ebpf::packet::headers::ethertype;
 use redirector_ebpf::packet::protocol;
+use redirector_ebpf::pipeline::mark::Mark;
 use redirector_ebpf::tables::Path;
 use redirector_ebpf::tables::path::{RESOLVED, kind};
 use redirector_tables::address::{ip, mac_bytes};
@@ -29,7 +30,7 @@ pub struct FrameAddresses {
     pub target: IpAddr,
     /// The tunnel around the packet, if any.
     pub tunnel: Option<Tunnel>,
-    /// Whether the receiver is a backend on another node. Then the frame gets [`ethertype::DELIVER`], so that the
+    /// Whether the receiver is a backend on another node. Then the frame gets [`Mark::DELIVER`], so that the
     /// receiver does not balance it again.
     pub is_for_node: bool,
 }
@@ -129,6 +130,7 @@ pub(crate) fn write_payload(frame: &mut Vec<u8>, addresses: &FrameAddresses, pay
     frame.extend(payload.bytes);
     let checksum = checksum(&frame[addresses_start..start], payload.protocol, payload.bytes);
     frame[start + checksum_offset(protocol)..][..2].copy_from_slice(&checksum);
+    mark(frame, addresses);
     true
 }
 
@@ -137,7 +139,16 @@ pub(crate) fn write_payload(frame: &mut Vec<u8>, addresses: &FrameAddresses, pay
 pub(crate) fn write_packet(frame: &mut Vec<u8>, addresses: &FrameAddresses, packet: &[u8]) -> bool {
     let is_one_family = write_outer_headers(frame, addresses, packet.len() as u16, 0);
     frame.extend(packet);
+    mark(frame, addresses);
     is_one_family
+}
+
+/// Marks a finished frame for a backend on another node.
+fn mark(frame: &mut [u8], addresses: &FrameAddresses) {
+    let l3 = if addresses.vlan == 0 { 14 } else { 18 };
+    if let Some(first) = frame.get_mut(l3).filter(|_| addresses.is_for_node) {
+        *first = Mark::DELIVER.in_first_byte(*first);
+    }
 }
 
 /// Returns the position of the checksum in the header of TCP or UDP.
@@ -165,7 +176,7 @@ fn write_outer_headers(frame: &mut Vec<u8>, addresses: &FrameAddresses, length: 
     }
     let inner_v4 = addresses.source.is_ipv4();
     let v4 = addresses.tunnel.map_or(inner_v4, |tunnel| tunnel.source.is_ipv4());
-    let ether_type = if addresses.is_for_node { ethertype::DELIVER } else { ethertype::of_ip(!v4) };
+    let ether_type = if addresses.is_for_node { ethertype::of_marked(!v4) } else { ethertype::of_ip(!v4) };
     frame.extend(ether_type.to_be_bytes());
 
     addresses.tunnel.is_none_or(|tunnel| write_tunnel(frame, &tunnel, inner_v4, length, traffic_class))

@@ -92,7 +92,7 @@ fn rates(counts: &[Traffic], before: &[Traffic], span: Duration) -> Vec<(u16, Ra
     grown.map(|(id, (now, before))| (id, rate(now, before))).collect()
 }
 
-/// Removes double counting: a packet that this node forwards to its owner is in the service's counter on both nodes.
+/// Removes double counting: a packet that this node passes on to another is in the service's counter on both nodes.
 /// So the services of each pool are scaled down to what this node has sent to the pool's backends, which is `served`.
 /// Connections are counted only once, and need no scaling.
 fn scale_to_served(services: &mut [(u16, Rate)], pool_of: &HashMap<u16, u16>, served: &HashMap<u16, f32>) {

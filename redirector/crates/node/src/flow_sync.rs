@@ -37,8 +37,8 @@ pub struct SyncInput<'a> {
     pub extra_replica_services: BTreeSet<u16>,
     /// Whether this node returns from isolation. It is then in no rank of `slots`, although it still serves.
     pub is_returning: bool,
-    /// Whether this node still uses [headless forwarding](redirector_ebpf::pipeline::headless).
-    pub is_headless: bool,
+    /// See [`pool_changes`].
+    pub pool_changes: u64,
     /// For each peer, a number that changes when it needs a full sync before it is marked alive again.
     pub resyncs: BTreeMap<NodeId, u64>,
     /// The peers that have applied this node's committed state.
@@ -65,6 +65,14 @@ pub fn extra_replica_services(committed: CommittedView<'_>, desired: &DesiredTab
     services.extend(on_migrating_pools.map(|(service, _)| *service));
     services.extend(desired.overlay.pool_overrides.keys().map(|id| id.0));
     services
+}
+
+/// Returns a number that changes whenever a stable Maglev entry may have begun to migrate; 0 while none migrates.
+pub fn pool_changes(committed: CommittedView<'_>, desired: &DesiredTables) -> u64 {
+    let CommittedView::Applied(state) = committed else { return 0 };
+    let migrating = state.pools.values().filter(|pool| pool.phase() != MigrationPhase::Settled);
+    let overridden = desired.overlay.pool_overrides.keys().map(|id| u64::from(id.0) << 32);
+    migrating.map(|pool| pool.since.0).chain(overridden).fold(0, u64::wrapping_add)
 }
 
 /// The agent's interface to flow sync.

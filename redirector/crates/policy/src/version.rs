@@ -27,7 +27,7 @@ pub struct ProtocolVersion(pub u8);
 
 impl ProtocolVersion {
     /// The protocol of this build. When you raise it, say so in the changelog.
-    pub const OWN: Self = Self(1);
+    pub const OWN: Self = Self(2);
 
     /// Returns the protocol of a build that names none.
     pub const fn first() -> Self {

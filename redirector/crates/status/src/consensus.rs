@@ -98,7 +98,7 @@ pub struct ConsensusStatus {
     pub flows_in_sync: bool,
     /// Pairs of live nodes of which the first suspects the second. They could not serve each other's flows.
     pub broken_pairs: Vec<(String, String)>,
-    /// Faults of live nodes that rerouting or a temporary VIP holder makes up for, one sentence each.
+    /// Faults of live nodes that a peer's path or a temporary VIP holder makes up for, one sentence each.
     pub partial_failures: Vec<String>,
     /// What would not be served without some node, one sentence for each such node.
     pub single_points_of_failure: Vec<String>,

@@ -36,8 +36,8 @@ pub trait LivenessTables {
     /// Returns the alive bits of all nodes.
     fn alive(&self) -> NodeSet;
 
-    /// Returns whether XDP uses [headless forwarding](redirector_ebpf::pipeline::headless).
-    fn is_headless(&self) -> bool;
+    /// Returns the nodes that are not [fit](redirector_ebpf::pipeline::owner).
+    fn unfit(&self) -> NodeSet;
 
     /// Returns entry `index` of the list of tracked peers.
     fn tracked_peer(&self, index: usize) -> &TrackedPeerCell;

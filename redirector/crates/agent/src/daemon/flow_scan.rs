@@ -7,7 +7,6 @@ use redirector_base::clock::TimeExt as _;
 use redirector_config::Config;
 use redirector_dataplane::flows::scan::ScanTask;
 use redirector_dataplane::flows::scan_thread::{FlowScanner, LastScan, Pace};
-use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_health::backend::tickle::Tickler;
 use redirector_policy::state::MigrationPhase;
 use redirector_tables::desired::DesiredTables;
@@ -65,13 +64,11 @@ fn has_short_migration(desired: &DesiredTables, cluster: &Cluster) -> bool {
         && desired.pools.values().any(|pool| pool.rules.settle < SHORT_MIGRATION)
 }
 
-/// Returns a task that counts the flows of `draining` backends in the slots that this node serves.
+/// Returns a task that counts the flows of `draining` backends that this node serves.
 fn next_task(config: &Config, desired: &DesiredTables, cluster: &Cluster, draining: BTreeSet<u16>) -> ScanTask {
-    let alive = cluster.liveness.maps.alive();
-    // `first_alive` returns 0 for a slot without a live owner.
-    let served = desired.slots.iter().map(|slot| [0, desired.node.id].contains(&first_alive(slot, &alive)));
-    ScanTask::new(desired, draining, served.collect())
-        .with_alive(alive)
+    let maps = &cluster.liveness.maps;
+    ScanTask::new(desired, draining)
+        .with_liveness(maps.alive(), maps.unfit())
         .with_replicated(!cluster.has_unsynced_flows(config.node.id))
         .with_unsynced_peer(config.replication.enabled && !cluster.are_in_sync(desired.peers.keys()))
 }

@@ -202,7 +202,11 @@ impl PeerMessaging {
 
 impl FlowSync for PeerMessaging {
     fn set_targets(&mut self, input: SyncInput<'_>) {
-        if let (Some(view), Some(replication)) = (self.sync_targets.poll_view(input), &self.replication) {
+        let pool_changes = input.pool_changes;
+        let view = self.sync_targets.poll_view(input);
+        let Some(replication) = &self.replication else { return };
+        replication.set_pool_changes(pool_changes);
+        if let Some(view) = view {
             replication.set_view(view);
         }
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use redirector_base::boot::boot_id;
-use redirector_base::clock::{TimeExt as _, now};
+use redirector_base::clock::TimeExt as _;
 use redirector_config::{Config, Key};
 use redirector_dataplane::maps::peers::LivenessMaps;
 use redirector_health::backend::checker::Paths;
@@ -70,7 +70,7 @@ impl Liveness {
         liveness.start_error = liveness.configure_paths(config, desired).err();
         controller.adopt(&liveness.maps);
         // Heartbeats carry the age of this timestamp, from which peers see that the agent is active.
-        liveness.maps.local_status().agent.store(now());
+        controller.note_activity(liveness.maps.local_status(), Time::now());
         Ok((liveness, controller))
     }
 

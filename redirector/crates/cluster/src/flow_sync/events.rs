@@ -1,4 +1,5 @@
-//! Reads flow events from the ring buffer of XDP into a queue, and counts the lost ones.
+//! Reads flow events from the ring buffer of XDP into a queue, and counts the lost ones. Adds the connections whose
+//! copies were deferred, and are needed now.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -7,13 +8,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use aya::maps::{Map, MapData, PerCpuArray, RingBuf};
 use crossbeam::channel::Sender;
+use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::ThreadWaker;
-use redirector_dataplane::flows::{FlowTables, read_event};
+use redirector_dataplane::flows::{DeferredReader, FlowTables, read_event};
 use redirector_dataplane::maps;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::FlowEntry;
+use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_tables::error::MapsError;
+use redirector_types::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use super::key::FlowKey;
@@ -47,6 +51,7 @@ pub(super) struct Ring {
     ring: RingBuf<MapData>,
     reasons: PerCpuArray<MapData, u64>,
     lost: u64,
+    deferred: DeferredReader,
 }
 
 impl Ring {
@@ -55,7 +60,7 @@ impl Ring {
         let mut ring: RingBuf<MapData> = maps::open(directory, "FLOW_EVENTS", Map::RingBuf)?;
         while ring.next().is_some() {}
         let reasons = maps::open(directory, "REASONS", Map::PerCpuArray)?;
-        let mut ring = Self { ring, reasons, lost: 0 };
+        let mut ring = Self { ring, reasons, lost: 0, deferred: DeferredReader::new(Time::now()) };
         ring.newly_lost();
         Ok(ring)
     }
@@ -67,10 +72,12 @@ impl Ring {
         lost.saturating_sub(std::mem::replace(&mut self.lost, lost))
     }
 
-    /// Sleeps until there is an event, or `stop` is readable.
-    pub(super) fn wait(&self, stop: &OwnedFd) {
+    /// Sleeps until there is an event, deferred flows are due, or `stop` is readable. Returns whether there is an event.
+    pub(super) fn wait(&self, stop: &OwnedFd) -> bool {
+        let timeout = self.deferred.due().and_then(|due| (due - Time::now()).try_into().ok());
+        let mut files = [PollFd::new(&self.ring, PollFlags::IN), PollFd::new(stop, PollFlags::IN)];
         // An interrupted poll is harmless: the caller finds the ring empty, and waits again.
-        let _ = poll(&mut [PollFd::new(&self.ring, PollFlags::IN), PollFd::new(stop, PollFlags::IN)], None);
+        poll(&mut files, timeout.as_ref()).is_ok() && !files[0].revents().is_empty()
     }
 
     /// Moves all waiting events into the queue. Returns their number.
@@ -84,14 +91,19 @@ impl Ring {
     ) -> u32 {
         let mut events = 0_u32;
         let mut lost = 0;
+        let push = |change| u64::from(queue.len() >= EVENTS_MAX || queue.try_send(change).is_err());
         while let Some(bytes) = self.ring.next() {
+            let event = read_event(&bytes);
+            if event.is_some_and(|event| event.entry == FlowEvent::WAKE_UP) {
+                continue;
+            }
             events = events.saturating_add(1);
             // Waking the sender costs more than an event. But under load the ring may never drain, so wake it at times.
             if events.is_multiple_of(EVENTS_PER_WAKEUP) {
                 waker.wake();
             }
             // Another program version may emit events that we cannot read. A scan of the flow table finds these flows.
-            let Some(event) = read_event(&bytes) else {
+            let Some(event) = event else {
                 lost += 1;
                 continue;
             };
@@ -102,8 +114,16 @@ impl Ring {
                 continue;
             }
             let key = FlowKey::new(&flow.record.tuple, flow.v6);
-            let changed = FlowChange { key, entry: event.entry, time: event.time };
-            lost += u64::from(queue.len() >= EVENTS_MAX || queue.try_send(changed).is_err());
+            lost += push(FlowChange { key, entry: event.entry, time: event.time });
+        }
+        let now = Time::now();
+        for flow in self.deferred.poll(tables, hash_key, now) {
+            events = events.saturating_add(1);
+            lost += push(FlowChange {
+                key: FlowKey::new(&flow.record.tuple, flow.v6),
+                entry: flow.entry,
+                time: now.as_nanos(),
+            });
         }
         if events == 0 {
             // XDP loses events only if the ring is full, so an empty ring needs no check.

@@ -3,8 +3,6 @@
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_types::node::NodeId;
 
-use super::placement::View;
-
 /// Identity of this node.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
@@ -16,19 +14,4 @@ pub struct Identity {
     pub incarnation: u64,
     /// Key of the flow hash. It is the same on every node.
     pub hash_key: HashKey,
-}
-
-impl Identity {
-    /// Increments the incarnation if headless forwarding ends with this change of the view. Returns whether it did.
-    ///
-    /// Headless forwarding deletes the copies of flows whose clients close or reconnect. The peers have recorded these
-    /// copies, and would not send them again.
-    pub(super) fn renew_after_headless(&mut self, before: &View, after: &View) -> bool {
-        let has_ended = before.is_headless && !after.is_headless;
-        if has_ended {
-            // 0 means that the incarnation is unknown.
-            self.incarnation = self.incarnation.wrapping_add(1).max(1);
-        }
-        has_ended
-    }
 }

@@ -1,5 +1,5 @@
-//! Flow replication: the other live owner of a slot has a copy of each assured flow, so that a node failure breaks no
-//! connection.
+//! Flow replication: each node on a slot's list has a copy of its flows, so that a node failure breaks no connection.
+//! Short connections that follow their hash [need none](redirector_ebpf::tables::deferred_flows).
 //!
 //! ```text
 //! XDP ─ ring ─► events ─ bounded queue ─► sender ─ batch ─► transport ═══► receiver ─► flow tables, ready for packets
@@ -12,7 +12,7 @@
 //! tolerates lost events, full queues, damaged batches and reconnecting peers: a *full sync* scans the flow table for
 //! what a peer lacks. Until it is done, the sender does not report the peer as in sync.
 //!
-//! - [`placement`] decides which node needs a copy, and which of two conflicting claims on a flow wins.
+//! - [`placement`] decides which node needs a copy, and `merge` which of two entries of a flow stays.
 //! - `pace` decides how long events gather in the ring.
 //! - [`sender`] sends and [`receiver`] receives, both without I/O.
 //! - `threads` connects them with the maps and the transport.
@@ -26,11 +26,11 @@
 //!
 //! XDP emits flow events only if [`redirector_ebpf::tables::LocalNode::emit_flow_events`] is set.
 
-mod bindings;
 mod counters;
 mod events;
 pub mod identity;
 pub mod key;
+mod merge;
 mod pace;
 mod peer;
 mod placement;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use redirector_dataplane::flows::{InsertResult, PortHolder, Ports};
 use redirector_ebpf::flow_hash::FlowHash;
-use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, FlowRecord, FlowState};
+use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, FlowRecord, FlowState, Serial};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::codec::FrameError;
 use redirector_policy::flow_expiry::longest_timeouts;
@@ -16,21 +16,19 @@ use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::bindings::{self, BindingClaim};
 use super::counters::Received;
 use super::identity::Identity;
 use super::key::FlowKey;
-use super::placement::{FlowClaim, MergeDecision, View, merge, needs_copy};
+use super::merge::{FlowClaim, MergeDecision, merge, takes_port};
+use super::placement::View;
 use super::replicated_flows::{PeerCopy, ReplicatedFlows};
 use super::store::Flows;
 use super::wire::{Batch, BatchError, BatchStatus, FlowCopy, Header, Response, Source};
 
-const SECOND: u64 = 1_000_000_000;
+const MILLISECOND: u64 = 1_000_000;
+const SECOND: u64 = 1000 * MILLISECOND;
 
-/// A handshake times out after this time, when the client retransmits its SYN (RFC 6298, section 2.1).
-const HANDSHAKE_TIME_MS: u64 = 1000;
-
-/// A flow for which this node and a peer had chosen different backends. The conflict is resolved.
+/// A flow for which this node and a peer had chosen different backends or source ports. The conflict is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResolvedConflict {
     pub key: FlowKey,
@@ -71,7 +69,6 @@ pub struct FlowReceiver {
     own: Identity,
     replicas: Arc<ReplicatedFlows>,
     senders: BTreeMap<NodeId, SenderState>,
-    connected: BTreeSet<NodeId>,
     view: View,
     /// [`View::version`], cached because it visits all slots.
     view_version: u64,
@@ -104,8 +101,8 @@ impl Room {
 impl FlowReceiver {
     /// Creates a receiver that knows no senders.
     pub fn new(own: Identity, replicas: Arc<ReplicatedFlows>) -> Self {
-        let (senders, connected, view, counters) = Default::default();
-        Self { own, replicas, senders, connected, view, view_version: 0, lacks_extra_replicas: false, counters }
+        let (senders, view, counters) = Default::default();
+        Self { own, replicas, senders, view, view_version: 0, lacks_extra_replicas: false, counters }
     }
 
     /// Returns which flows this node has, for slot table `version` or later.
@@ -119,16 +116,12 @@ impl FlowReceiver {
 
     /// Applies a slot table and the alive nodes.
     pub fn handle_view(&mut self, view: View) {
-        self.own.renew_after_headless(&self.view, &view);
         self.view_version = view.version();
         self.view = view;
     }
 
     /// Updates which peers are connected. Flows from disconnected peers may be missing.
     pub fn handle_connected(&mut self, connected: &[NodeId]) {
-        if !self.connected.iter().eq(connected) {
-            self.connected = connected.iter().copied().collect();
-        }
         for (_, sender) in self.senders.iter_mut().filter(|(id, _)| !connected.contains(id)) {
             sender.complete = None;
         }
@@ -296,9 +289,7 @@ impl FlowReceiver {
         match ports.holder(member, copy.source.place) {
             PortHolder::Nobody => true,
             _ if ports.was_held_by(fingerprint, member, copy.source.place) => true,
-            PortHolder::Flow(holder) => {
-                bindings::takes_port(&own_binding(self.own.node, &holder, now), &peer_binding(from, copy))
-            }
+            PortHolder::Flow(holder) => takes_port(&own_claim(self.own.node, &holder, now), &peer_claim(from, copy, 0)),
             // This node has given the port to a later client, whose backend may still reply.
             PortHolder::Evicted => member != self.own.node.0,
         }
@@ -321,41 +312,49 @@ impl FlowReceiver {
             self.counters.kept += 1;
             return FlowOutcome::Accepted;
         }
-        let since = now.as_nanos().saturating_sub(u64::from(copy.age_s) * SECOND);
-        let record =
-            FlowRecord { tuple: copy.key.tuple(), service, since, version: copy.version, binding: copy.source.binding };
+        let since = now.as_nanos().saturating_sub(copy.age_ms.saturating_mul(MILLISECOND));
+        let record = FlowRecord {
+            tuple: copy.key.tuple(),
+            service,
+            since,
+            serial: Serial(copy.serial),
+            binding: copy.source.binding,
+        };
         let last = last_packet_ns(idle, now);
         let entry = |tag| replica_entry(tag, backend, copy.state, idle, flows.idle(), now);
-        let theirs = self.peer_claim(from, copy, backend);
+        let theirs = peer_claim(from, copy, backend);
 
         // The flow table calls `should_replace` only if it has the flow already.
-        let merged = Cell::new(MergeDecision::Update);
+        let merged = Cell::new((MergeDecision::Update, false));
         let should_replace = |flow: &Flow| {
-            let mine = self.own_claim(from, copy, flow, now);
-            let by_binding = merge_bindings(self.own.node, flow, &peer_binding(from, copy), now);
-            merged.set(by_binding.unwrap_or_else(|| merge_claims(&mine, flow, &theirs, now)));
-            matches!(merged.get(), MergeDecision::Update | MergeDecision::ConflictLost)
+            let mine = own_claim(self.own.node, flow, now);
+            let decision = merge(&mine, &theirs);
+            // The next connection from a port is no conflict.
+            let is_sequence = mine.serial.succeeds(theirs.serial) || theirs.serial.succeeds(mine.serial);
+            merged.set((decision, mine.is_assured && !is_sequence && !mine.agrees_with(&theirs)));
+            if decision != MergeDecision::Update && flow.entry.is_deferred() {
+                // The peer has an entry, which must learn of this one.
+                flows.end_deferral(*flow);
+            }
+            decision == MergeDecision::Update
         };
-        match flows.put(&record, copy.key.v6(), now, &entry, &should_replace) {
+        let result = flows.put(&record, copy.key.v6(), now, &entry, &should_replace);
+        let (decision, is_conflict) = merged.get();
+        match result {
             InsertResult::Full => {
                 self.counters.full += 1;
                 return FlowOutcome::Missed;
             }
             InsertResult::Inserted | InsertResult::Updated => {
                 self.counters.applied += 1;
-                self.replicas.record_received(copy.key, backend, copy.origin);
-                if merged.get() == MergeDecision::ConflictLost {
-                    self.counters.conflicts += 1;
-                    self.counters.conflicts_lost += 1;
-                }
+                self.counters.conflicts_lost += u64::from(is_conflict);
+                self.replicas.record_flow(copy.key);
             }
-            InsertResult::Kept => {
-                self.counters.kept += 1;
-                self.counters.conflicts += u64::from(merged.get() == MergeDecision::ConflictWon);
-                if merged.get() == MergeDecision::Unclear {
-                    return FlowOutcome::Missed;
-                }
-            }
+            InsertResult::Kept => self.counters.kept += 1,
+        }
+        self.counters.conflicts += u64::from(is_conflict);
+        if decision == MergeDecision::Unclear {
+            return FlowOutcome::Missed;
         }
         let replica = PeerCopy {
             digest: PeerCopy::digest(backend, copy.source.binding),
@@ -366,51 +365,7 @@ impl FlowReceiver {
         if !self.view.is_outside(self.slot(copy), from) {
             self.replicas.record_replica(&copy.key, from, replica);
         }
-        if matches!(merged.get(), MergeDecision::ConflictWon | MergeDecision::ConflictLost) {
-            FlowOutcome::ConflictResolved
-        } else {
-            FlowOutcome::Accepted
-        }
-    }
-
-    /// Returns the claim of the peer that has sent `copy`. `backend` is the id on this node.
-    fn peer_claim(&self, from: NodeId, copy: &FlowCopy, backend: u16) -> FlowClaim {
-        FlowClaim {
-            backend,
-            idle: u64::from(copy.idle_s),
-            version: copy.version,
-            node: from,
-            origin: copy.origin,
-            is_copy: self.is_copy_of_present_origin(copy.origin, from, self.own.node, copy),
-            is_closed: matches!(copy.state, FlowState::Closing | FlowState::Reset),
-            is_handshake_only: copy.state == FlowState::HANDSHAKE_ONLY,
-        }
-    }
-
-    /// Returns this node's claim on a `flow` for which a peer has sent `copy`.
-    fn own_claim(&self, from: NodeId, copy: &FlowCopy, flow: &Flow, now: Time) -> FlowClaim {
-        let origin = self.replicas.origin(&copy.key, flow.entry);
-        FlowClaim {
-            node: self.own.node,
-            origin: origin.node,
-            version: origin.version(flow.record.version),
-            is_copy: self.is_copy_of_present_origin(origin.node, self.own.node, from, copy),
-            backend: flow.entry.backend(),
-            idle: flow.entry.idle_s(now.as_nanos()),
-            is_closed: flow.entry.state() == FlowState::Closing,
-            is_handshake_only: flow.entry.is_handshake_only(),
-        }
-    }
-
-    /// Returns whether node `at` has only a copy of the flow, while the node that chose the backend can decide for
-    /// itself. That is so if `origin` is connected and gets this flow from `other`, the node with the other claim.
-    fn is_copy_of_present_origin(&self, origin: NodeId, at: NodeId, other: NodeId, copy: &FlowCopy) -> bool {
-        let is_present = origin == self.own.node || self.connected.contains(&origin);
-        if origin == at || !is_present || self.view.slots.is_empty() {
-            return false;
-        }
-        let slot = &self.view.slots[self.slot(copy) as usize];
-        origin == other || needs_copy(slot, &self.view.alive, self.view.copies(), other, origin)
+        if is_conflict { FlowOutcome::ConflictResolved } else { FlowOutcome::Accepted }
     }
 }
 
@@ -431,61 +386,29 @@ fn replica_entry(tag: u32, backend: u16, state: FlowState, idle_s: u64, timeouts
     }
 }
 
-/// Compares a peer's claim with this node's flow. An unassured flow yields if it has the same backend, or is only the
-/// last packet of an earlier connection.
-fn merge_claims(mine: &FlowClaim, flow: &Flow, theirs: &FlowClaim, now: Time) -> MergeDecision {
-    if !flow.entry.is_assured() && (mine.backend == theirs.backend || mine.is_closed) {
-        return MergeDecision::Update;
-    }
-    match merge(mine, theirs) {
-        // The SYN may have been lost, and its retransmission served by the peer. This entry would then break that
-        // connection. So it wins only once its handshake has ended.
-        MergeDecision::ConflictWon if is_superseded_syn(flow, theirs, now) => {
-            let may_end_here = flow.entry.idle(now.as_nanos()) < HANDSHAKE_TIME_MS;
-            if may_end_here { MergeDecision::Unclear } else { MergeDecision::ConflictLost }
-        }
-        decision => decision,
-    }
-}
-
-/// Returns whether this node has seen only the SYN of a flow, and the peer's open connection has had a packet since.
-fn is_superseded_syn(flow: &Flow, theirs: &FlowClaim, now: Time) -> bool {
-    let age_s = now.as_nanos().saturating_sub(flow.record.since) / SECOND;
-    // The peer's idle time is truncated to seconds, and may be one too long.
-    !flow.entry.is_assured() && flow.state() == FlowState::SynSent && !theirs.is_closed && theirs.idle <= age_s + 1
-}
-
-/// Compares a peer's binding with that of this node's flow. `None` if the bindings do not decide.
-fn merge_bindings(me: NodeId, flow: &Flow, theirs: &BindingClaim, now: Time) -> Option<MergeDecision> {
-    let mine = flow.record.binding;
-    if !theirs.binding.is_bound() || mine.is_same_connection(theirs.binding) {
-        return None;
-    }
-    if mine.is_bound() {
-        return Some(bindings::merge(&own_binding(me, flow, now), theirs));
-    }
-    // This node has only forwarded or dropped the flow's packets.
-    (!flow.entry.is_assured()).then_some(MergeDecision::Update)
-}
-
-fn own_binding(me: NodeId, flow: &Flow, now: Time) -> BindingClaim {
-    BindingClaim {
+fn own_claim(me: NodeId, flow: &Flow, now: Time) -> FlowClaim {
+    FlowClaim {
         node: me,
+        backend: flow.entry.backend(),
         binding: flow.record.binding,
-        age: now.as_nanos().saturating_sub(flow.record.since) / SECOND,
-        idle: flow.entry.idle_s(now.as_nanos()),
-        is_closed: flow.entry.is_closed(),
-        is_opening: flow.state() == FlowState::SynSent,
+        serial: flow.record.serial,
+        state: flow.state(),
+        is_assured: flow.entry.is_assured(),
+        age_ms: now.as_nanos().saturating_sub(flow.record.since) / MILLISECOND,
+        idle_s: flow.entry.idle_s(now.as_nanos()),
     }
 }
 
-fn peer_binding(peer: NodeId, copy: &FlowCopy) -> BindingClaim {
-    BindingClaim {
+/// `backend` is the id on this node.
+fn peer_claim(peer: NodeId, copy: &FlowCopy, backend: u16) -> FlowClaim {
+    FlowClaim {
         node: peer,
+        backend,
         binding: copy.source.binding,
-        age: copy.age_s.into(),
-        idle: copy.idle_s.into(),
-        is_closed: copy.state == FlowState::Closing,
-        is_opening: false,
+        serial: Serial(copy.serial),
+        state: copy.state,
+        is_assured: true,
+        age_ms: copy.age_ms,
+        idle_s: copy.idle_s.into(),
     }
 }

@@ -9,15 +9,15 @@ use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use foldhash::fast::{FixedState, RandomState};
-use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, FlowState, seconds_between};
+use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, seconds_between};
 use redirector_ebpf::tables::snat::Binding;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
 use super::key::FlowKey;
 
-/// Nodes per flow whose copies are recorded: the other owners of its slot.
-const MAX_COPIES: usize = 3;
+/// Nodes per flow whose copies are recorded: the others on its slot's list.
+const MAX_COPIES: usize = 4;
 
 /// Shards of each of [`ReplicatedFlows::PARTS`]. A shard is locked while it grows, so it must stay small. With the
 /// default number of shards and a million flows, this lock delayed flows.
@@ -75,35 +75,10 @@ impl NodeCopy {
     }
 }
 
-/// Who chose the backend of a flow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Origin {
-    /// The node that made the choice.
-    pub node: NodeId,
-    /// Whether it is this node, which has replaced an earlier choice: for a new connection from the same port.
-    is_replacement: bool,
-}
-
-impl Origin {
-    fn new(node: NodeId) -> Self {
-        Self { node, is_replacement: false }
-    }
-
-    /// Returns the version of the choice. The packet path keeps the `recorded` version when it reopens a flow. With
-    /// that one, the peer's outdated choice could win the conflict, and break the new connection.
-    pub(crate) fn version(self, recorded: u32) -> u32 {
-        recorded.saturating_add(u32::from(self.is_replacement))
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Flow {
     /// The oldest record first.
     copies: [NodeCopy; MAX_COPIES],
-    /// Backend that `origin` chose.
-    backend: u16,
-    /// Node that chose the backend. `NONE`: this node, as a replacement. A flag would cost nine bytes for each flow.
-    origin: NodeId,
     /// Round in which the flow was last seen in the flow table.
     round: u8,
 }
@@ -115,7 +90,6 @@ pub(crate) const FLOW_BYTES: usize = (size_of::<(FlowKey, Flow)>() + 1) * 16 / 7
 /// All flows that need copies. Each flow needs several lookups, so this uses a hash that is faster than the standard
 /// library's. Each process draws its own seed.
 pub struct ReplicatedFlows {
-    me: NodeId,
     parts: [DashMap<FlowKey, Flow, RandomState>; Self::PARTS],
     /// Chooses the part for a flow. The part decides when an ended flow is removed, so a simulation must be able to
     /// repeat this choice. The order within a part has no effect.
@@ -130,10 +104,9 @@ impl ReplicatedFlows {
     /// it does, so parts are small.
     pub(crate) const PARTS: usize = 64;
 
-    /// Creates an empty map on node `me`. Clients must not know `seed`, or they could put all their flows into one part.
-    pub fn new(me: NodeId, seed: u64) -> Self {
+    /// Creates an empty map. Clients must not know `seed`, or they could put all their flows into one part.
+    pub fn new(seed: u64) -> Self {
         Self {
-            me,
             parts: array::from_fn(|_| DashMap::with_hasher_and_shard_amount(RandomState::default(), SHARDS)),
             hash: FixedState::with_seed(seed),
             generations: [const { AtomicU16::new(0) }; 256],
@@ -154,42 +127,9 @@ impl ReplicatedFlows {
         &self.parts[self.hash.hash_one(key) as usize % Self::PARTS]
     }
 
-    fn new_flow(&self, backend: u16, origin: NodeId) -> Flow {
-        Flow { copies: [NodeCopy::default(); MAX_COPIES], backend, origin, round: self.round.load(Ordering::Relaxed) }
-    }
-
-    /// Records that the flow is in this node's flow table with this backend. If the backend differs from the recorded
-    /// one, this node chose it.
-    pub(crate) fn record_local(&self, key: FlowKey, backend: u16) {
-        let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, self.me));
-        if flow.backend != backend {
-            flow.backend = backend;
-            // Even if this node made the earlier choice too: a restarted peer counts its replica as its own choice.
-            flow.origin = NodeId::NONE;
-        }
-        flow.round = self.round.load(Ordering::Relaxed);
-    }
-
-    /// Records that the flow was inserted into this node's flow table, with a backend that `origin` chose.
-    pub(crate) fn record_received(&self, key: FlowKey, backend: u16, origin: NodeId) {
-        let mut flow = self.part(&key).entry(key).or_insert_with(|| self.new_flow(backend, origin));
-        flow.backend = backend;
-        flow.origin = origin;
-        flow.round = self.round.load(Ordering::Relaxed);
-    }
-
-    /// Returns who chose the backend of the flow's `entry`. This node, unless a peer sent the flow.
-    pub(crate) fn origin(&self, key: &FlowKey, entry: FlowEntry) -> Origin {
-        let Some(flow) = self.part(key).get(key) else { return Origin::new(self.me) };
-        // The packet path changes the entry before its event arrives here. If the new connection counted as the old
-        // origin's choice, that node's late copy of the old connection would replace it.
-        let has_chosen_again =
-            entry.backend() != flow.backend && (entry.is_assured() || entry.state() == FlowState::SynSent);
-        if has_chosen_again || flow.origin == NodeId::NONE {
-            Origin { node: self.me, is_replacement: true }
-        } else {
-            Origin::new(flow.origin)
-        }
+    /// Records that the flow is in this node's flow table.
+    pub(crate) fn record_flow(&self, key: FlowKey) {
+        self.part(&key).entry(key).or_default().round = self.round.load(Ordering::Relaxed);
     }
 
     /// Returns the copy that `node` has, if it is known.
@@ -247,6 +187,7 @@ impl ReplicatedFlows {
 #[cfg(test)]
 mod tests {
     use redirector_ebpf::packet::Tuple;
+    use redirector_ebpf::tables::flow::FlowState;
 
     use super::*;
     use crate::flow_sync::FlowBytes;
@@ -265,8 +206,8 @@ mod tests {
 
     #[test]
     fn replicas_of_one_node_are_forgotten() {
-        let replicas = ReplicatedFlows::new(NodeId(1), 1);
-        replicas.record_local(key(1), 4);
+        let replicas = ReplicatedFlows::new(1);
+        replicas.record_flow(key(1));
         replicas.record_replica(&key(1), NodeId(2), HELD);
         replicas.record_replica(&key(1), NodeId(3), HELD);
         let known = || [2, 3].map(|node| replicas.replica_at(&key(1), NodeId(node)));
@@ -278,55 +219,38 @@ mod tests {
 
     #[test]
     fn oldest_record_is_dropped_when_full() {
-        let replicas = ReplicatedFlows::new(NodeId(1), 1);
-        replicas.record_local(key(1), 4);
+        let replicas = ReplicatedFlows::new(1);
+        replicas.record_flow(key(1));
         let known_after = |nodes: &[NodeId]| {
             nodes.iter().for_each(|node| replicas.record_replica(&key(1), *node, HELD));
-            [2, 3, 4, 5].map(NodeId).map(|node| replicas.replica_at(&key(1), node).is_some())
+            [2, 3, 4, 5, 6].map(NodeId).map(|node| replicas.replica_at(&key(1), node).is_some())
         };
-        assert_eq!(known_after(&[2, 3, 4, 2, 5].map(NodeId)), [true, false, true, true]);
-        assert_eq!(known_after(&[5, 5].map(NodeId)), [true, false, true, true]);
-        assert_eq!(known_after(&[NodeId(3)]), [true, true, false, true]);
+        assert_eq!(known_after(&[2, 3, 4, 5, 2, 6].map(NodeId)), [true, false, true, true, true]);
+        assert_eq!(known_after(&[6, 6].map(NodeId)), [true, false, true, true, true]);
+        assert_eq!(known_after(&[NodeId(3)]), [true, true, false, true, true]);
     }
 
     #[test]
     fn flows_missing_in_a_round_are_removed() {
-        let replicas = ReplicatedFlows::new(NodeId(1), 1);
-        (0..10).for_each(|port| replicas.record_local(key(port), 4));
+        let replicas = ReplicatedFlows::new(1);
+        (0..10).for_each(|port| replicas.record_flow(key(port)));
         let round = || {
             replicas.end_round();
             (0..ReplicatedFlows::PARTS).for_each(|part| replicas.collect_garbage(part));
         };
         round();
         assert_eq!(replicas.len(), 10, "all flows were seen in the round that has ended");
-        (0..5).for_each(|port| replicas.record_local(key(port), 4));
-        replicas.record_received(key(20), 7, NodeId(3));
+        (0..5).for_each(|port| replicas.record_flow(key(port)));
+        replicas.record_flow(key(20));
         round();
         assert_eq!(replicas.len(), 6);
     }
 
     #[test]
-    fn new_backend_is_a_later_choice_of_this_node_even_before_its_event() {
-        let replicas = ReplicatedFlows::new(NodeId(1), 1);
-        let origin = |backend, state| {
-            let origin = replicas.origin(&key(0), FlowEntry::first(1, backend, state, false, 0));
-            (origin.node.0, origin.version(7))
-        };
-        assert_eq!(origin(4, FlowState::SynSent), (1, 7));
-        replicas.record_received(key(0), 4, NodeId(3));
-        replicas.record_local(key(0), 4);
-        assert_eq!(origin(4, FlowState::SynSent), (3, 7));
-        assert_eq!(origin(5, FlowState::Midstream), (3, 7), "a pickup only follows the hash");
-        assert_eq!(origin(5, FlowState::SynSent), (1, 8));
-        replicas.record_local(key(0), 5);
-        assert_eq!(origin(5, FlowState::SynSent), (1, 8));
-    }
-
-    #[test]
     fn equal_seeds_remove_ended_flows_at_the_same_pace() {
         let lengths = |seed| {
-            let replicas = ReplicatedFlows::new(NodeId(1), seed);
-            (0..1000).for_each(|port| replicas.record_local(key(port), 4));
+            let replicas = ReplicatedFlows::new(seed);
+            (0..1000).for_each(|port| replicas.record_flow(key(port)));
             replicas.end_round();
             replicas.end_round();
             array::from_fn::<_, { ReplicatedFlows::PARTS }, _>(|part| {

@@ -163,7 +163,7 @@ impl SenderThread {
             if entry.is_closed() && self.sender.needs_no_copy(&key, &flows, &settings.names, now) {
                 continue;
             }
-            self.sender.handle_event(key, entry.backend(), Time::from_nanos(time), now);
+            self.sender.handle_event(key, Time::from_nanos(time), now);
             has_open_flow |= entry.is_open();
         }
         if has_open_flow {
@@ -193,6 +193,7 @@ impl SenderThread {
         } else {
             RESYNC_RATE / SHED_SLOWDOWN
         });
+        self.sender.handle_pool_changes(self.shared.pool_changes.load(Relaxed));
         self.sender.handle_tick(&self.shared.flows(&settings), Time::now());
         self.send();
     }

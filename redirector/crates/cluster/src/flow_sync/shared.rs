@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -52,6 +52,8 @@ pub(super) struct Shared {
     pub(super) view_version: Mutex<u64>,
     /// The counters of each peer. The sender publishes them.
     pub(super) peers: Mutex<BTreeMap<NodeId, PeerCounters>>,
+    /// The last value of [`pool_changes`](redirector_node::flow_sync::pool_changes).
+    pub(super) pool_changes: AtomicU64,
     /// Set when names may have changed.
     pub(super) has_new_names: AtomicBool,
     pub(super) settings: RwLock<Arc<MapSettings>>,
@@ -83,7 +85,7 @@ impl Shared {
             tables: &self.maps.flows,
             hash_key: self.own.hash_key,
             idle: settings.idle,
-            backend_by_hash: Box::new(self.maps.backend_by_hash(self.own.hash_key)),
+            entry_by_hash: Box::new(self.maps.entry_by_hash(self.own.hash_key)),
         }
     }
 

@@ -52,7 +52,6 @@ impl SyncTargets {
             to_all_ranks,
             extra_replica_services: input.extra_replica_services,
             is_returning: input.is_returning,
-            is_headless: input.is_headless,
             resyncs: input.resyncs,
             caught_up: input.caught_up,
             snat_sources: input.snat_sources,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{self, JoinHandle};
 
 use crossbeam::channel::{self, Sender, bounded};
@@ -66,7 +66,7 @@ pub fn start(
     // Zero means that the incarnation is unknown.
     let incarnation = getrandom::u64()? | 1;
     let own = Identity { node: NodeId(node.id), cluster: node.cluster, incarnation, hash_key: node.hash_key };
-    let replicas = Arc::new(ReplicatedFlows::new(own.node, incarnation));
+    let replicas = Arc::new(ReplicatedFlows::new(incarnation));
     let ring = Ring::open(directory)?;
     let shared = Arc::new(Shared {
         own,
@@ -77,6 +77,7 @@ pub fn start(
         next_view: Mutex::default(),
         view_version: Mutex::default(),
         peers: Mutex::default(),
+        pool_changes: AtomicU64::new(0),
         has_new_names: AtomicBool::new(false),
         settings: RwLock::new(Arc::new(settings)),
         maps,
@@ -112,8 +113,9 @@ pub fn start(
 fn read_events(shared: &Shared, mut ring: Ring, events: &Sender<FlowChange>, stop: &OwnedFd) {
     let mut pace = Pace::default();
     while !shared.is_stopping() {
-        ring.wait(stop);
-        thread::sleep(pace.delay(Time::now()));
+        if ring.wait(stop) {
+            thread::sleep(pace.delay(Time::now()));
+        }
         let count = ring.drain(events, &shared.waker, &shared.event_counts, &shared.maps.flows, &shared.own.hash_key);
         pace.record(count, shared.peers.lock().len() as u32, Time::now());
     }
@@ -167,6 +169,13 @@ impl Replication {
         outdate(&mut self.shared.peers.lock());
         *next = Some(view);
         self.shared.wake_sender();
+    }
+
+    /// Reports the current value of [`pool_changes`](redirector_node::flow_sync::pool_changes).
+    pub fn set_pool_changes(&self, changes: u64) {
+        if self.shared.pool_changes.swap(changes, Relaxed) != changes {
+            self.shared.wake_sender();
+        }
     }
 
     /// Reports that names of services or backends may have changed.

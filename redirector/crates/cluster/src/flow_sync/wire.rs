@@ -68,12 +68,10 @@ pub struct FlowCopy {
     pub backend: u16,
     /// Seconds since the last packet.
     pub idle_s: u32,
-    /// Seconds since the flow was recorded.
-    pub age_s: u32,
-    /// Version of its slot at that time.
-    pub version: u32,
-    /// Node that chose the backend.
-    pub origin: NodeId,
+    /// Milliseconds since the first packet.
+    pub age_ms: u64,
+    /// The flow's [`Serial`](redirector_ebpf::tables::flow::Serial).
+    pub serial: u32,
     /// The source NAT port, or [`Source::NONE`].
     pub source: Source,
 }
@@ -204,7 +202,6 @@ impl Batch {
             (flows.iter().all(|flow| usize::from(flow.backend) < backends), "backend"),
             (flows.iter().all(|flow| flow.idle_s <= IDLE_MAX_S), "idle time"),
             (flows.iter().all(FlowCopy::has_valid_binding), "binding"),
-            (flows.iter().all(|flow| flow.origin.is_valid()), "origin"),
         ] {
             if !is_valid {
                 return Err(BatchError::Invalid(what));

@@ -168,7 +168,6 @@ fn report_keeps_its_format() {
         incarnation: 5,
         suspects: [NodeId(2)].into(),
         unreachable_agents: [NodeId(3)].into(),
-        headless_capable: [NodeId(3)].into(),
         unhealthy_peers: [NodeId(4)].into(),
         share: 3,
         installed: LogIndex(30),

@@ -6,10 +6,11 @@ use redirector_ebpf::flow_hash::{FlowHash, HashKey, hash_by};
 use redirector_ebpf::forward_header;
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::packet::{Tuple, protocol};
+use redirector_ebpf::pipeline::mark::Mark;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::liveness::NodeStatus;
 use redirector_ebpf::tables::snat::Binding;
-use redirector_ebpf::tables::{ForwardedBy, HeartbeatConfig, LocalNode, NodeSet};
+use redirector_ebpf::tables::{HeartbeatConfig, LocalNode, NodeSet};
 use redirector_golden::{CLUSTER, Golden, hex};
 use redirector_policy::codec::Kind;
 use redirector_policy::slots::target;
@@ -60,9 +61,8 @@ fn flow_batches_keep_their_format() {
             service: 0,
             backend: 0,
             idle_s: 6,
-            age_s: 700,
-            version: 8,
-            origin: NodeId(9),
+            age_ms: 700,
+            serial: 8,
             source: Source { binding: Binding::new(9, 2, 11_000), place: 120_000 },
         }
     });
@@ -97,15 +97,8 @@ fn heartbeats_keep_their_format() {
         let mut heartbeat = Heartbeat::default();
         heartbeat.set_head(&config, CLUSTER, kind, 1, 2);
         heartbeat.set_sequence(8, 9, 10, 11);
-        let status = NodeStatus {
-            state: 1,
-            health: 90,
-            load: 40,
-            shed: 2,
-            requests_headless: false,
-            link_grade: 0,
-            agent_age: 300,
-        };
+        let status =
+            NodeStatus { state: 1, health: 90, load: 40, shed: 2, is_behind: false, link_grade: 0, agent_age: 300 };
         heartbeat.set_status(status, [12, 13, 14], &NodeSet { words: [6, 0, 0, 1] });
         add(&format!("{kind:?}"), heartbeat);
     }
@@ -122,8 +115,8 @@ fn forward_header_keeps_its_format() {
     let node = LocalNode { id: 1, cluster: CLUSTER, forward_auth_key: [1, 2], ..LocalNode::default() };
     let (tuple, v6) = tuple(FLOWS[0]);
     let mut golden = Golden::default();
-    for (name, by) in [("forwarded", ForwardedBy::forwarded(1)), ("final", ForwardedBy::forwarded_final(1))] {
-        let header = forward_header::header(&node, &keys, by, 300, FlowHash::of(&hash_key(), &tuple, v6));
+    for (name, mark) in [("first", Mark::FIRST), ("ask", Mark::ask(1)), ("final", Mark::FINAL)] {
+        let header = forward_header::header(&node, &keys, mark, FlowHash::of(&hash_key(), &tuple, v6));
         let bytes = [header.start, header.middle, header.tag].map(u64::to_ne_bytes);
         golden.line(format_args!("{name} {}", hex(bytes.as_flattened())));
     }

@@ -123,7 +123,7 @@ pub struct ServiceConfig {
     pub priority: Priority,
     /// Whether the DSCP of a packet, if it implies a priority, overrides this one.
     pub priority_from_dscp: bool,
-    /// Whether the owner of a flow's slot tracks it. Otherwise, any node serves a packet by its Maglev entry alone.
+    /// Whether the nodes track its flows. Otherwise, any node serves a packet by its Maglev entry alone.
     pub stateful: bool,
     /// The parts of a flow by which a backend is chosen.
     pub hash: HashBy,

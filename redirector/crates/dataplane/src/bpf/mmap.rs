@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use redirector_ebpf::atomic::SharedU64;
 #[cfg(feature = "interleave")]
 use redirector_ebpf::atomic::interleave;
-use redirector_ebpf::tables::FlowSample;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
+use redirector_ebpf::tables::deferred_flows::DeferredFlows;
 use redirector_ebpf::tables::flow::{Bucket, SharedRecord};
 use redirector_ebpf::tables::flow_layout::SharedLayout;
 use redirector_ebpf::tables::fragment::FragmentSet;
@@ -23,6 +23,7 @@ use redirector_ebpf::tables::liveness::{LinkRx, LinkTx, LocalStatus, SuspectLatc
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::path_monitor::{PathMonitorRx, PathMonitorTx};
 use redirector_ebpf::tables::snat::{PortClaims, SavedSyn};
+use redirector_ebpf::tables::{FlowSample, RATE_LIMITS};
 use redirector_tables::error::MapsError;
 
 use super::pinned::opened;
@@ -180,9 +181,9 @@ macro_rules! impl_shared {
 }
 
 impl_shared! {
-    SharedU64, [SharedU64; 4],
+    SharedU64, [SharedU64; 4], [SharedU64; RATE_LIMITS],
     LocalStatus, LinkTx, LinkRx, TrackedPeerCell, SuspectLatch, TimerState, PathMonitorTx, PathMonitorRx,
-    Bucket, SharedLayout, SharedRecord, FlowSample, SequenceCell, FragmentSet,
+    Bucket, SharedLayout, SharedRecord, FlowSample, SequenceCell, FragmentSet, DeferredFlows,
     PortClaims, SavedSyn, BackendLoad, PoolClocks
 }
 

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::pipeline::established::TICKLE_IDLE_MIN_S;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState, Timestamp};
 use redirector_ebpf::tables::snat::{Binding, ClaimState};
 use redirector_ebpf::tables::{BackendState, LocalNode, NodeSet};
@@ -24,9 +23,6 @@ use super::FlowTables;
 /// a live socket respond. TCP retransmits at least every 120 s, so the backend has given up by then, unless the client's
 /// response has passed another node. The upper bound saves later scans from reading every idle connection's record.
 const UNANSWERED_IDLE_S: Range<u64> = 130..600;
-
-// Otherwise a peer could serve the response to a tickle from its replica, and the owner would reset a live connection.
-const _: () = assert!(TICKLE_IDLE_MIN_S < UNANSWERED_IDLE_S.start);
 
 /// The inputs of the expiry rules, for one step of a scan.
 pub(super) struct SnatExpiry<'a> {

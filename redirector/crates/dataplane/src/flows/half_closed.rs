@@ -67,10 +67,11 @@ impl FlowTables {
         let record = FlowRecord { binding: Binding::NONE, ..flow.record };
         let copy =
             FlowInsert { record: &record, v6: flow.v6, idle: &node.idle, now, backend_by_hash: &|_, _| Some(backend) };
-        // The entry keeps its idle time, or a new connection from the same port would stay on the draining backend.
+        // The entry keeps its idle time, or a new connection from the same port would stay on the draining backend. It
+        // is deferred, since no other node may have known the flow.
         let entry = |tag| {
             let state = FlowState::Closing;
-            FlowEntry::first(tag, backend, state, false, now).refreshed(state, true, record.since)
+            FlowEntry::first(tag, backend, state, false, now).refreshed(state, true, record.since).with_deferred(true)
         };
         self.insert(&node.hash_key, &copy, entry, |_newer| false)
     }

@@ -1,7 +1,7 @@
 //! Probes whether clients still have their TCP connections, by *tickles*: ACKs to which a live socket must respond.
 //!
 //! A node that sees only the client's packets cannot tell a closed connection from a half-closed one, and no node can
-//! tell an idle client from a dead one. Where that [matters](Doubt), the flow's owner tickles the client:
+//! tell an idle client from a dead one. Where that [matters](Doubt), the node that counts the flow tickles the client:
 //!
 //! | the client's socket | its response | the flow |
 //! |---|---|---|

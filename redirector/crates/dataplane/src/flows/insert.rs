@@ -234,6 +234,16 @@ impl FlowTables {
         }
     }
 
+    /// Returns the entry at a position, without reading its record.
+    pub fn entry_at(&self, place: u64) -> Option<FlowEntry> {
+        let ways = WAYS as u64;
+        let word = match place.checked_sub(self.v4.places()) {
+            None => self.v4.word((place / ways) as usize, (place % ways) as usize),
+            Some(place) => self.v6.word((place / ways) as usize, (place % ways) as usize),
+        };
+        Some(FlowEntry(word?.load()))
+    }
+
     /// Returns the first of these positions whose bucket is not empty, or else their end.
     pub fn skip_empty(&self, places: Range<u64>) -> u64 {
         let ways = WAYS as u64;

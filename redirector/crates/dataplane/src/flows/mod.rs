@@ -4,6 +4,7 @@
 //! identified by a *tag* from the flow's hash. The full 5-tuple is in a separate *record*.
 
 mod counts;
+mod deferred;
 mod expiry;
 mod growth;
 pub mod growth_watch;
@@ -21,14 +22,15 @@ use std::collections::BTreeMap;
 use std::path::Path as FilePath;
 use std::sync::Arc;
 
+pub use deferred::DeferredReader;
 pub use insert::{BackendByHash, FlowInsert, InsertResult};
 pub use ports::{PortHolder, PortUsage, Ports};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::peer_liveness::IDLE_ROUND;
+use redirector_ebpf::tables::deferred_flows::DeferredFlows;
 use redirector_ebpf::tables::flow::{
-    Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, MIDSTREAM_MIN_AGE_MS,
-    SharedRecord, WAYS,
+    Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, SharedRecord, WAYS,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
 use redirector_ebpf::tables::flow_layout::{SEGMENTS, SharedLayout};
@@ -54,6 +56,8 @@ pub struct FlowTables {
     v6: Table<FlowRecord6>,
     /// The source NAT port tables: TCP, then UDP.
     ports: InnerArrays<Mapped<PortClaims>>,
+    /// The ring of each CPU.
+    pub(crate) deferred: Mapped<DeferredFlows>,
 }
 
 impl FlowTables {
@@ -65,7 +69,8 @@ impl FlowTables {
         let v6 = Table::new(true, &layouts, InnerArrays::open(directory, "FLOWS6")?, loads);
         v4.map_segments()?;
         v6.map_segments()?;
-        Ok(Self { v4, v6, ports: InnerArrays::open(directory, "SNAT_PORTS")? })
+        let ports = InnerArrays::open(directory, "SNAT_PORTS")?;
+        Ok(Self { v4, v6, ports, deferred: Mapped::open(directory, "DEFERRED_FLOWS")? })
     }
 
     /// Creates empty tables in private memory, with `buckets` main buckets for each family; a power of two.
@@ -76,6 +81,7 @@ impl FlowTables {
             v4: Table::new(false, &layouts, InnerArrays::in_memory(SEGMENTS), loads.clone()),
             v6: Table::new(true, &layouts, InnerArrays::in_memory(SEGMENTS), loads),
             ports: InnerArrays::in_memory(2),
+            deferred: Mapped::in_memory(1),
         };
         let flows = (buckets * WAYS) as u32;
         let needs = TableNeeds { flows4: flows, flows6: flows, tcp_ports: true, udp_ports: true };
@@ -212,10 +218,7 @@ pub fn is_over(entry: FlowEntry, record: Option<&FlowRecord>, idle: &[u32; 8], n
     }
     let Some(record) = record else { return false };
     let limit_s = u64::from(idle[usize::from(entry.state_bits() & 7)]);
-    // A flow that reuses a port may keep the record of the flow before it, except with source NAT. By the record alone, a
-    // connection would be deleted during its handshake, and its ACK could reach another backend.
-    let min_age_ms = if record.binding.is_bound() { RECORD_DELAY_MS } else { MIDSTREAM_MIN_AGE_MS };
-    entry.idle(now) >= min_age_ms && now.saturating_sub(record.since) / 1_000_000_000 > limit_s
+    !is_being_written(entry, now) && now.saturating_sub(record.since) / 1_000_000_000 > limit_s
 }
 
 /// Returns whether XDP may still be writing the record of an entry.

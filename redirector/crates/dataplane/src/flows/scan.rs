@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use redirector_ebpf::flow_hash::FlowHash;
+use redirector_ebpf::pipeline::owner::NodeList;
+use redirector_ebpf::pipeline::route::keeps_its_ports;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
 use redirector_ebpf::tables::flow_layout::FlowLayout;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::snat::Binding;
-use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service};
+use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service, Slot};
 use redirector_policy::backend::catalog::{AdminState, BackendId, Catalog, Location, PoolId, PoolSpec, ServiceId};
 use redirector_policy::backend::overlay::Overlay;
 use redirector_policy::flow_expiry::{EntryNeed, FlowExpiry, PRESSURE_BEGINS, fill_by_service, longest_timeouts};
@@ -38,7 +40,9 @@ const CLOSED_S: u64 = 3;
 pub struct ScanTask {
     node: LocalNode,
     registry: Registry,
+    slots: Vec<Slot>,
     alive: NodeSet,
+    unfit: NodeSet,
     has_unsynced_peer: bool,
     /// The parts of a flow by which each service chooses backends, if not by all.
     hash_by: HashMap<u16, u8>,
@@ -55,21 +59,19 @@ pub struct ScanTask {
     draining: BTreeSet<u16>,
     /// Whether a drain has begun since the last scan, or may have other flows on this node because a slot has moved.
     has_new_drain: bool,
-    /// Whether this node serves the flows of each slot.
-    serves: Vec<bool>,
-    /// Whether each slot has a previous owner. That node serves the packets that it receives, so this one misses them.
-    has_previous_owner: Vec<bool>,
     is_replicated: bool,
     began_at: Time,
 }
 
 impl ScanTask {
-    /// Creates a task. The scan counts the flows of `draining` backends in slots that this node `serves`.
-    pub fn new(desired: &DesiredTables, draining: BTreeSet<u16>, serves: Vec<bool>) -> Self {
+    /// Creates a task. The scan counts the flows of `draining` backends that this node [serves](Self::serves).
+    pub fn new(desired: &DesiredTables, draining: BTreeSet<u16>) -> Self {
         Self {
             node: desired.node,
             registry: desired.registry.clone(),
+            slots: desired.slots.clone(),
             alive: desired.alive,
+            unfit: NodeSet::default(),
             has_unsynced_peer: false,
             hash_by: desired.hash_by(),
             shared_slots: desired.services_with_shared_slots(),
@@ -80,8 +82,6 @@ impl ScanTask {
             draining,
             moved: BTreeSet::new(),
             has_new_timeouts: false,
-            serves,
-            has_previous_owner: desired.slots.iter().map(|slot| slot.previous != 0).collect(),
             is_replicated: false,
             began_at: Time::ZERO,
         }
@@ -93,10 +93,10 @@ impl ScanTask {
         Self { began_at, ..self }
     }
 
-    /// Sets the nodes that are alive now, in place of those of the desired tables.
+    /// Sets the nodes that are alive now, in place of those of the desired tables, and the unfit ones.
     #[must_use]
-    pub fn with_alive(self, alive: NodeSet) -> Self {
-        Self { alive, ..self }
+    pub fn with_liveness(self, alive: NodeSet, unfit: NodeSet) -> Self {
+        Self { alive, unfit, ..self }
     }
 
     /// Records which backends, timeouts and drains have changed since the `last` scan.
@@ -109,10 +109,11 @@ impl ScanTask {
         let has_moved =
             |id: &u16| snat_target(&last.registry, id).is_some_and(|old| Some(old) != snat_target(&self.registry, id));
         let is_new_drain = |backend: &u16| self.awaits(*backend) && !last.awaits(*backend);
+        let has_new_owners = (&self.slots, self.alive, self.unfit) != (&last.slots, last.alive, last.unfit);
         Self {
             moved: self.registry.backends.keys().copied().filter(has_moved).collect(),
             has_new_timeouts: self.node.idle != last.node.idle,
-            has_new_drain: self.serves != last.serves || self.draining.iter().any(is_new_drain),
+            has_new_drain: has_new_owners || self.draining.iter().any(is_new_drain),
             ..self
         }
     }
@@ -236,8 +237,17 @@ impl ScanTask {
         }
     }
 
+    /// Returns whether this is the one node that counts a flow, and asks its client.
     fn serves(&self, flow: &Flow) -> bool {
-        self.serves.get(self.slot(flow) as usize) == Some(&true)
+        let Some(slot) = self.slots.get(self.slot(flow) as usize).filter(|_| flow.entry.is_replicated()) else {
+            return true;
+        };
+        let list = NodeList::of(slot, &self.alive, &self.unfit);
+        let binding = flow.record.binding;
+        if binding.is_bound() && keeps_its_ports(list, &self.unfit, binding.member()) {
+            return binding.member() == self.node.id;
+        }
+        list.is_owner(self.node.id)
     }
 
     fn slot(&self, flow: &Flow) -> u32 {
@@ -419,7 +429,7 @@ impl FlowScan {
         }
         let has_room = flows.restore_half_closed(&task.node, time, |flow| {
             let backend = task.backend_by_hash(flow, tables, maps)?;
-            (task.awaits(backend) && !task.is_snat_backend(backend) && task.serves(flow)).then_some(backend)
+            (task.awaits(backend) && !task.is_snat_backend(backend)).then_some(backend)
         });
         result.is_incomplete |= !has_room;
     }
@@ -565,8 +575,7 @@ impl FlowRules<'_> {
     /// Returns whether a client's response would change this node's entry. A crowded bucket assures no midstream pickup.
     fn shows_responses(&self, flow: &Flow) -> bool {
         let bucket = self.snat.flows.shared_bucket(flow.v6, flow.place.0);
-        self.task.has_previous_owner.get(self.task.slot(flow) as usize) == Some(&false)
-            && (flow.entry.is_assured() || bucket.is_some_and(|bucket| !bucket.is_half_assured()))
+        flow.entry.is_assured() || bucket.is_some_and(|bucket| !bucket.is_half_assured())
     }
 
     /// Tickles a flow's client, and acts on the finding. `None` unless the flow is in doubt and this node serves it.

@@ -23,12 +23,12 @@ struct Fallback {
 }
 
 impl Maps {
-    /// Returns a function that finds the backend that a flow would reach without its entry, as XDP does. Its result is
-    /// `None` if the flow cannot work without one, or a map cannot be read.
+    /// Returns a function that finds the Maglev entry that a flow would follow without its own entry, as XDP does. Its result
+    /// is `None` if the flow cannot work without one, or a map cannot be read.
     ///
     /// A replica may need 16 lookups to find room in a full table, and opening a service's tables takes about ten system
     /// calls. So the function keeps them open. Use it for one batch only, since it misses later changes.
-    pub fn backend_by_hash(&self, key: HashKey) -> impl Fn(&FlowRecord, bool) -> Option<u16> {
+    pub fn entry_by_hash(&self, key: HashKey) -> impl Fn(&FlowRecord, bool) -> Option<MaglevEntry> {
         let by_service = RefCell::new(HashMap::new());
         move |record, v6| {
             let mut by_service = by_service.borrow_mut();
@@ -39,7 +39,7 @@ impl Maps {
             let Fallback { service, table, maglev_entries } =
                 fallback.as_ref().filter(|_| !record.binding.is_bound())?;
             let hash = maglev::entry_hash(service, &key, &record.tuple, v6, FlowHash::of(&key, &record.tuple, v6));
-            Some(table.get(&hash.maglev_index(*maglev_entries), 0).ok()?.previous_backend())
+            Some(table.get(&hash.maglev_index(*maglev_entries), 0).ok()?.overridden_if(service.has_override()))
         }
     }
 

@@ -45,10 +45,8 @@ pub fn install_after(
     write_interfaces(maps, desired)?;
     write_peer_paths(maps, desired)?;
     // Keep the flags that the timer owns. Packets would otherwise see wrong ones until its next round.
-    let LocalNode { is_headless, was_headless, is_in_drill, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-    maps.node
-        .set(0, LocalNode { is_headless, was_headless, is_in_drill, ..desired.node }, 0)
-        .map_err(written("LOCAL_NODE"))?;
+    let LocalNode { is_stale, is_in_drill, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    maps.node.set(0, LocalNode { is_stale, is_in_drill, ..desired.node }, 0).map_err(written("LOCAL_NODE"))?;
     write_alive(maps, desired)?;
     committed::slots(maps, desired)?;
     if before.is_none_or(|before| desired.nat_sources != before.nat_sources) {

@@ -27,6 +27,7 @@ pub struct LivenessMaps {
     latches: Mapped<SuspectLatch>,
     timer_state: Mapped<TimerState>,
     alive: Mapped<[SharedU64; 4]>,
+    unfit: Mapped<[SharedU64; 4]>,
 }
 
 impl LivenessMaps {
@@ -41,6 +42,7 @@ impl LivenessMaps {
             latches: Mapped::of_size(directory, "PEER_LATCHES", NODES)?,
             timer_state: Mapped::of_size(directory, "TIMER_STATE", 1)?,
             alive: Mapped::of_size(directory, "ALIVE_NODES", 1)?,
+            unfit: Mapped::of_size(directory, "UNFIT_NODES", 1)?,
         })
     }
 
@@ -75,8 +77,8 @@ impl LivenessTables for LivenessMaps {
         self.latches.shared(usize::from(node))
     }
 
-    fn is_headless(&self) -> bool {
-        self.timer_state().is_headless.load() != 0
+    fn unfit(&self) -> NodeSet {
+        NodeSet { words: std::array::from_fn(|at| self.unfit.shared(0)[at].load()) }
     }
 
     fn alive(&self) -> NodeSet {

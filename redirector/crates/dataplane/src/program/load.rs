@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use aya::maps::MapInfo;
 use aya::programs::{ProgramError, Xdp};
+use aya::util::nr_cpus;
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
 use redirector_base::bpf::link::Mode;
 use redirector_base::process::has_capabilities;
@@ -51,6 +52,7 @@ pub const PINNED: &[&str] = &[
     "MAGLEV_TABLES",
     "SLOTS",
     "ALIVE_NODES",
+    "UNFIT_NODES",
     "HEARTBEAT_CONF",
     "LOCAL_STATUS",
     "LINK_TX",
@@ -84,6 +86,7 @@ pub const PINNED: &[&str] = &[
     "SNAT_PORTS",
     "PORT_SHARES",
     "FLOW_EVENTS",
+    "DEFERRED_FLOWS",
     "FRAGMENTS",
     "RATE_LIMITS",
     "SHED_RELIEF",
@@ -191,6 +194,8 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
         ("RATE_LIMITS", tables.services),
         ("SERVICE_TRAFFIC", tables.services),
         ("BACKEND_TRAFFIC", tables.backends),
+        // The agent's scan finds the flows of a CPU without a ring.
+        ("DEFERRED_FLOWS", nr_cpus().map_or(1, |cpus| cpus as u32)),
     ]
 }
 
@@ -359,7 +364,7 @@ mod tests {
     fn per_cpu_mib(map_sizes: &str) -> f64 {
         let text = format!("node = {{ name = 'n1' }}\ninterface = [{{ name = 'eth0' }}]\n[map_sizes]\n{map_sizes}");
         let sizes = sizes(&redirector_config::parse("test", &text).unwrap());
-        let mut bytes = 0;
+        let mut bytes = size_of::<redirector_ebpf::tables::deferred_flows::DeferredFlows>() as u32;
         for (name, map) in aya_obj::Object::parse(OBJECT).unwrap().maps {
             if map.map_type() == BPF_MAP_TYPE_PERCPU_ARRAY as u32 {
                 let configured = sizes.iter().find(|(sized, _)| *sized == name);

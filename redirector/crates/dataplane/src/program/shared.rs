@@ -23,7 +23,6 @@ const SHARED_PROGRAMS: [(u32, &str); program::COUNT] = [
     (program::SCHEDULE, "redirector_schedule"),
     (program::SLOW_PATH, "redirector_slow"),
     (program::NAT_REPLY, "redirector_nat_reply"),
-    (program::OWNER, "redirector_owner"),
     (program::SNAT_REQUEST, "redirector_request"),
     (program::SNAT_REPLY, "redirector_reply"),
 ];
@@ -35,7 +34,7 @@ pub struct ProgramSet(u32);
 impl ProgramSet {
     pub const ALL: Self = Self((1 << program::COUNT) - 1);
     /// The programs that every node needs.
-    pub(super) const BASE: Self = Self(1 << program::OWNER | 1 << program::SLOW_PATH | 1 << program::TRANSMIT);
+    pub(super) const BASE: Self = Self(1 << program::SLOW_PATH | 1 << program::TRANSMIT);
 
     const NAT: Self = Self(1 << program::NAT | 1 << program::NAT_REPLY);
     const SNAT: Self =

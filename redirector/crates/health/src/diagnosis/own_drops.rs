@@ -71,6 +71,7 @@ fn fault(reason: Reason) -> Option<Fault> {
         | SnatOutOfState
         | SnatContention
         | SnatNoIdentification
+        | ForwardLimit
         | ForwardUnknownNode
         | ForwardMalformed
         | ForwardBadAuth

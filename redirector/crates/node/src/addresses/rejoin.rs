@@ -134,7 +134,7 @@ impl Rejoin {
     }
 
     /// Returns whether this node's health checks still reflect its dead link. It must not own slots yet: it would
-    /// record different backends for new flows than the peers to which it reroutes them.
+    /// record different backends for new flows than the peers to which it passes them on.
     pub(crate) fn awaits_checks(&self, now: Time) -> bool {
         match self {
             Self::Connected | Self::Resumed { .. } => false,

@@ -106,7 +106,7 @@ impl LinkGrade {
     /// sender's reach.
     ///
     /// A peer that misses an upstream is avoided too, since with source NAT an owner must reach the clients. The
-    /// exception is a sender that reaches no backend, and needs the peer for rerouting.
+    /// exception is a sender that reaches no backend, and needs the peer to pass packets on.
     pub(crate) fn must_be_avoided(self, own: Reach) -> bool {
         let has_reduced_reach = Reach::All.is_better_than(self.reach);
         self.may_lose_packets() || (has_reduced_reach && own != Reach::NoBackend)

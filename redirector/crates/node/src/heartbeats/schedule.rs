@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use redirector_ebpf::heartbeat::{Heartbeat, HeartbeatKind};
 use redirector_ebpf::peer_liveness::{IDLE_ROUND, ROUND};
-use redirector_ebpf::pipeline::heartbeat::age_ms;
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, NodeStatus, slot};
 use redirector_ebpf::tables::path_monitor::PATHS_PER_ROUND;
 use redirector_ebpf::tables::{NodeSet, Path};
@@ -138,8 +137,7 @@ impl HeartbeatScheduler {
     ) {
         let Some(plan) = &self.plan else { return };
         let local_status = maps.local_status();
-        let mut node_status = NodeStatus::of(local_status.node_status.load());
-        node_status.agent_age = age_ms(local_status.agent.load(), time);
+        let node_status = local_status.reported(time);
         let tables = [local_status.applied.load(), local_status.slots.load(), local_status.pools.load()];
         let view = self.reported_view(maps, plan, time);
         for (at, link) in plan.links.iter().enumerate() {

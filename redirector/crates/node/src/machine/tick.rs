@@ -17,7 +17,7 @@ use crate::addresses::paused;
 use crate::addresses::rejoin::{IDLE_MIN, Observation, OtherSide};
 use crate::committed_view::CommittedView;
 use crate::eligibility::Reach;
-use crate::flow_sync::{FlowSyncStatus, SyncInput, extra_replica_services};
+use crate::flow_sync::{FlowSyncStatus, SyncInput, extra_replica_services, pool_changes};
 use crate::heartbeats::detector::PeerState;
 
 /// How often to check the peers while all nodes serve. A change of an alive bit or of a peer's state is handled at once.
@@ -40,7 +40,7 @@ impl Node {
     }
 
     pub(super) fn tick(&mut self, context: &mut Context<'_, impl MapTypes>, now: Time) {
-        context.liveness.local_status().agent.store(now.as_nanos());
+        self.controller.note_activity(context.liveness.local_status(), now);
         self.controller.set_self_report(self.self_report(context.config, now));
         self.outputs.push_back(Output::AgentActivity(self.controller.agent_activity(context.liveness)));
 
@@ -88,16 +88,12 @@ impl Node {
         let state = context.committed();
         let node = &context.desired.node;
         self.controller.update_port_sync(maps.local_status(), node, delivered.as_ref(), state.as_deref(), now);
-        // After isolation, flow sync already has the slot table that XDP is still waiting for.
-        let for_lease = delivered.clone().filter(|_| self.reconciler.awaited().is_none());
         if let Some(delivered) = &mut delivered {
             // Keep these peers from being marked alive: their newer state may list this node as down.
             let ahead = self.controller.peers_ahead(maps, self.reconciler.known());
             delivered.to.retain(|peer| !self.reconciler.blocks_new_peers() && !ahead.contains(peer));
         }
-        self.controller.update_headless_peers(maps, context.desired, delivered.as_ref(), committed, now);
         self.controller.step(maps, delivered.as_ref(), committed, now);
-        self.controller.update_replica_lease(maps.local_status(), for_lease.as_ref(), committed, now);
         delivered
     }
 
@@ -105,6 +101,7 @@ impl Node {
         let Context { flow_sync: Some(flow_sync), desired, liveness, .. } = context else { return };
         let awaited = self.reconciler.awaited();
         let extra_replica_services = extra_replica_services(committed, desired);
+        let pool_changes = pool_changes(committed, desired);
         let is_returning = awaited.is_some();
         let (slots, digest, committed) =
             awaited.unwrap_or_else(|| (&desired.slots, liveness.local_status().slots.load(), committed));
@@ -115,7 +112,7 @@ impl Node {
             committed,
             extra_replica_services,
             is_returning,
-            is_headless: liveness.is_headless(),
+            pool_changes,
             resyncs: self.controller.detector().peers().iter().map(|(id, peer)| (*id, peer.resyncs)).collect(),
             caught_up: self.controller.caught_up_peers(),
             snat_sources: desired.node.snat_sources,

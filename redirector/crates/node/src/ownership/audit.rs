@@ -138,8 +138,7 @@ impl Audit {
                 due.extend(self.update_expected(state, reconciler, desired));
                 self.expected_for = Some((state.clone(), desired.pools.clone()));
             }
-            let count =
-                slots.iter().zip(&state.slots).filter(|(actual, committed)| **actual != (**committed).into()).count();
+            let count = slots.iter().zip(state.slot_table()).filter(|(actual, committed)| *actual != committed).count();
             if count > 0 || slots.len() != state.slots.len() {
                 wrong.push(format!("{count} slots differ from the committed state {}", state.index));
             }
@@ -214,7 +213,7 @@ impl Audit {
     ) -> Result<(), MapsError> {
         let Some(state) = reconciler.followed() else { return Ok(()) };
         self.forget();
-        desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
+        desired.slots = state.slot_table();
         desired.committed_entries = Some(reconciler.maglev_entries(state, desired, |_, _| true));
         let written = committed::follow(tables, desired);
         desired.committed_entries = Some(BTreeMap::new());

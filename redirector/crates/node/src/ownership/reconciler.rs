@@ -283,7 +283,7 @@ impl Reconciler {
     pub fn add_committed(&self, state: &ClusterState, before: &DesiredTables, next: &mut DesiredTables) {
         next.slots = match self.awaited {
             Some(_) => before.slots.clone(),
-            None => state.slots.iter().map(|slot| (*slot).into()).collect(),
+            None => state.slot_table(),
         };
         next.committed_entries = Some(self.maglev_entries(state, next, |name, id| {
             // A removed backend may just have got its id.
@@ -321,8 +321,11 @@ impl Reconciler {
                 idle.note_table(entries, Time::from_nanos(tables.now()));
             }
         }
-        if self.followed().is_none_or(|followed| followed.slots != state.slots) || !changed.is_empty() {
-            desired.slots = state.slots.iter().map(|slot| (*slot).into()).collect();
+        let has_same_slots = |followed: &Arc<ClusterState>| {
+            followed.slots == state.slots && followed.present_nodes().eq(state.present_nodes())
+        };
+        if !self.followed().is_some_and(has_same_slots) || !changed.is_empty() {
+            desired.slots = state.slot_table();
             desired.committed_entries = Some(changed);
             desired.is_syncing = !state.is_up_as(self.me, self.incarnation);
             committed::follow(tables, desired)?;
@@ -464,7 +467,6 @@ impl Reconciler {
             incarnation: self.incarnation,
             suspects: controller.peers_in(&[Peer::Suspect, Peer::Unknown]).collect(),
             unreachable_agents: controller.peers_in(&[Peer::AgentUnreachable]).collect(),
-            headless_capable: controller.headless_capable_peer().into_iter().collect(),
             unhealthy_peers: controller.unhealthy_peers(),
             share: controller.share(),
             installed: self.installed,

@@ -2,7 +2,7 @@
 //!
 //! A service is *up* while the pool that serves it has a backend that gets new flows and passes the checks for this
 //! service. That pool may be the backup. A backend that only this node does not reach still counts, since packets are
-//! rerouted. Backends that only panic mode uses do not count.
+//! passed on. Backends that only panic mode uses do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //! Only the Raft leader changes the active backend. A node that misses that change would keep using the old one. So a
 //! node pauses these pools when it loses [`Trust`] in its copy of the committed state.
 //!
-//! It then hands over its VIPs and slots, and its packets are rerouted. Without a peer, it rejects new clients, and
+//! It then hands over its VIPs and slots, and its packets are passed on. Without a peer, it rejects new clients, and
 //! drops the packets of open connections.
 
 use std::collections::BTreeSet;

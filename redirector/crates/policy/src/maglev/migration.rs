@@ -7,7 +7,7 @@
 //! migrating ─ settle:   every node has done that ───────────────────────────────────────────► stable
 //! ```
 //!
-//! Every flow of a migrating entry goes to the owner of its slot, which records it. A flow that the owner does not know
+//! The owner of a slot opens and records each of its flows on a migrating entry. A flow that no node knows
 //! is older than the migration, and stays on the previous backend. So `previous_backend` keeps its value from before
 //! the *first* change until the migration ends.
 //!

@@ -26,7 +26,7 @@ impl Planner {
             state.present_nodes().filter(|id| self.report(*id, now).is_some() || !self.is_away(*id)).collect();
 
         // Nodes behind a dead switch must not outvote one that still reaches the backends. Nor may they outvote as many
-        // live nodes without an agent: panic mode would stop them from rerouting through these.
+        // live nodes without an agent: panic mode would stop them from passing packets to these.
         let without_agent =
             state.present_nodes().filter(|id| !nodes.contains(id) && !self.suspected_since.contains_key(id));
         if without_agent.count() >= nodes.len() || self.reports_of(&nodes, now).iter().any(|report| !report.abstains) {

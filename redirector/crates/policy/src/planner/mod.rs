@@ -8,7 +8,7 @@
 //! | a majority of the other nodes has found a node's agent unreachable for a while | move its slots away |
 //! | the same, and its tables may still use a failed backend | move its slots away soon |
 //! | a slot's ranks differ from the target | add the new owners as further ranks; reorder when they have the flows |
-//! | packets have been forwarded to a slot's previous owner for long enough | clear it, unless it has no agent and forwards headless |
+//! | packets have been forwarded to a slot's previous owner for long enough | clear it, unless it has no agent |
 //! | a draining node has owned nothing for long enough, and holds no VIP and no lease | mark it drained |
 //! | a drained node holds a VIP again | mark it draining |
 //! | a majority has found a backend down for a while, or no longer does | take it out of the pool, or put it back |
@@ -70,8 +70,6 @@ pub struct PlannerTimeouts {
     pub down: Duration,
     /// A node's agent must be unreachable for this long before its slots move away.
     pub agent_down: Duration,
-    /// Replaces `agent_down` while the node may still send new flows to a failed backend, or lacks a new service.
-    pub agent_down_at_failure: Duration,
     /// A node that is down must report for this long, suspected by no node, before it is marked syncing.
     pub back: Duration,
     /// The longer wait that replaces `back` while other returning nodes are still sending their flows.
@@ -100,7 +98,6 @@ impl Default for PlannerTimeouts {
         Self {
             down: Duration::from_secs(10),
             agent_down: Duration::from_secs(30),
-            agent_down_at_failure: Duration::from_secs(1),
             back: Duration::from_secs(2),
             back_max: Duration::from_secs(8),
             report: Duration::from_secs(1),
@@ -231,7 +228,6 @@ pub struct Planner {
     in_progress: BTreeSet<ProposalKind>,
     target: slots::Target,
     forwarding: slots::Forwarding,
-    added_services: slots::AddedServices,
     voters: voters::Voters,
     one_active: one_active::OneActivePools,
     /// For each migrating pool, the time of its last `Agree` step, or when the planner first saw its migration.
@@ -296,7 +292,6 @@ impl Planner {
     /// Returns the commands to propose now. Call [`Planner::finished`] after each.
     pub fn plan(&mut self, input: &PlannerInput<'_>, now: Time) -> Vec<(ProposalKind, Command)> {
         self.watch(input.state, now);
-        self.added_services.watch(input, now);
         if input.status.role != Role::Leader {
             self.in_progress.clear();
             // Another node leads and measures these times. They start again if this node becomes the leader.

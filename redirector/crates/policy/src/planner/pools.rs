@@ -118,7 +118,7 @@ impl Planner {
         let are_away = late.iter().all(|id| self.is_away(*id));
         let is_failover = pool.removes_failed_backend();
         let timeout = if is_failover && are_away {
-            // A node without an agent switches to headless forwarding when a backend fails, so do not wait for it.
+            // A node without an agent chooses no backends, so do not wait for it.
             Duration::ZERO
         } else if is_failover || are_suspect {
             self.timeouts.late_at_failure

@@ -26,9 +26,6 @@ pub struct NodeReport {
     pub suspects: BTreeSet<NodeId>,
     /// The nodes whose data plane replies, but whose agent has been inactive for too long.
     pub unreachable_agents: BTreeSet<NodeId>,
-    /// The `unreachable_agents` that can return unknown flows by headless forwarding, and so may stay previous owners.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub headless_capable: BTreeSet<NodeId>,
     /// The nodes whose heartbeats ask to move their slots away.
     pub unhealthy_peers: BTreeSet<NodeId>,
     /// The share of slots that its health allows, in quarters.
@@ -164,7 +161,6 @@ impl Default for NodeReport {
             incarnation: 0,
             suspects: BTreeSet::new(),
             unreachable_agents: BTreeSet::new(),
-            headless_capable: BTreeSet::new(),
             unhealthy_peers: BTreeSet::new(),
             share: FULL_SHARE,
             installed: LogIndex::NONE,

@@ -9,16 +9,13 @@ use std::time::Duration;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 
-use super::{NodeReport, Planner, PlannerInput, rollout};
+use super::{NodeReport, Planner, rollout};
 use crate::slots;
 use crate::slots::{FULL_SHARE, Ranks};
 use crate::state::{ClusterState, Command, LogIndex, Slot};
 
 /// One command moves at most the number of all slots divided by this.
 const MAX_FRACTION: usize = 16;
-
-/// A leader learns within this time that an agent has stopped, even if it had to be elected first.
-const AGENT_DETECTION_TIME: Duration = Duration::from_secs(5);
 
 /// The target ranks of all slots. Cached, since they take a while to compute.
 #[derive(Default)]
@@ -33,23 +30,6 @@ pub(super) struct Forwarding {
     changed: VecDeque<(LogIndex, Time)>,
     /// The nodes that stay previous owners.
     kept: BTreeSet<NodeId>,
-}
-
-/// Notices when the configuration gets more services.
-#[derive(Default)]
-pub(super) struct AddedServices {
-    count: Option<usize>,
-    /// Log index and time of the last addition.
-    last: Option<(LogIndex, Time)>,
-}
-
-impl AddedServices {
-    pub(super) fn watch(&mut self, input: &PlannerInput<'_>, now: Time) {
-        let Some(services) = input.service_pools else { return };
-        if self.count.replace(services.len()).is_some_and(|before| before < services.len()) {
-            self.last = Some((input.state.index, now));
-        }
-    }
 }
 
 impl Planner {
@@ -82,10 +62,10 @@ impl Planner {
     /// node's weight is reduced by its health, unless all nodes are unhealthy.
     pub(super) fn set_target(&mut self, state: &ClusterState, now: Time) {
         let mut weights = state.weights();
-        // Nodes that reach no backend reroute through the other nodes of a slot, so these must keep their slots.
+        // Nodes that reach no backend pass their packets on to the other nodes of a slot, so these must keep their slots.
         let all_abstain = self.evaluators(state, now).is_empty();
         weights.retain(|(id, _)| {
-            self.unreachable_since.get(id).is_none_or(|&at| now - at < self.agent_down_timeout(state, *id))
+            self.unreachable_since.get(id).is_none_or(|&at| now - at < self.timeouts.agent_down)
                 || (all_abstain && self.target.weights.iter().any(|(kept, _)| kept == id))
         });
         if weights.is_empty() {
@@ -103,30 +83,6 @@ impl Planner {
         }
     }
 
-    /// Returns how long a node without an agent keeps its slots.
-    fn agent_down_timeout(&self, state: &ClusterState, id: NodeId) -> Duration {
-        if self.lacks_service(id) || self.uses_failed_backend(state, id) {
-            self.timeouts.agent_down.min(self.timeouts.agent_down_at_failure)
-        } else {
-            self.timeouts.agent_down
-        }
-    }
-
-    /// Returns whether a node without an agent has missed a new service. As an owner, it drops that service's packets.
-    fn lacks_service(&self, id: NodeId) -> bool {
-        let (Some((index, added_at)), Some(&noticed_at)) = (self.added_services.last, self.unreachable_since.get(&id))
-        else {
-            return false;
-        };
-        // A new leader has no report of the node, so the log index alone would also count old services.
-        self.installed_by(id) < index && noticed_at < added_at + AGENT_DETECTION_TIME
-    }
-
-    /// Returns whether a node's tables may still send new flows to a failed backend.
-    fn uses_failed_backend(&self, state: &ClusterState, id: NodeId) -> bool {
-        state.has_failure_since(self.installed_by(id))
-    }
-
     /// Plans the end of forwarding to previous owners. `new_flows` is the timeout of flows that are not assured.
     pub(super) fn previous_owners(&mut self, state: &ClusterState, new_flows: Duration, now: Time) -> Option<Command> {
         if self.has_owner_without_replicas(state) {
@@ -134,18 +90,8 @@ impl Planner {
         }
         // A node without an agent has not replicated its newest connections. It stays a previous owner, or they would
         // break.
-        let without_agent = self.unreachable_since.keys().copied();
-        let (kept, others): (BTreeSet<NodeId>, _) =
-            without_agent.partition(|id| self.quorum_reports(state, *id, now, |report| &report.headless_capable));
-
-        // Without headless forwarding, such a node would send new UDP flows to a failed backend.
-        let forwarding_time = if others.iter().any(|id| self.uses_failed_backend(state, *id)) {
-            self.timeouts.agent_down_at_failure
-        } else {
-            self.timeouts.forwarding.max(new_flows)
-        };
-        self.forwarding.keep(kept);
-        self.forwarding.step(state, now, forwarding_time)
+        self.forwarding.keep(self.unreachable_since.keys().copied().collect());
+        self.forwarding.step(state, now, self.timeouts.forwarding.max(new_flows))
     }
 
     /// Returns whether some slot's owner has no agent, and so lacks the newest flows of the previous owner. The

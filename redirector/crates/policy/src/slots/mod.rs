@@ -1,4 +1,4 @@
-//! Slot ownership. A *slot* is a range of flow hashes, and its owner is the first live node in its ranking.
+//! Slot ownership. A *slot* is a range of flow hashes, and its owner is the first live and fit node in its ranking.
 //!
 //! This module computes rankings. It does not commit, send or install them. Every node computes the same ranking.
 //!

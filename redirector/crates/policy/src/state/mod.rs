@@ -277,7 +277,7 @@ impl ClusterState {
     }
 
     /// Returns the nodes that other nodes may forward packets to.
-    pub(crate) fn present_nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub fn present_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|(_, member)| member.is_present()).map(|(id, _)| *id)
     }
 
@@ -326,11 +326,6 @@ impl ClusterState {
         let mut up = [false; 256];
         self.members.keys().for_each(|&id| up[usize::from(id)] = self.is_up(id) && counts(id));
         self.slots.iter().all(|slot| slot.ranks.iter().filter(|&&id| up[usize::from(id)]).count() >= 2)
-    }
-
-    /// Returns whether a pool with a failed backend, or with `one_active`, has changed after a log index.
-    pub(crate) fn has_failure_since(&self, index: LogIndex) -> bool {
-        self.pools.values().any(|pool| (!pool.down.is_empty() || pool.one_active.is_some()) && pool.since > index)
     }
 
     /// Returns a digest of the whole state.

@@ -4,7 +4,7 @@ use redirector_types::node::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterState, LogIndex};
-use crate::slots::{Ranks, promote};
+use crate::slots::{Ranks, first_distinct, promote};
 
 /// Ownership of one slot. It is stored without field names, so its layout is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,19 @@ pub struct Slot {
 impl From<Slot> for redirector_ebpf::tables::Slot {
     fn from(slot: Slot) -> Self {
         Self { ranks: slot.ranks.map(|id| id.0), previous: slot.previous.0, pad: [0; 3], version: slot.since.0 }
+    }
+}
+
+impl ClusterState {
+    /// Returns the slot table for the data plane. Present members without a rank, such as those that drain, take the ranks
+    /// that a slot has left. So they get copies and are asked for their flows, and can serve as the last resort.
+    pub fn slot_table(&self) -> Vec<redirector_ebpf::tables::Slot> {
+        let present: Vec<NodeId> = self.present_nodes().collect();
+        let filled = |slot: &Slot| Slot {
+            ranks: first_distinct(slot.ranks.into_iter().chain(present.iter().copied())),
+            ..*slot
+        };
+        self.slots.iter().map(|slot| filled(slot).into()).collect()
     }
 }
 

@@ -278,18 +278,6 @@ fn down_backend_is_unreferenced_while_no_entry_names_it() {
 }
 
 #[test]
-fn failure_of_a_backend_without_entries_outdates_earlier_tables() {
-    for backend in ["draining", "removed"] {
-        let mut state = cluster(1);
-        let configured = state.configure_web(&[("active", 1), ("draining", 0)]);
-        let out = set_down([backend.to_owned()].into());
-        let failed = state.commit(&out);
-        assert!(state.has_failure_since(configured), "{backend}");
-        assert!(!state.has_failure_since(failed), "{backend}");
-    }
-}
-
-#[test]
 fn weights_follow_slow_start_and_backends_out() {
     let mut state = cluster(1);
     state.configure_web(&[("a", 2), ("bb", 3)]);

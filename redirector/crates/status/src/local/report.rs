@@ -34,7 +34,7 @@ impl NodeFacts<'_> {
         names
     }
 
-    /// Describes the faults despite which this node serves, such as by rerouting.
+    /// Describes the faults despite which this node serves, such as by passing packets on.
     fn partial_failures(&self, synced: &FlowSyncStatus) -> Vec<String> {
         let mut failures: Vec<String> = self.floating.iter().filter_map(|group| self.floating_failure(group)).collect();
         if self.node.record().verdict.is_link_fault() {

@@ -30,7 +30,7 @@ pub(super) fn single_points_of_failure(
     for slot in state.slots.iter().map(|slot| (*slot).into()) {
         let owner = NodeId(first_alive(&slot, &serving));
         if owner != NodeId::NONE && first_alive(&slot, &without(serving, owner)) == 0 {
-            losses.entry(owner).or_insert_with(|| "no node would have the flows of its slots".to_owned());
+            losses.entry(owner).or_insert_with(|| "no node in service would take over its slots".to_owned());
         }
     }
     losses

@@ -1,7 +1,7 @@
 //! Routes and rules that lead the packets of a node's own programs and containers through XDP.
 //!
 //! ```text
-//! program ──────────────┬─► table 4200 ─► redirector0 ═ redirector1: XDP ─┬─► NIC ─► backend, or the flow's owner
+//! program ──────────────┬─► table 4200 ─► redirector0 ═ redirector1: XDP ─┬─► NIC ─► backend, or another node
 //! container ─► bridge ──┘                                                 └─► kernel ─► server on this node
 //! ```
 //!
@@ -151,7 +151,7 @@ impl LocalClients {
         self.with_replies(steering, requests)
     }
 
-    /// Returns the rules for requests that XDP gives to a server on this node: directly, or by way of the flow's owner.
+    /// Returns the rules for requests that XDP gives to a server on this node: directly, or by way of another node.
     fn returning_requests(&self, steering: &Steering, xdp_end: u32, action: &Action) -> Vec<Rule> {
         let mut rules = vec![steering.rule(vec![Match::Interface(xdp_end)], action.clone())];
         // L4 checks have the same addresses, but must meet the firewall as a client's packets do.

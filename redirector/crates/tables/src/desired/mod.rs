@@ -159,6 +159,8 @@ pub struct DesiredTables {
     pub canaries: BTreeMap<u16, Canary>,
     /// The ids of the [scheduled services](Config::scheduled_services).
     pub scheduled: BTreeSet<u16>,
+    /// Those of them whose connections arrive at several nodes, so that one must count them.
+    pub spread: BTreeSet<u16>,
     pub services: HashMap<ServiceKey, Service>,
     /// Services on port ranges, by key and prefix length. The port is the last 16 of the key's 64 bits.
     pub ranges: HashMap<(ServiceKey, u32), Service>,

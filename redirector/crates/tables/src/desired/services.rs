@@ -3,7 +3,8 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use redirector_config::{
-    Config, DefaultAction, DownAction, Echo, HashBy, Mode, PortRange, Prefix, Protocol, Scheduler, ServiceConfig,
+    Advertise, Config, DefaultAction, DownAction, Echo, HashBy, Mode, PortRange, Prefix, Protocol, Scheduler,
+    ServiceConfig,
 };
 use redirector_ebpf::flow_hash::hash_by;
 use redirector_ebpf::tables::names::kind as name_kind;
@@ -37,8 +38,10 @@ impl DesiredTables {
                 service.tracking |= tracking::HAS_OVERRIDE;
             }
             service.options &= !option::SCHEDULED;
+            service.tracking &= !tracking::SPREAD;
             if self.scheduled.contains(&service.id) || overlay.scheduled.contains(&id) {
                 service.options |= option::SCHEDULED;
+                service.tracking |= if self.spread.contains(&service.id) { tracking::SPREAD } else { 0 };
             }
         }
         std::mem::replace(&mut self.overlay, overlay)
@@ -116,6 +119,8 @@ impl DesiredTables {
         let snat_pools = config.pools.iter().filter(|pool| pool.mode == Mode::Snat);
         let snat_pools: HashSet<&String> = snat_pools.map(|pool| &pool.name).collect();
         let scheduled: HashSet<&String> = config.scheduled_services().map(|service| &service.name).collect();
+        let held: HashSet<_> =
+            config.vips.iter().filter(|vip| vip.advertise == Advertise::Arp).map(|vip| vip.address).collect();
         for service in &config.services {
             // The validation of the configuration ensures that VIP and pool exist.
             let (Some(vip), Some(pool)) =
@@ -134,6 +139,9 @@ impl DesiredTables {
             let needs_resets = rules.is_some_and(|rules| rules.has_one_active || rules.on_down == DownAction::Reset);
             let is_scheduled = scheduled.contains(&service.name);
             self.scheduled.extend(is_scheduled.then_some(id));
+            let is_spread = config.node.local_clients || !held.contains(&service.vip);
+            self.spread.extend(is_spread.then_some(id));
+            let spread = if is_scheduled && is_spread { tracking::SPREAD } else { 0 };
             let is_stateful = service.stateful || is_scheduled || (needs_resets && service.protocol == Protocol::Tcp);
             let snat_options = if with_snat.contains(&service.name) { snat_options(service) } else { 0 };
             let has_bindings = snat_pools.contains(&service.pool) && service.scheduler != Scheduler::PerDatagram;
@@ -142,7 +150,7 @@ impl DesiredTables {
                 id,
                 pool: pool as u16,
                 class: service.priority as u8,
-                tracking: if is_stateful { tracking::STATEFUL | snat } else { 0 },
+                tracking: if is_stateful { tracking::STATEFUL | snat | spread } else { 0 },
                 options: options(service) | snat_options | if is_scheduled { option::SCHEDULED } else { 0 },
                 hash_by: match service.hash {
                     HashBy::Flow => hash_by::FLOW,

@@ -12,7 +12,7 @@ use crate::flow_sync::counters::SyncState;
 use crate::flow_sync::identity::Identity;
 use crate::flow_sync::key::FlowKey;
 use crate::flow_sync::peer::{InFlightBatch, Peer, Pending, SyncStatus};
-use crate::flow_sync::replicated_flows::{Origin, PeerCopy};
+use crate::flow_sync::replicated_flows::PeerCopy;
 use crate::flow_sync::store::Flows;
 use crate::flow_sync::wire::{BatchWriter, FlowCopy, Header, PushError, Source};
 
@@ -89,9 +89,9 @@ impl FlowSender {
                 || peer.wanted.contains(self.slot(&key))
                 || self.view.extra_replica_services.contains(&flow.record.service);
             let replica = self.replicas.replica_at(&key, to);
-            // A new connection from a reused port may look like the peer's copy of the previous one, but have a later
-            // version. Without that version, the peer's next choice of a backend could lose against this one.
-            let may_be_reopened = waiting.changed.is_some() && flow.entry.is_open();
+            // A new connection from a reused port may look like the peer's copy of the previous one, but has another
+            // serial.
+            let may_be_reopened = waiting.is_correction || waiting.changed.is_some() && flow.entry.is_open();
             let is_needed = is_wanted && (may_be_reopened || needs_update(flows, &flow, replica, now));
             if !is_needed {
                 continue;
@@ -107,8 +107,7 @@ impl FlowSender {
             };
             let service = names.name(kind::SERVICE, u32::from(flow.record.service)).unwrap_or_default();
             let backend = names.name(kind::BACKEND, u32::from(flow.entry.backend())).unwrap_or_default();
-            let origin = self.replicas.origin(&key, flow.entry);
-            match writer.push(&copy_of(key, &flow, origin, port_place, now), service, backend) {
+            match writer.push(&copy_of(key, &flow, port_place, now), service, backend) {
                 Ok(()) => sent.push((waiting, PeerCopy::of(flow.entry, flow.binding(), now))),
                 Err(PushError::InvalidName | PushError::InvalidState) => peer.handle_miss(waiting, now),
                 Err(PushError::Full) => {
@@ -124,7 +123,7 @@ impl FlowSender {
     }
 }
 
-fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, port_place: u32, now: Time) -> FlowCopy {
+fn copy_of(key: FlowKey, flow: &Flow, port_place: u32, now: Time) -> FlowCopy {
     // Sent as `Closing`, a reset flow would stay on the peer as half-closed. With source NAT, the binding shows resets.
     let is_reset = flow.entry.is_reset() && !flow.record.binding.is_bound();
     FlowCopy {
@@ -133,9 +132,8 @@ fn copy_of(key: FlowKey, flow: &Flow, origin: Origin, port_place: u32, now: Time
         service: flow.record.service,
         backend: flow.entry.backend(),
         idle_s: flow.entry.idle(now.as_nanos()) as u32,
-        age_s: (now - Time::from_nanos(flow.record.since)).as_secs().min(u64::from(u32::MAX)) as u32,
-        version: origin.version(flow.record.version),
-        origin: origin.node,
+        age_ms: (now - Time::from_nanos(flow.record.since)).as_millis() as u64,
+        serial: flow.record.serial.0,
         source: Source { binding: flow.binding(), place: port_place },
     }
 }

@@ -25,8 +25,9 @@ use redirector_types::time::Time;
 use super::counters::PeerCounters;
 use super::identity::Identity;
 use super::key::FlowKey;
+use super::merge::CLOCK_SKEW_S;
 use super::peer::{InFlightBatch, Peer, Pending, keepalive_interval};
-use super::placement::{CLOCK_SKEW_S, SlotSet, View};
+use super::placement::{SlotSet, View};
 use super::receiver::ResolvedConflict;
 use super::replicated_flows::{PeerCopy, ReplicatedFlows};
 use super::store::Flows;
@@ -80,6 +81,10 @@ pub struct FlowSender {
     cleaned_parts: usize,
     /// Flows at the end of the last round.
     refreshed_flows: usize,
+    /// The last value of [`pool_changes`](redirector_node::flow_sync::pool_changes).
+    pool_changes: u64,
+    /// Next position of the search for deferred flows whose Maglev entries migrate. `None`: no search runs.
+    migration_cursor: Option<u64>,
     last_tick: Option<Time>,
     /// Flows whose source ports may no longer need their reservation for a replica.
     finished: Vec<FlowKey>,
@@ -101,6 +106,8 @@ impl FlowSender {
             scan_remainder: 0,
             cleaned_parts: 0,
             refreshed_flows: 0,
+            pool_changes: 0,
+            migration_cursor: None,
             last_tick: None,
             finished: Vec::new(),
         }
@@ -112,9 +119,6 @@ impl FlowSender {
 
     /// Applies a slot table and the alive nodes. Starts a full sync of each peer that now needs more flows.
     pub fn handle_view(&mut self, view: View) {
-        if self.own.renew_after_headless(&self.view, &view) {
-            self.peers.values_mut().for_each(Peer::repeat_status);
-        }
         self.view_version = view.version();
         let has_more_extra_replicas = !view.extra_replica_services.is_subset(&self.view.extra_replica_services);
         // A node stops refreshing the replicas of a slot that it has left. Without a last full sync, the owners would
@@ -131,6 +135,13 @@ impl FlowSender {
             }
         }
         self.view = view;
+    }
+
+    /// Starts to copy the deferred flows of migrating Maglev entries, if a pool has changed.
+    pub fn handle_pool_changes(&mut self, changes: u64) {
+        if std::mem::replace(&mut self.pool_changes, changes) != changes && changes != 0 {
+            self.migration_cursor = Some(0);
+        }
     }
 
     /// Updates which peers are connected.
@@ -159,9 +170,9 @@ impl FlowSender {
     }
 
     /// Queues a flow that changed at time `changed`.
-    pub fn handle_event(&mut self, key: FlowKey, backend: u16, changed: Time, now: Time) {
+    pub fn handle_event(&mut self, key: FlowKey, changed: Time, now: Time) {
         let slot = self.slot(&key);
-        self.replicas.record_local(key, backend);
+        self.replicas.record_flow(key);
         // The flow's service is not known before its batch is written.
         let may_need = |peer: &Peer| peer.wanted.contains(slot) || !self.view.extra_replica_services.is_empty();
         for peer in self.peers.values_mut().filter(|peer| peer.is_connected() && may_need(peer)) {
@@ -176,7 +187,7 @@ impl FlowSender {
         }
     }
 
-    /// Sends the result of a conflict: two nodes had chosen different backends for a flow. All peers with a copy get
+    /// Sends the result of a conflict: two nodes had entries of different connections. All peers with a copy get
     /// it. So does the peer that sent the other choice, because it would keep using it.
     pub fn handle_decided(&mut self, conflict: ResolvedConflict, now: Time) {
         let ResolvedConflict { key, reported_by } = conflict;
@@ -188,9 +199,10 @@ impl FlowSender {
         }
     }
 
-    /// Returns whether no flow waits and no full sync runs.
+    /// Returns whether no flow waits, and no full sync or search runs.
     pub(crate) fn is_idle(&self) -> bool {
-        self.peers.values().all(|peer| peer.pending.is_empty() && peer.full_sync.is_none())
+        self.migration_cursor.is_none()
+            && self.peers.values().all(|peer| peer.pending.is_empty() && peer.full_sync.is_none())
     }
 
     /// Returns whether any flow waits for its acknowledgement or for a retry.
@@ -280,6 +292,7 @@ impl FlowSender {
     pub fn handle_tick(&mut self, flows: &impl Flows, now: Time) {
         self.restart_outdated_syncs();
         self.continue_refresh_round(flows, now);
+        self.copy_migrating_flows(flows, now);
         let mut peers = std::mem::take(&mut self.peers);
         for (&id, peer) in &mut peers {
             peer.retry_if_due(now);
@@ -306,9 +319,9 @@ impl FlowSender {
     }
 }
 
-/// Returns whether a flow needs copies: it is assured and has not expired.
+/// Returns whether a flow needs copies: it is assured, not deferred, and has not expired.
 fn is_replicated(flows: &impl Flows, flow: &Flow, now: Time) -> bool {
-    flow.entry.is_assured() && !flow.entry.expired(&longest_timeouts(flows.idle()), now.as_nanos())
+    flow.entry.is_replicated() && !flow.entry.expired(&longest_timeouts(flows.idle()), now.as_nanos())
 }
 
 /// Returns whether a peer with this copy needs the flow again.

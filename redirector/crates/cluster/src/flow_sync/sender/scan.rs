@@ -1,4 +1,5 @@
-//! Scans of the flow table: the full sync of one peer, and the refresh round that keeps replicas from expiring.
+//! Scans of the flow table: the full sync of one peer, the refresh round that keeps replicas from expiring, and the search
+//! for deferred flows that a pool change concerns.
 //!
 //! A replica is refreshed when it lags by a quarter of the flow's timeout, or lags and has used half of it, or lags and
 //! the flow has paused for 4 minutes. The node that has seen the packets sends it, also to the owner.
@@ -29,7 +30,7 @@ impl FlowSender {
             if let Some((key, flow)) = replicated_flow_at(flows, full_sync.scan_cursor, now)
                 && self.is_in_full_sync(peer, &key, &flow)
             {
-                self.replicas.record_local(key, flow.entry.backend());
+                self.replicas.record_flow(key);
                 if needs_update(flows, &flow, self.replicas.replica_at(&key, id), now) {
                     if !full_sync.take_credit(self.limits.flows_per_second) {
                         break;
@@ -55,10 +56,10 @@ impl FlowSender {
             return false;
         }
         // The peer gets an extra replica, for which one sender is enough: the slot's owner. But *scheduled* flows
-        // (round robin, for example) share one slot per VIP, whose owners get their packets. After an isolation, only
-        // the node that opened such a flow has it, so that node sends it too.
+        // (round robin, for example) share one slot per VIP, whose nodes must have them. After an isolation, only the node
+        // that opened such a flow has it.
         let may_own_vip = peer.wanted.contains(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask()));
-        self.view.owner(slot) == self.own.node || (may_own_vip && self.is_own_choice(key, flow))
+        self.view.owner(slot) == self.own.node || may_own_vip
     }
 
     /// Checks part of the flow table, so that each flow is checked a few times within the shortest idle timeout. Sends
@@ -114,16 +115,11 @@ impl FlowSender {
         if !self.peers.values().any(|peer| peer.wanted.contains(slot)) {
             return;
         }
-        self.replicas.record_local(key, flow.entry.backend());
+        self.replicas.record_flow(key);
 
-        // A node outside the slot's ranks leaves the refresh to the owners, unless it may know more than they do: it
-        // gets the packets of a scheduled flow, or has chosen the backend.
-        let is_outside = self.view.is_outside(slot, self.own.node);
-        if is_outside && !self.owns_scheduled_vip(&key, flow) && !self.is_own_choice(&key, flow) {
-            return;
-        }
-        // Only three replicas per flow are recorded. So a node outside the ranks refreshes only the first owner, which
+        // Only a few replicas per flow are recorded. So a node outside the ranks refreshes only the first owner, which
         // refreshes the others.
+        let is_outside = self.view.is_outside(slot, self.own.node);
         let owner = self.view.owner(slot);
         let is_refreshed = |id: NodeId, peer: &Peer| peer.state() == SyncState::InSync && (!is_outside || id == owner);
         let mut is_outdated = false;
@@ -140,15 +136,21 @@ impl FlowSender {
         }
     }
 
-    /// Returns whether this node chose the flow's backend, instead of learning it from a peer.
-    fn is_own_choice(&self, key: &FlowKey, flow: &Flow) -> bool {
-        self.replicas.origin(key, flow.entry).node == self.own.node
-    }
-
-    /// Returns whether this node owns the slot of the flow's VIP. It may then be the only node that sees its packets.
-    fn owns_scheduled_vip(&self, key: &FlowKey, flow: &Flow) -> bool {
-        self.view.extra_replica_services.contains(&flow.record.service)
-            && self.view.owner(key.slot_of_vip(&self.own.hash_key, self.view.slot_mask())) == self.own.node
+    /// Continues the search for deferred flows whose Maglev entries migrate. A closed one may be only half-closed, and
+    /// would lose its backend with this node once the migration has ended.
+    pub(super) fn copy_migrating_flows(&mut self, flows: &impl Flows, now: Time) {
+        let Some(mut place) = self.migration_cursor else { return };
+        let end = (place + POSITIONS_PER_TICK).min(flows.places());
+        while place < end {
+            if flows.entry_at(place).is_some_and(|entry| entry.is_deferred() && entry.is_assured())
+                && let Some(flow) = flows.at(place).filter(|flow| flows.is_migrating(flow))
+                && let Some(flow) = flows.end_deferral(flow)
+            {
+                self.handle_event(FlowKey::new(&flow.record.tuple, flow.v6), now, now);
+            }
+            place = flows.skip_empty(place + 1..end);
+        }
+        self.migration_cursor = (end < flows.places()).then_some(end);
     }
 
     fn collect_garbage_until(&mut self, part: usize) {
@@ -157,8 +159,10 @@ impl FlowSender {
     }
 }
 
-/// Returns the flow at a flow table position, if it is replicated.
+/// Returns the flow at a flow table position, if it is replicated. An open connection is no longer deferred then.
 fn replicated_flow_at(flows: &impl Flows, place: u64, now: Time) -> Option<(FlowKey, Flow)> {
-    let flow = flows.at(place).filter(|flow| is_replicated(flows, flow, now))?;
-    Some((FlowKey::new(&flow.record.tuple, flow.v6), flow))
+    let entry =
+        flows.entry_at(place).filter(|entry| entry.is_replicated() || entry.is_deferred() && entry.is_open())?;
+    let flow = if entry.is_deferred() { flows.end_deferral(flows.at(place)?)? } else { flows.at(place)? };
+    is_replicated(flows, &flow, now).then(|| (FlowKey::new(&flow.record.tuple, flow.v6), flow))
 }

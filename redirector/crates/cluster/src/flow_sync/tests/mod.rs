@@ -109,14 +109,31 @@ fn restarted_peer_gets_all_flows() {
 }
 
 #[test]
-fn copy_that_headless_forwarding_has_deleted_is_sent_again() {
+fn deferred_connection_is_copied_when_its_maglev_entry_migrates_or_a_scan_finds_it_open() {
     let mut world = World::new(2);
-    world.record(NodeId(1), 0, 1, FlowState::Established);
     world.run(SECOND);
-    world.delete_headless(NodeId(2), 0);
+    for (port, state) in (0..).zip([FlowState::Established, FlowState::Closing].repeat(2)) {
+        world.record_deferred(NodeId(1), port, state);
+    }
+    let are_copied = |world: &World| [0, 1, 2, 3].map(|port| world.node(NodeId(2)).flow(port).is_some());
+    world.node_mut(NodeId(1)).flows.migrating = [0, 1].into();
+    world.node_mut(NodeId(1)).machine.handle_pool_changes(1);
+    world.run(100 * MILLISECOND);
+    assert_eq!(are_copied(&world), [true, true, false, false]);
+    world.run(20 * SECOND);
+    assert_eq!(are_copied(&world), [true, true, true, false]);
+}
+
+#[test]
+fn deferred_connection_corrects_the_older_connection_of_a_peer() {
+    let mut world = World::new(2);
+    world.run(SECOND);
+    world.record_unheard(NodeId(2), 0, 2);
     world.run(200 * MILLISECOND);
-    assert_eq!(world.backend(NodeId(2), 0), Some("pool/b1"));
-    assert!(world.complete(NodeId(2)).contains(&NodeId(1)));
+    world.record_deferred(NodeId(1), 0, FlowState::Established);
+    world.close(NodeId(2), 0);
+    world.run(300 * MILLISECOND);
+    assert_eq!([1, 2].map(|node| world.backend(NodeId(node), 0)), [Some("pool/b1"); 2]);
 }
 
 #[test]
@@ -185,20 +202,19 @@ fn all_nodes_learn_of_the_last_packet_that_a_replica_has_served() {
 }
 
 #[test]
-fn isolated_nodes_agree_on_one_backend_after_reconnect() {
+fn isolated_nodes_agree_on_the_later_connection_after_reconnect() {
     let mut world = World::new(2);
     world.connect(NodeId(1), NodeId(2), false);
-    (0..20).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
-    (0..20).for_each(|port| world.record(NodeId(2), port, 2, FlowState::Established));
-    // All connections but the first three stay active on node 2.
+    let later = |port: u16| if port < 3 { 1 } else { 2 };
+    (0..20).for_each(|port| world.record(NodeId(3 - later(port)), port, 3, FlowState::Established));
+    world.run(SECOND);
+    (0..20).for_each(|port| world.record(NodeId(later(port)), port, later(port), FlowState::Established));
     world.run(20 * SECOND);
-    (3..20).for_each(|port| world.touch(NodeId(2), port));
     world.connect(NodeId(1), NodeId(2), true);
     world.run(4 * SECOND);
     world.assert_same();
     for port in 0..20 {
-        let backend = world.backend(NodeId(1), port);
-        assert_eq!(backend, Some(if port < 3 { "pool/b1" } else { "pool/b2" }), "{port}");
+        assert_eq!(world.backend(NodeId(1), port), Some(&*format!("pool/b{}", later(port))), "{port}");
     }
     let lost = [1, 2].map(NodeId).map(|id| world.node(id).receiver.counters.conflicts_lost);
     assert_eq!(lost, [17, 3]);
@@ -239,12 +255,12 @@ fn reused_ports_keep_the_backend_of_the_new_connection() {
 }
 
 #[test]
-fn new_owner_keeps_its_choice_after_the_previous_one_has_reopened_the_flow() {
+fn last_connection_from_a_port_wins_whichever_node_has_opened_it() {
     let mut world = World::new(2);
     world.record(NodeId(1), 0, 1, FlowState::Established);
-    for (node, backend, version) in [(1, 2, 1), (1, 2, 9), (2, 3, 9)] {
+    for (node, backend) in [(1, 2), (1, 2), (2, 3)] {
         world.run(SECOND);
-        world.reopen(NodeId(node), 0, backend, version);
+        world.record(NodeId(node), 0, backend, FlowState::Established);
     }
     world.run(SECOND);
     assert_eq!([1, 2].map(|node| world.backend(NodeId(node), 0)), [Some("pool/b3"); 2]);
@@ -261,15 +277,16 @@ fn late_copy_of_a_closed_connection_does_not_replace_one_whose_event_still_waits
     assert_eq!([1, 2].map(|node| world.backend(NodeId(node), 0)), [Some("pool/b2"); 2]);
 }
 
-/// A copy may miss a flow's last packets. So it must not decide a conflict, for or against a flow.
 #[test]
-fn copies_follow_the_node_that_serves_the_flow() {
+fn copies_resolve_a_conflict_as_the_nodes_that_have_opened_the_connections_do() {
     for served in [1, 3].map(NodeId) {
         let mut world = World::new(4);
         world.copy_to_all();
         [(1, 3), (1, 4), (2, 3), (2, 4)].into_iter().for_each(|(a, b)| world.connect(NodeId(a), NodeId(b), false));
-        (0..20).for_each(|port| world.record(NodeId(1), port, 1, FlowState::Established));
-        (0..20).for_each(|port| world.record(NodeId(3), port, 2, FlowState::Established));
+        for node in [NodeId(4 - served.0), served] {
+            (0..20).for_each(|port| world.record(node, port, node.0.min(2), FlowState::Established));
+            world.run(SECOND);
+        }
         for _ in 0..20 {
             world.run(SECOND);
             (0..20).for_each(|port| world.touch(served, port));

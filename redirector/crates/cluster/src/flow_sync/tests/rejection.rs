@@ -28,9 +28,8 @@ fn flow(port: u16) -> FlowCopy {
         service: 0,
         backend: 0,
         idle_s: 3,
-        age_s: 60,
-        version: 4,
-        origin: NodeId(1),
+        age_ms: 60_000,
+        serial: 4,
         source: Source::NONE,
     }
 }
@@ -197,6 +196,6 @@ fn received_flow_keeps_its_age_and_idle_time() {
         flow.entry.is_assured() && flow.entry.idle(world.now) == 4,
         "one second is added, because clocks are truncated"
     );
-    assert_eq!((flow.record.since, flow.record.version), (world.now - 60 * SECOND, 4));
+    assert_eq!((flow.record.since, flow.record.serial.0), (world.now - 60 * SECOND, 4));
     assert_eq!((world.backend(NodeId(2), 1), flow.record.service), (Some("pool/b2"), 102));
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use redirector_dataplane::flows::InsertResult;
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::{Address, Tuple, protocol};
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState, Serial, Timestamp};
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{NodeSet, Slot};
@@ -20,7 +20,8 @@ use redirector_types::time::Time;
 use crate::flow_sync::PeerCounters;
 use crate::flow_sync::identity::Identity;
 use crate::flow_sync::key::FlowKey;
-use crate::flow_sync::placement::{CLOCK_SKEW_S, View, needs_copy};
+use crate::flow_sync::merge::CLOCK_SKEW_S;
+use crate::flow_sync::placement::{View, needs_copy};
 use crate::flow_sync::receiver::FlowReceiver;
 use crate::flow_sync::replicated_flows::ReplicatedFlows;
 use crate::flow_sync::sender::{FlowSender, Outgoing, SendLimits};
@@ -46,6 +47,8 @@ pub(super) struct Table {
     by_key: RefCell<HashMap<FlowKey, usize>>,
     /// Number of the next inserts that fail.
     pub(super) refusals: Cell<usize>,
+    /// The client ports of the flows whose Maglev entries migrate.
+    pub(super) migrating: BTreeSet<u16>,
 }
 
 impl Table {
@@ -73,6 +76,16 @@ impl Flows for Table {
 
     fn at(&self, place: u64) -> Option<Flow> {
         self.places.borrow().get(place as usize).copied().filter(|flow| !flow.entry.is_empty())
+    }
+
+    fn end_deferral(&self, flow: Flow) -> Option<Flow> {
+        let flow = Flow { entry: flow.entry.with_deferred(false), ..flow };
+        self.set(FlowKey::new(&flow.record.tuple, false), flow.record, flow.entry);
+        Some(flow)
+    }
+
+    fn is_migrating(&self, flow: &Flow) -> bool {
+        self.migrating.contains(&flow.record.tuple.sport)
     }
 
     fn find(&self, key: &FlowKey) -> Option<Flow> {
@@ -120,7 +133,7 @@ pub(super) struct Node {
 
 impl Node {
     fn new(id: NodeId, incarnation: u64, view: View) -> Self {
-        let replicas = Arc::new(ReplicatedFlows::new(id, incarnation));
+        let replicas = Arc::new(ReplicatedFlows::new(incarnation));
         let own = Identity { node: id, cluster: CLUSTER, incarnation, hash_key: HASH_KEY };
         let flush_interval = Duration::from_millis(50);
         let pace = SendLimits { flush_interval, flows_per_second: 1_000, pending: PENDING, batch_bytes: 2_000 };
@@ -285,22 +298,27 @@ impl World {
         let state = FlowState::Established;
         let backend = u16::from(10 * id.0 + backend);
         let entry = FlowEntry::first(1, backend, state, false, now).refreshed(state, true, now);
+        let replaced = self.node(id).flow(port);
+        let serial = replaced.map_or(Serial::first(Timestamp::at(now), false), |flow| flow.record.serial.next());
         let record = FlowRecord {
             tuple: tuple(port),
             service: 100 + u16::from(id.0),
             since: now,
-            version: 1,
+            serial,
             binding: Binding::NONE,
         };
         self.node(id).flows.set(key(port), record, entry);
     }
 
-    /// A client connects again from its port, at a node whose slot has this version.
-    pub(super) fn reopen(&mut self, id: NodeId, port: u16, backend: u8, version: u32) {
-        let version = version.max(self.node(id).flow(port).expect("a flow").record.version);
-        self.record(id, port, backend, FlowState::Established);
+    /// Records a connection whose copies are deferred.
+    pub(super) fn record_deferred(&mut self, id: NodeId, port: u16, state: FlowState) {
+        self.record_unheard(id, port, 1);
         let flow = self.node(id).flow(port).expect("it was just recorded");
-        self.node(id).flows.set(key(port), FlowRecord { version, ..flow.record }, flow.entry);
+        self.node(id).flows.set(
+            key(port),
+            flow.record,
+            flow.entry.refreshed(state, true, self.now).with_deferred(true),
+        );
     }
 
     /// Records a flow of which a node has seen only the SYN.
@@ -313,9 +331,7 @@ impl World {
 
     fn send_event(&mut self, id: NodeId, port: u16) {
         let now = self.now;
-        let node = self.node_mut(id);
-        let backend = node.flow(port).expect("a flow").entry.backend();
-        node.machine.handle_event(key(port), backend, Time::from_nanos(now), Time::from_nanos(now));
+        self.node_mut(id).machine.handle_event(key(port), Time::from_nanos(now), Time::from_nanos(now));
     }
 
     /// A node sees a packet of a flow.
@@ -395,16 +411,6 @@ impl World {
     pub(super) fn kill(&mut self, id: NodeId) {
         self.node_mut(id).alive = false;
         self.view.alive.set(id.0, false);
-        self.set_view();
-    }
-
-    /// Headless forwarding on a node deletes a flow, and then ends.
-    pub(super) fn delete_headless(&mut self, id: NodeId, port: u16) {
-        let view = View { is_headless: true, ..self.view.clone() };
-        let node = self.node_mut(id);
-        node.machine.handle_view(view.clone());
-        node.receiver.handle_view(view);
-        node.flows.set(key(port), node.flow(port).expect("a flow").record, FlowEntry(0));
         self.set_view();
     }
 

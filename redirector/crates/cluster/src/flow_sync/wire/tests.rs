@@ -29,15 +29,15 @@ fn flow() -> impl Strategy<Value = FlowCopy> {
         (FlowState::Other, protocol::ICMP),
     ]);
     let addresses = (any::<bool>(), any::<[u32; 4]>(), any::<[u32; 4]>(), any::<u16>(), any::<u16>());
-    let numbers = (0..5u16, 0..5u16, 0..=super::IDLE_MAX_S, any::<u32>(), any::<u32>(), (1..=254u8).prop_map(NodeId));
+    let numbers = (0..5u16, 0..5u16, 0..=super::IDLE_MAX_S, any::<u64>(), any::<u32>(), (1..=254u8).prop_map(NodeId));
     (kinds, addresses, numbers).prop_map(
-        |((state, protocol), (v6, src, dst, sport, dport), (service, backend, idle_s, age_s, version, origin))| {
+        |((state, protocol), (v6, src, dst, sport, dport), (service, backend, idle_s, age_ms, serial, member))| {
             let address = |words: [u32; 4]| if v6 { Address { words } } else { Address::v4(words[0]) };
             let tuple = Tuple { src: address(src), dst: address(dst), sport, dport, protocol };
             let binding =
-                if sport < CHECK_PORTS.end { Binding::NONE } else { Binding::new(origin.0, dport as u8, sport) };
+                if sport < CHECK_PORTS.end { Binding::NONE } else { Binding::new(member.0, dport as u8, sport) };
             let source = Source { binding, place: binding.port().into() };
-            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle_s, age_s, version, origin, source }
+            FlowCopy { key: FlowKey::new(&tuple, v6), state, service, backend, idle_s, age_ms, serial, source }
         },
     )
 }
@@ -118,7 +118,7 @@ proptest! {
             for flow in &batch.flows {
                 let service = usize::from(flow.service);
                 let backend = usize::from(flow.backend);
-                prop_assert!(flow.origin.is_valid() && flow.idle_s <= super::IDLE_MAX_S);
+                prop_assert!(flow.idle_s <= super::IDLE_MAX_S);
                 writer.push(flow, &batch.services[service], &batch.backends[backend]).unwrap();
             }
         }
@@ -158,9 +158,8 @@ fn sample_flow() -> FlowCopy {
         service: 3,
         backend: 9,
         idle_s: 1,
-        age_s: 2,
-        version: 5,
-        origin: NodeId(1),
+        age_ms: 2,
+        serial: 5,
         source: Source::NONE,
     }
 }
@@ -187,7 +186,7 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
     }
     let udp = FlowKey::new(&Tuple { protocol: protocol::UDP, ..sample_flow().key.tuple() }, false);
     type Change = fn(&mut Batch, FlowKey);
-    let cases: [(&str, Change); 15] = [
+    let cases: [(&str, Change); 13] = [
         ("node id", |batch, _| batch.header.sender = NodeId::NONE),
         ("node id", |batch, _| batch.header.sender = NodeId(255)),
         ("name", |batch, _| batch.services[0].clear()),
@@ -201,8 +200,6 @@ fn other_versions_clusters_and_invalid_fields_are_rejected() {
         ("service", |batch, _| batch.flows[0].service = 1),
         ("backend", |batch, _| batch.flows[0].backend = 1),
         ("idle time", |batch, _| batch.flows[0].idle_s = super::IDLE_MAX_S + 1),
-        ("origin", |batch, _| batch.flows[0].origin = NodeId::NONE),
-        ("origin", |batch, _| batch.flows[0].origin = NodeId(255)),
     ];
     for (field, change) in cases {
         let mut batch = Batch::read(&bytes, CLUSTER).unwrap();

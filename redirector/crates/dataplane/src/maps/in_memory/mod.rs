@@ -64,6 +64,8 @@ pub struct MemoryTables {
     pub neighbours: RefCell<HashMap<u32, u64>>,
     /// The alive word of each path that is not alive, a value of [`alive`].
     pub paths_off: BTreeMap<u16, u64>,
+    /// The nodes that are not fit.
+    pub unfit: NodeSet,
     /// Sending node by source MAC address.
     pub peer_macs: HashMap<u64, ForwardedBy>,
     /// VIPs that this node holds, each with a [`HeldVip`].
@@ -121,6 +123,7 @@ impl MemoryTables {
             tables: HashMap::new(),
             neighbours: RefCell::default(),
             paths_off: BTreeMap::new(),
+            unfit: NodeSet::default(),
             peer_macs: HashMap::new(),
             held: HashMap::new(),
             evicted: RefCell::default(),
@@ -271,6 +274,10 @@ impl Tables for MemoryTables {
         Some(&self.desired.alive)
     }
 
+    fn unfit(&self) -> Option<&NodeSet> {
+        Some(&self.unfit)
+    }
+
     fn peer(&self, node: u8) -> Option<&Path> {
         // The map is an array: nodes that are not members have a zero path.
         static NONE: std::sync::LazyLock<Path> = std::sync::LazyLock::new(Path::default);
@@ -375,6 +382,12 @@ impl Tables for MemoryTables {
 
     fn port_share(&self, service: u16) -> PortShare {
         self.desired.port_shares.get(&service).copied().unwrap_or_default()
+    }
+
+    fn defer_flow(&self, v6: bool, index: u32) {
+        if self.flows.deferred.shared(0).push(v6, index) {
+            self.emit_flow_event(false, 0, FlowEvent::WAKE_UP);
+        }
     }
 
     fn emit_flow_event(&self, v6: bool, index: u32, entry: FlowEntry) {

@@ -2,11 +2,12 @@
 
 use redirector_ebpf::packet::{Frame, Packet};
 use redirector_ebpf::pipeline::flow::BucketKind;
+use redirector_ebpf::pipeline::owner::NodeList;
+use redirector_ebpf::pipeline::route::Hop;
 use redirector_ebpf::pipeline::subprograms::{NeighbourRequest, Subprograms};
 use redirector_ebpf::pipeline::{
-    PacketContext, admission, backend_search, canary, client_sequence, established, fast_path, flow, hash_fallback,
-    headless, mark, nat, neighbour, passive_check, path, process_packet, redispatch, reroute, schedule, service,
-    slow_path, snat, transmit_packet,
+    PacketContext, admission, backend_search, canary, client_sequence, fast_path, flow, hash_fallback, mark, nat,
+    neighbour, passive_check, path, process_packet, redispatch, route, schedule, service, snat, transmit_packet,
 };
 use redirector_ebpf::reason::Verdict;
 use redirector_ebpf::tables::eviction::Evictable;
@@ -28,10 +29,6 @@ impl Subprograms for MemoryTables {
         redispatch::find_redispatch(self, context).word()
     }
 
-    fn find_headless_target(&self, context: &PacketContext) -> u32 {
-        headless::find_headless_target(self, context)
-    }
-
     fn follows_ended_connection(&self, packet: &Packet) -> u8 {
         client_sequence::follows_ended_connection(self, packet).unwrap_or(false).into()
     }
@@ -40,8 +37,28 @@ impl Subprograms for MemoryTables {
         canary::find_pool(self, context)
     }
 
-    fn find_reroute_target(&self, context: &PacketContext) -> u8 {
-        reroute::find_reroute_target(self, context)
+    fn node_list(&self, slot: u32) -> NodeList {
+        NodeList::of_slot(self, slot).unwrap_or(NodeList(0))
+    }
+
+    fn hop_by_entry(&self, context: &PacketContext) -> Option<Hop> {
+        route::hop_by_entry(self, context)
+    }
+
+    fn hop_without_entry(&self, context: &PacketContext) -> Hop {
+        route::hop_without_entry(self, context).unwrap_or(Hop::NONE)
+    }
+
+    fn next_opener(&self, context: &PacketContext) -> Hop {
+        route::next_opener(self, context).unwrap_or(Hop::NONE)
+    }
+
+    fn detour(&self, context: &PacketContext) -> Hop {
+        route::detour(self, context).unwrap_or(Hop::NONE)
+    }
+
+    fn leave_flow(&self, context: &PacketContext) {
+        route::leave_flow(self, context);
     }
 
     fn replace_handshake(&self, context: &PacketContext, backend: u16) -> bool {
@@ -85,22 +102,6 @@ impl Subprograms for MemoryTables {
         fast_path::snat::reply(frame, self, &mut PacketContext::default())
     }
 
-    fn track<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict> {
-        fast_path::tracking::run(frame, self, service)
-    }
-
-    fn is_served_here(&self, context: &PacketContext) -> u8 {
-        slow_path::is_served_here(self, context).into()
-    }
-
-    fn distrust_replica(&self, context: &PacketContext) {
-        established::distrust_replica(self, &context.packet, context.hash);
-    }
-
-    fn renew_record(&self, context: &PacketContext) {
-        flow::renew_record(self, context);
-    }
-
     fn evict_redundant_flow(&self, context: &PacketContext, bucket: BucketKind, evictable: Evictable) -> bool {
         hash_fallback::evict_redundant_flow(self, context, bucket, evictable).is_some()
     }
@@ -111,10 +112,6 @@ impl Subprograms for MemoryTables {
 
     fn backend_by_hash(&self, context: &PacketContext, index: u32) -> Option<u16> {
         hash_fallback::backend_by_hash(self, || self.record(context.packet.v6, index), context.packet.v6)
-    }
-
-    fn find_flow_index(&self, context: &PacketContext) -> Option<u32> {
-        reroute::find_flow_index(self, context)
     }
 
     fn is_snat_backend(&self, backend: u16) -> bool {

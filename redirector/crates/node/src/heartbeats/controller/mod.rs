@@ -1,14 +1,13 @@
 //! Liveness controller: decides which peers are alive, and whether this node may serve. Feeds the failure detector from
 //! the maps, and writes its decisions to the alive bits. Without I/O.
 
+mod agents;
 mod eligibility;
 mod events;
-mod headless;
 mod lost_flows;
 mod one_way;
 mod port_sync;
 mod readiness;
-mod replica_lease;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,8 +26,8 @@ use redirector_types::time::Time;
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::SipHasher24 as SipHasher128;
 
+use self::agents::Agents;
 pub use self::events::ContactLoss;
-use self::headless::HeadlessPeers;
 use self::lost_flows::LostFlows;
 use self::one_way::LastRequest;
 use self::port_sync::{PortSync, quarantine_boot_range};
@@ -76,7 +75,7 @@ pub struct LivenessController {
     has_only_lossier_peers: bool,
     /// Status in the last heartbeat of each peer that replies.
     node_status: BTreeMap<NodeId, NodeStatus>,
-    headless: HeadlessPeers,
+    agents: Agents,
     lost_flows: LostFlows,
     last_requests: BTreeMap<(NodeId, u8), LastRequest>,
     events: Vec<Event>,
@@ -170,7 +169,7 @@ impl LivenessController {
         }
 
         self.incarnation = heartbeat_config.incarnation;
-        self.headless.configure(config);
+        self.agents.configure(config);
         self.min_shed_level = config.limits.min_shed_level;
         self.interval = heartbeat_config.interval;
         self.timeout = config.liveness.heartbeat.timeout() + Duration::from_nanos(heartbeat_config.reply_timeout_ns);
@@ -236,7 +235,7 @@ impl LivenessController {
         let gives_away = self.record.hands_over() || self.rule.is_pending();
         self.record.state() == SelfState::Active
             && !gives_away
-            && !self.headless.is_requested()
+            && !self.agents.is_catching_up()
             && self.faulty_peers.is_empty()
             && peers.all(|state| matches!(state, Peer::Alive))
     }
@@ -312,6 +311,7 @@ impl LivenessController {
         self.update_record(maps, delivered, committed, time);
         self.update_lacks_flows(maps, delivered, time);
         self.update_outdated_peers(maps, time);
+        self.update_agents(maps, delivered, time);
         self.publish_status(maps);
     }
 
@@ -340,8 +340,8 @@ impl LivenessController {
                 CommittedView::Unknown => peer.admitted || !is_bootstrapped,
                 CommittedView::NoConsensus => true,
             };
-            // Treat a faulty peer as not serving at once, since moving its slots takes seconds. Rerouted packets must
-            // avoid it too: a packet is rerouted only once.
+            // Treat a faulty peer as not serving at once, since moving its slots takes seconds. Packets that are passed
+            // on would be lost there too.
             seen.is_committed &=
                 !self.faulty_peers.get(&node).is_some_and(|links| links.must_be_avoided(self.self_report.links.reach));
             seen.is_committed &= !isolated_peers.contains(&node);
@@ -401,7 +401,6 @@ impl LivenessController {
     /// Sets what this node's heartbeats say about it.
     fn publish_status(&self, maps: &impl LivenessTables) {
         let SelfReport { health, load, shed, links, .. } = self.self_report;
-        let requests_headless = self.headless.is_requested();
         let link_grade =
             LinkGrade { reach: links.reach, gaps: links.gaps, is_out: self.record.verdict.is_link_fault() }.byte();
         let node_status = NodeStatus {
@@ -409,7 +408,7 @@ impl LivenessController {
             health,
             load,
             shed,
-            requests_headless,
+            is_behind: self.agents.is_catching_up() || self.record.is_outdated,
             link_grade,
             agent_age: 0,
         };

@@ -83,8 +83,8 @@ impl LivenessController {
         self.readiness.awaits_checks = awaits_checks;
     }
 
-    /// Clears `lacks_flows` once all reachable peers have sent their flows. Until then, source NAT creates no bindings
-    /// in new maps, since an unknown flow may already have one on a peer.
+    /// Clears `lacks_flows` once all reachable peers have sent their flows. Until then, source NAT resets no unknown
+    /// connection, since a peer may have its source port.
     pub(super) fn update_lacks_flows(
         &mut self,
         maps: &impl LivenessTables,

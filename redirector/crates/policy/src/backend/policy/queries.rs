@@ -64,7 +64,7 @@ impl BackendPolicy {
         self.findings.trust == Trust::Lost && self.has_one_active()
     }
 
-    /// Returns a cap on this node's health score if it must give up its VIPs and slots. `None` if rerouting packets is
+    /// Returns a cap on this node's health score if it must give up its VIPs and slots. `None` if passing packets on is
     /// enough.
     ///
     /// A node hands over only to a healthier one. So the node that misses the fewest backends stays.
@@ -74,7 +74,7 @@ impl BackendPolicy {
             return Some(0);
         }
 
-        // The replies of a backend behind NAT cannot be rerouted, so another node must become its gateway.
+        // The replies of a backend behind NAT cannot be passed on, so another node must become its gateway.
         let is_isolated = self.isolated_at().is_some_and(|at| now - at < EJECTION_TIME);
         let missed = self.missed_behind_nat.values().filter(|due| is_isolated || now >= **due);
         // If no backend is missed, the division gives `None`.

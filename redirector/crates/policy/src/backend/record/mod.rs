@@ -179,7 +179,7 @@ impl BackendRecord {
             (Rotation::Orphaned, ..) => BackendState::Orphaned,
             // As in the next arm, but UDP flows that have left a refusing server must not return when its host dies.
             (.., PoolMode::Normal) if self.is_left_to_peers() && self.keeps_only_tcp => BackendState::Orphaned,
-            // XDP reroutes its packets in this state, and a peer that reaches the server decides about their flows.
+            // XDP passes its packets on in this state, and a peer that reaches the server decides about their flows.
             _ if self.is_left_to_peers() => BackendState::Draining,
             // The Maglev table has no other backend to name, so XDP must reject the new flows.
             (.., PoolMode::Rejecting) if self.admin.is_active() && when_down.keeps_connections() => {
@@ -195,7 +195,7 @@ impl BackendRecord {
             // Panic mode keeps using a dead backend. But `on_down` applies briefly, or its connections would hang.
             (.., PoolMode::Panic { .. }) if is_reset_due => when_down,
             _ if self.admin.is_active() => BackendState::Active,
-            // All nodes would reroute the packets of a draining backend, perhaps to one that has lost its path.
+            // All nodes would pass on the packets of a draining backend, perhaps to one that has lost its path.
             (.., PoolMode::Panic { .. }) if self.failure.is_some() => BackendState::Unhealthy,
             _ => BackendState::Draining,
         }
@@ -288,7 +288,7 @@ impl BackendRecord {
 
     /// Returns whether the backend gets new flows, and can respond to them.
     pub(super) fn is_serving(&self) -> bool {
-        // If only this node has lost its path, packets are rerouted through a peer, except in panic mode.
+        // If only this node has lost its path, packets are passed on to a peer, except in panic mode.
         let is_reachable = self.failure.is_none() || self.pool_mode == PoolMode::Normal;
         is_reachable && self.packet_state() == BackendState::Active
     }

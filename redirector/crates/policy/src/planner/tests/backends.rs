@@ -203,29 +203,6 @@ fn new_weight_does_not_wait_for_long_for_late_nodes() {
     }
 }
 
-/// The data plane of node 3 serves, and still sends new flows to the failed backend.
-#[test]
-fn failed_backend_moves_slots_of_node_without_agent_early() {
-    for (is_down, expected) in [(false, 30_000), (true, 1_000)] {
-        let mut world = with_slow_start(3, &["one", "two", "three"], 1, 0);
-        world.settle();
-        world.reports.remove(&NodeId(3));
-        let dead = for_web(BTreeSet::from(["one".to_owned()]));
-        for report in world.reports.values_mut() {
-            report.unreachable_agents.insert(NodeId(3));
-            report.backends = failing(if is_down { dead.clone() } else { BTreeMap::new() });
-        }
-        let began = world.now;
-        let uses_node = |slot: &Slot| slot.ranks[0] == NodeId(3) || is_down && slot.previous == NodeId(3);
-        while world.state.slots.iter().any(uses_node) {
-            world.wait(1);
-            assert!(world.now - began < MINUTE, "node 3 keeps its slots");
-        }
-        let took = (world.now - began).as_millis();
-        assert!((expected..expected + 5_000).contains(&took), "{took} ms, a backend is down: {is_down}");
-    }
-}
-
 /// Advances time by `ms` while all entries have old flows. Returns the parts of `one`'s drain time that have passed.
 fn drain_for(world: &mut World, ms: usize) -> Option<u8> {
     keep_old_flows_on_all_entries(world);

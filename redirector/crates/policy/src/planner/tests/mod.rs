@@ -299,7 +299,7 @@ fn previous_owner_is_cleared_after_new_flows_expired() {
 }
 
 #[test]
-fn previous_owner_without_agent_stays_while_it_can_forward_headless() {
+fn previous_owner_without_agent_stays_until_it_has_sent_its_flows() {
     let mut world = World::of(3);
     world.times.new_flows = Duration::ZERO;
     world.settle();
@@ -307,9 +307,7 @@ fn previous_owner_without_agent_stays_while_it_can_forward_headless() {
         slot.previous = slot.ranks[1];
     }
     for id in [1, 2] {
-        let report = world.report(id);
-        report.unreachable_agents.insert(NodeId(3));
-        report.headless_capable.insert(NodeId(3));
+        world.report(id).unreachable_agents.insert(NodeId(3));
     }
     let passes = PlannerTimeouts::default().forwarding.as_millis() / 100;
     let previous_owners_after = |world: &mut World, passes| {
@@ -320,7 +318,6 @@ fn previous_owner_without_agent_stays_while_it_can_forward_headless() {
 
     for report in world.reports.values_mut() {
         report.unreachable_agents.clear();
-        report.headless_capable.clear();
     }
     assert_eq!(previous_owners_after(&mut world, passes - 1), [0, 3].into(), "its agent must send its flows first");
     assert_eq!(previous_owners_after(&mut world, 2), [0].into());
