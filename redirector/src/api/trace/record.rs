@@ -26,7 +26,7 @@ pub(crate) struct TraceRecord {
     protocol: Option<String>,
     reason: String,
     service: Option<String>,
-    /// Slot and owner, if the packet needed an owner.
+    /// For a tracked flow: its slot, and the node that serves the packet or gets it next.
     slot: Option<u32>,
     owner: Option<String>,
     has_flow_entry: bool,
@@ -124,7 +124,7 @@ mod tests {
         PacketContext {
             packet: Packet { tuple, l3_len: 60, ..Packet::default() },
             service: Some(Service { id: 2, pool: 3, tracking: 1, ..Service::default() }),
-            forwarded_by: ForwardedBy::forwarded(3),
+            forwarded_by: ForwardedBy::new(3, redirector_ebpf::pipeline::mark::Mark::FIRST),
             slot: 777,
             owner: 1,
             has_flow_entry: true,

@@ -8,7 +8,8 @@ use redirector_config::Prefix;
 use redirector_dataplane::maps::held_vips;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
-use redirector_ebpf::pipeline::{owner, path};
+use redirector_ebpf::pipeline::owner::NodeList;
+use redirector_ebpf::pipeline::path;
 use redirector_ebpf::tables::flow::FlowState;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::service::{Service, option};
@@ -189,6 +190,7 @@ pub(crate) struct FlowReader {
     local: LocalMaps,
     slots: Vec<Slot>,
     alive: NodeSet,
+    unfit: NodeSet,
     backends: HashMap<u16, FlowBackend>,
     services: HashMap<u16, String>,
     /// Services whose flows share slots.
@@ -205,6 +207,7 @@ impl FlowReader {
         Ok(Self {
             slots: local.maps.slots()?,
             alive: local.maps.liveness.alive(),
+            unfit: local.maps.liveness.unfit(),
             backends: backends(&local)?,
             services,
             shared_slots: sharing.map(|service| (service.id, service)).collect(),
@@ -285,7 +288,11 @@ impl FlowReader {
             hash = service.slot_hash(hash, &node.hash_key, &flow.record.tuple, flow.v6);
         }
         let slot = hash.slot(node.slot_mask);
-        let owner = match self.slots.get(slot as usize).map_or(0, |slot| owner::first_alive(slot, &self.alive)) {
+        let owner = match self
+            .slots
+            .get(slot as usize)
+            .map_or(0, |slot| NodeList::of(slot, &self.alive, &self.unfit).owner())
+        {
             // If no owner is alive, each node serves the packets that it receives.
             0 => node.id,
             owner => owner,

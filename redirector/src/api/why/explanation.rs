@@ -10,8 +10,9 @@ use redirector_ebpf::abi::PATHS;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::admission::{self, is_shed};
 use redirector_ebpf::pipeline::old_flow::{self, OldFlow, PacketOf};
+use redirector_ebpf::pipeline::owner::NodeList;
 use redirector_ebpf::pipeline::path::SelectedPath;
-use redirector_ebpf::pipeline::{self, PacketContext, canary, maglev, owner, path};
+use redirector_ebpf::pipeline::{self, PacketContext, canary, maglev, path};
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::kind as path_kind;
@@ -46,6 +47,8 @@ impl Explanation {
         let service = context.service;
         let slot_number = service.map_or(hash, |_| context.hash).slot(node.slot_mask);
         let slot = tables.slot(slot_number).copied().unwrap_or_default();
+        let list = NodeList::of(&slot, &tables.desired.alive, &tables.unfit);
+        let owner = if list.is_owner(node.id) { node.id } else { list.owner() };
         let is_scheduled = service.is_some_and(|service| service.has(option::SCHEDULED | option::PER_DATAGRAM));
         let entry_hash = service
             .map_or(hash, |service| maglev::entry_hash(&service, &node.hash_key, &query.tuple(), query.v6(), hash));
@@ -95,8 +98,8 @@ impl Explanation {
             version: (slot != Slot::default()).then_some(slot.version),
             ranks: ranks(tables, names, &slot),
             previous_owner: names.node_if(NodeId(slot.previous)),
-            owner: names.node_if(NodeId(context.owner)),
-            owner_reason: lookup.map(|lookup| owner_reason(tables, &slot, &context, &lookup)),
+            owner: (context.owner != 0).then(|| names.node(NodeId(owner))),
+            owner_reason: lookup.map(|_| owner_reason(tables, &slot, list, &context)),
             flow: tracked.map(|flow| known_flow(tables, names, &flow)),
             backend: row.map(|_| names.backend(backend).1),
             backend_from: row.map(|_| backend_origin(&context, is_scheduled).to_owned()),
@@ -227,7 +230,9 @@ fn translation_note(explanation: &Explanation, path: &Path) -> Option<String> {
     let rest = match (path.kind, explanation.flow.as_ref().and_then(|flow| flow.translated_source)) {
         (path_kind::NAT, _) => "replies must pass a node".to_owned(),
         (path_kind::SNAT, Some(source)) => format!("the source becomes {source}"),
-        (path_kind::SNAT, None) => "a new flow gets a free port of its owner's source address".to_owned(),
+        (path_kind::SNAT, None) => {
+            "a new flow gets a free port of the source address of the node that opens it".to_owned()
+        }
         _ => return None,
     };
     Some(format!("the destination becomes {backend}; {rest}"))
@@ -256,55 +261,45 @@ fn resets_old_flows(tables: &MemoryTables, lookup: &maglev::MaglevLookup) -> boo
     lookup.maglev_entry.is_migrating() && rule == OldFlow::Reset
 }
 
-/// Says why this owner serves the packet, or why no owner is needed.
-fn owner_reason(tables: &MemoryTables, slot: &Slot, context: &PacketContext, lookup: &maglev::MaglevLookup) -> String {
-    let me = tables.desired.node.id;
-    let alive = &tables.desired.alive;
-    let first = owner::first_alive(slot, alive);
-    let needed = match context.service {
-        Some(service) if service.has_override() => "the service has a pool override",
-        _ if lookup.maglev_entry.is_migrating() => "the Maglev entry is migrating",
-        _ => "the service is stateful",
-    };
-    if context.verdict.reason == Reason::ForwardedFinal && context.path != 0 {
-        return "rerouted: no path from this node to the backend is alive".to_owned();
-    }
-    if tables.desired.node.is_headless != 0 && context.verdict.reason == Reason::Forwarded {
-        return "headless forwarding: a backend has failed while this node had no agent".to_owned();
-    }
-    if !lookup.needs_owner {
+/// Says why a node owns the flow's slot, and why the packet is served here or passed on.
+fn owner_reason(tables: &MemoryTables, slot: &Slot, list: NodeList, context: &PacketContext) -> String {
+    if context.owner == 0 && !context.lookup.is_tracked {
         return "not needed: any node may serve a stateless service whose Maglev entry is not migrating".to_owned();
     }
-    if context.owner == 0 {
-        return format!("{needed}, but an earlier stage has handled the packet");
+    let rank = match slot.ranks.iter().position(|node| *node == list.owner()) {
+        _ if list.owner() == 0 => "no node of the slot is alive".to_owned(),
+        Some(0) => "it is the slot's primary".to_owned(),
+        Some(rank) => format!("it has rank {} in the slot, and no node before it is alive and fit", rank + 1),
+        None => "it is the slot's previous owner, and no other node of the slot is alive".to_owned(),
+    };
+    match route_reason(tables, list, context) {
+        Some(route) => format!("{rank}; {route}"),
+        None => rank,
     }
-    let was_headless = tables.desired.node.was_headless != 0;
-    if context.verdict.reason == Reason::ForwardedFinal && was_headless && context.owner != slot.previous {
-        return format!("{needed}; this node has forwarded to it while headless, so it may track the flow");
+}
+
+fn route_reason(tables: &MemoryTables, list: NodeList, context: &PacketContext) -> Option<&'static str> {
+    let node = &tables.desired.node;
+    if context.owner == 0 || context.owner == node.id && list.is_owner(node.id) {
+        return None;
     }
-    if context.verdict.reason == Reason::ForwardedFinal {
-        return format!("{needed}; it is the slot's previous owner, which may track the flow");
+    if context.owner == node.id {
+        let is_known = context.has_flow_entry && !context.has_new_entry;
+        return Some(if is_known {
+            "this node knows the flow, so it serves it"
+        } else {
+            "this node opens the flow itself"
+        });
     }
-    if first == 0 {
-        return format!("{needed}; no owner of the slot is alive, so this node serves it");
-    }
-    if context.is_served_here != 0 && !context.has_flow_entry {
-        return format!("{needed}; this node cannot send the packet to the slot's owner, so it serves it");
-    }
-    if context.owner != first && context.is_served_here != 0 && slot.previous != me {
-        return format!("{needed}; the flow is established, so this node serves it from its copy");
-    }
-    if context.owner != first {
-        let role = if slot.previous == me { ", when it was the owner" } else { "" };
-        return format!("{needed}; this node tracks the flow since an earlier version of the slot{role}");
-    }
-    match slot.ranks.iter().position(|node| *node == first) {
-        Some(0) => format!("{needed}; it is the slot's primary"),
-        rank => format!(
-            "{needed}; it has rank {} in the slot, and no node before it is alive",
-            rank.map_or(0, |rank| rank + 1)
-        ),
-    }
+    Some(if context.path != 0 {
+        "this node passes the packet on, since it lacks a path to the backend or a source port"
+    } else if node.is_stale != 0 {
+        "this node passes the packet on, since it has no agent or outdated tables"
+    } else if context.packet.is_syn() {
+        "this node leaves it to the owner to open this flow"
+    } else {
+        "this node passes the packet on to one that may know the flow"
+    })
 }
 
 fn path_reason(tables: &MemoryTables, backend: &Backend) -> String {

@@ -31,7 +31,7 @@ pub(super) fn read(
 ) -> Result<MemoryTables, MapsError> {
     let mut tables = MemoryTables::new(desired, 1);
     tables.now.set(now());
-    tables.local_status.replica_lease_until.store(maps.liveness.local_status().replica_lease_until.load());
+    tables.unfit = maps.liveness.unfit();
     tables.ingress = tables.desired.interfaces.iter().position(|interface| interface.ifindex != 0).unwrap_or(0) as u8;
     for (id, _) in names.registry.of(kind::NEIGHBOUR) {
         let word = maps.neighbours.get(&id, 0).map_err(reading("NEIGHBOURS"))?;

@@ -46,7 +46,7 @@ pub struct Explanation {
     pub ranks: Vec<Rank>,
     /// The slot's owner before the last change.
     pub previous_owner: Option<String>,
-    /// The node that serves the flow. `None`: any node does.
+    /// The slot's owner, which is asked first for a flow that a node does not know. `None`: the flow is not tracked.
     pub owner: Option<String>,
     pub owner_reason: Option<String>,
     /// This node's flow entry.

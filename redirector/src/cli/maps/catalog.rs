@@ -74,11 +74,13 @@ const FLOWS: &[Map] = &[
     map("PORT_SHARES", "source ports that only one service may use", flows::port_shares),
     map("FRAGMENTS", "where the further fragments of a packet go", flows::fragments),
     map("FLOW_EVENTS", "queue of changed flows, for flow sync", |decoder| decoder.ring("FLOW_EVENTS")),
+    map("DEFERRED_FLOWS", "new connections that get copies only if they last", flows::deferred),
 ];
 
 const OWNERSHIP: &[Map] = &[
     map("SLOTS", "the nodes that may own each slot, best first", nodes::slots),
     map("ALIVE_NODES", "which nodes may own slots now", nodes::alive),
+    map("UNFIT_NODES", "nodes that leave new flows to the others", nodes::unfit),
     map("PEER_PATHS", "paths to the other nodes", paths::to_peers),
     map("PEER_EGRESS", "the interface in use to each other node", nodes::egress),
     map("PEER_MACS", "MAC addresses that mark a packet as forwarded", nodes::macs),

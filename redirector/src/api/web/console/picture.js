@@ -111,9 +111,8 @@ function edges(vips, nodes, pools) {
     for (const service of vip.services) {
       const pool = pools.find((pool) => pool.name === service.pool);
       if (!pool) continue;
-      // A stateless service is served where it enters, and a stateful one by the owners of its slots.
-      const servers = service.stateful || service.has_override ? hubs : entries(vip);
-      servers.forEach(({ key, part }) => add(key, `pool ${pool.name}`, service.packets * part, service.state === "down"));
+      // Packets are served where they enter.
+      entries(vip).forEach(({ key, part }) => add(key, `pool ${pool.name}`, service.packets * part, service.state === "down"));
     }
   }
   return [...lines.values()];

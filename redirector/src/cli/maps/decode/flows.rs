@@ -59,7 +59,8 @@ fn flow_entry(decoder: &Decoder, flow: &Flow) -> Entry {
         backend: decoder.names.backend_if(flow.entry.backend()), state: state(flow), idle_s: idle_s(flow, now()),
         assured: flow.entry.is_assured(), ambiguous: flow.entry.ambiguous().then_some(true),
         service: decoder.names.service(flow.record.service), age_s: age_s(flow, now()),
-        snat_source: flow.translated_source(&decoder.node.snat_sources), slot_version: flow.record.version,
+        snat_source: flow.translated_source(&decoder.node.snat_sources),
+        deferred: flow.entry.is_deferred().then_some(true), guessed: flow.record.serial.is_guess().then_some(true),
         counted_for: decoder.names.backend_if(decoder.maps.flows.counted_backend(flow.v6, flow.index())))
     .at(flow.index())
 }
@@ -68,6 +69,11 @@ fn snat_port(Decoder { names, node, .. }: &Decoder, flow: &Flow) -> Entry {
     entry!(protocol: protocol(flow.record.tuple.protocol), source: flow.translated_source(&node.snat_sources) =>
         client: flow.source(), backend: names.backend_if(flow.entry.backend()),
         node: names.node(NodeId(flow.record.binding.member())), vip: flow.destination())
+}
+
+pub(in crate::cli::maps) fn deferred(decoder: &Decoder) -> Result<Contents<'_>> {
+    let used = decoder.maps.flows.deferred_by_cpu().enumerate().filter(|(_, connections)| *connections != 0);
+    Ok(Contents::of(used.map(|(cpu, connections)| entry!(cpu: cpu => connections: connections))))
 }
 
 /// Counts the entries of the fragment table by service. Their keys are hashes, so the packets cannot be named.

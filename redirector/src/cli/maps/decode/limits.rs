@@ -5,18 +5,19 @@ use anyhow::Result;
 use aya::maps::{Map, PerCpuArray};
 use redirector_base::clock::now;
 use redirector_ebpf::pipeline::admission::LEVEL_MAX;
+use redirector_ebpf::pipeline::route::ROUNDS_PER_S;
 use redirector_ebpf::tables::{RATE_LIMITS, UNSENT_REPLIES_PER_S};
 
 use super::{Contents, Decoder, entries_of, nonzero};
 use crate::cli::maps::entry::entry;
 
 /// The names of [`redirector_ebpf::tables::RateLimit`], by number.
-const NAMES: [&str; RATE_LIMITS] = ["new-flows", "inserts", "replies", "unsent-replies"];
+const NAMES: [&str; RATE_LIMITS] = ["new-flows", "inserts", "replies", "unsent-replies", "rounds"];
 
 /// Decodes each limit, with the service that has used most of it.
 pub(in crate::cli::maps) fn per_cpu(decoder: &Decoder) -> Result<Contents<'_>> {
     let node = &decoder.node;
-    let rates = [node.new_flows, node.flow_inserts_per_s, node.replies, UNSENT_REPLIES_PER_S];
+    let rates = [node.new_flows, node.flow_inserts_per_s, node.replies, UNSENT_REPLIES_PER_S, ROUNDS_PER_S];
     let map = PerCpuArray::<_, [u64; RATE_LIMITS]>::try_from(Map::PerCpuArray(decoder.pin("RATE_LIMITS")?))?;
     let services = entries_of(map.iter(), "RATE_LIMITS")?;
     Ok(Contents::of(NAMES.into_iter().zip(rates).enumerate().map(|(limit, (name, rate))| {

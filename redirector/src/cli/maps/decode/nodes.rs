@@ -1,10 +1,9 @@
 //! Decoders for `maps dump`, one for each BPF map of this node, slot ownership and heartbeats. Secrets are left out.
 
 use anyhow::Result;
-use redirector_base::clock::now;
 use redirector_ebpf::abi::{INTERFACES_MAX, NODES};
 use redirector_ebpf::peer_liveness::ROUND;
-use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_ebpf::pipeline::owner::NodeList;
 use redirector_ebpf::tables::liveness::{NodeStatus, TrackedPeer, state};
 use redirector_ebpf::tables::{ForwardedBy, NodeSet, Path, Slot};
 use redirector_tables::address::ip;
@@ -29,7 +28,7 @@ pub(in crate::cli::maps) fn local(Decoder { names, node, .. }: &Decoder) -> Resu
         shed_level: node.shed_level, min_shed_level: node.min_shed_level, replies_to_denied: node.reply_to_denied != 0,
         new_flow_limit: nonzero(node.new_flows), source_limit: nonzero(node.new_flows_per_source),
         insert_limit: nonzero(node.flow_inserts_per_s), reply_limit: node.replies, idle_timeouts_seconds: node.idle,
-        is_headless: node.is_headless != 0, was_headless: node.was_headless != 0, is_in_drill: node.is_in_drill != 0,
+        is_stale: node.is_stale != 0, is_in_drill: node.is_in_drill != 0,
         is_tracing: node.trace != 0, has_nat: node.has_nat != 0, has_vip_prefixes: node.prefixes != 0)]))
 }
 
@@ -40,12 +39,12 @@ pub(in crate::cli::maps) fn names(decoder: &Decoder) -> Result<Contents<'_>> {
 
 pub(in crate::cli::maps) fn slots(decoder: &Decoder) -> Result<Contents<'_>> {
     let Decoder { maps, names, .. } = decoder;
-    let alive = maps.liveness.alive();
+    let (alive, unfit) = (maps.liveness.alive(), maps.liveness.unfit());
     let slots = maps.slots()?;
     let fill = Fill { used: Some(slots.len()), capacity: Some(slots.len()), inner_bytes: size_of_val(&slots[..]) };
     let values = (0..).zip(slots.iter().map(|slot| (slot.ranks, slot.previous, slot.version))).collect();
     let contents = decoder.runs(values, move |index, (ranks, previous, version)| {
-        let owner = first_alive(&Slot { ranks, ..Slot::default() }, &alive);
+        let owner = NodeList::of(&Slot { ranks, previous, ..Slot::default() }, &alive, &unfit).owner();
         let ranks: Vec<_> = ranks.into_iter().filter_map(|node| names.node_if(NodeId(node))).collect();
         entry!(slot: index =>
             owner: names.node_if(NodeId(owner)), ranks: ranks, previous: names.node_if(NodeId(previous)),
@@ -60,6 +59,11 @@ pub(in crate::cli::maps) fn alive(Decoder { maps, names, .. }: &Decoder) -> Resu
     let contents = Contents::of(known.map(|node| entry!(node: names.node(node) => alive: alive.is_alive(node.0))));
     let fill = Fill { used: Some(members(names, &alive).len()), capacity: Some(NodeId::all().count()), inner_bytes: 0 };
     Ok(Contents { fill, ..contents })
+}
+
+pub(in crate::cli::maps) fn unfit(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
+    let unfit = members(names, &maps.liveness.unfit());
+    Ok(Contents::of(unfit.into_iter().map(|node| entry!(node: node => fit: false))))
 }
 
 pub(in crate::cli::maps) fn egress(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
@@ -93,10 +97,9 @@ pub(in crate::cli::maps) fn local_status(decoder: &Decoder) -> Result<Contents<'
     let status = NodeStatus::of(local.node_status.load());
     Ok(Contents::of([entry!(=>
         state: state_name(status.state), health: status.health, load_percent: status.load, shed_level: status.shed,
-        link_grade: status.link_grade, requests_headless: status.requests_headless,
+        link_grade: status.link_grade, is_behind: status.is_behind,
         agent_age_us: age_us(&local.agent), sent_ago_us: age_us(&local.sender),
         synced_ago_us: age_us(&local.synced_at), applied_index: local.applied.load(),
-        has_replica_lease: local.replica_lease_until.load() > now(),
         slots_digest: digest(local.slots.load()), pools_digest: digest(local.pools.load()))]))
 }
 
@@ -124,7 +127,7 @@ pub(in crate::cli::maps) fn link_rx(Decoder { maps, names, .. }: &Decoder) -> Re
             heard_ago_us: age_us, state: state_name(status.state), health: status.health, load_percent: status.load,
             shed_level: status.shed, agent_age_us: u64::from(status.agent_age) * 1000,
             sees_alive: members(names, &view), link_grade: status.link_grade,
-            requests_headless: status.requests_headless, last_request: rx.last_peer_request.load(),
+            is_behind: status.is_behind, last_request: rx.last_peer_request.load(),
             last_reply: rx.last_reply.load(), incarnation: rx.incarnation.load(),
             applied_index: rx.applied.load(), slots_digest: digest(rx.slots.load()),
             pools_digest: digest(rx.pools.load())))

@@ -123,8 +123,8 @@ struct Origin {
     node: String,
     /// Whether its agent has written to the maps in the last seconds.
     has_agent: bool,
-    /// Whether it leaves new flows to a peer, since it has no agent.
-    is_headless: bool,
+    /// Whether it leaves new flows to a peer, since its tables may be outdated.
+    is_stale: bool,
 }
 
 impl Origin {
@@ -132,15 +132,16 @@ impl Origin {
         Self {
             node: names.node(NodeId(node.id)),
             has_agent: age_us(&maps.liveness.local_status().agent).is_some_and(|age_us| age_us < AGENT_TIMEOUT / 1000),
-            is_headless: node.is_headless != 0,
+            is_stale: node.is_stale != 0,
         }
     }
 }
 
 impl fmt::Display for Origin {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let remark = match (self.has_agent, self.is_headless) {
-            (_, true) => " (no agent, headless forwarding)",
+        let remark = match (self.has_agent, self.is_stale) {
+            (false, true) => " (no agent, leaves new flows to its peers)",
+            (true, true) => " (catching up, leaves new flows to its peers)",
             (false, false) => " (no agent)",
             (true, false) => "",
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use redirector_ebpf::pipeline::owner::first_alive;
+use redirector_ebpf::pipeline::owner::NodeList;
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
@@ -32,7 +32,7 @@ struct SlotsView {
 struct Owner {
     name: String,
     alive: bool,
-    /// Slots in which it is the first node that is alive.
+    /// Slots in which it is the first node that is alive and fit.
     owns: usize,
     primary: usize,
     secondary: usize,
@@ -49,18 +49,24 @@ impl SlotsView {
         let LocalMaps { maps, names, node, .. } = local;
         let slots = maps.slots()?;
         let members = NodeId::all().filter(|id| id.0 == node.id || maps.liveness.find_tracked_peer(*id).is_some());
-        let nodes = owners(names, members, &slots, &maps.liveness.alive());
+        let nodes = owners(names, members, &slots, &maps.liveness.alive(), &maps.liveness.unfit());
         let unowned = slots.len() - nodes.iter().map(|node| node.owns).sum::<usize>();
         Ok(Self { origin: Origin::read(local), slots: slots.len(), unowned, nodes })
     }
 }
 
 /// Counts the slots of the members, and of all other nodes in the table.
-fn owners(names: &Names, members: impl Iterator<Item = NodeId>, slots: &[Slot], alive: &NodeSet) -> Vec<Owner> {
+fn owners(
+    names: &Names,
+    members: impl Iterator<Item = NodeId>,
+    slots: &[Slot],
+    alive: &NodeSet,
+    unfit: &NodeSet,
+) -> Vec<Owner> {
     let mut owners: BTreeMap<u8, Owner> = members.map(|id| (id.0, Owner::default())).collect();
     for slot in slots {
         let [primary, secondary, ..] = slot.ranks;
-        let owner = first_alive(slot, alive);
+        let owner = NodeList::of(slot, alive, unfit).owner();
         owners.entry(primary).or_default().primary += 1;
         owners.entry(secondary).or_default().secondary += 1;
         owners.entry(owner).or_default().owns += 1;
@@ -68,7 +74,7 @@ fn owners(names: &Names, members: impl Iterator<Item = NodeId>, slots: &[Slot], 
         // The owner's successor is the next live node in the list. A dead primary's successor is the present owner.
         let mut without_owner = *alive;
         without_owner.set(owner, false);
-        let next = (owner, first_alive(slot, &without_owner));
+        let next = (owner, NodeList::of(slot, &without_owner, unfit).owner());
         let taken_over = (primary != owner).then_some((primary, owner));
         for (node, successor) in [next].into_iter().chain(taken_over) {
             if let Some(successor) = names.node_if(NodeId(successor)) {
@@ -137,7 +143,7 @@ mod tests {
             [[1, 2, 3, 0], [2, 1, 3, 0], [2, 3, 1, 0], [3, 2, 1, 0]].map(|ranks| Slot { ranks, ..Slot::default() });
         let mut alive = NodeSet::default();
         alive_nodes.iter().for_each(|node| alive.set(*node, true));
-        let owners = owners(&Names::new(Registry::default()), (1..=4).map(NodeId), &slots, &alive);
+        let owners = owners(&Names::new(Registry::default()), (1..=4).map(NodeId), &slots, &alive, &NodeSet::default());
         owners.iter().map(|node| format!("{}: {}", node.owns, node.failover(Output::default()))).collect()
     }
 
