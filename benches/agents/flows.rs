@@ -124,7 +124,7 @@ pub(crate) fn start_cluster(topology: &Topology, config: &testbed::Config) -> Re
     Ok((lab, nodes))
 }
 
-/// Opens this many connections. Each node gets all of them, so the owner does too. Returns when the first became
+/// Opens this many connections. The nodes take turns, since each opens what it gets. Returns when the first became
 /// assured, and the achieved rate.
 pub(crate) fn open_connections(nodes: &mut [Node], flows: u64, per_second: u64) -> Result<(Instant, f64)> {
     let per_step = per_second * STEP.as_millis() as u64 / 1000;
@@ -134,14 +134,12 @@ pub(crate) fn open_connections(nodes: &mut [Node], flows: u64, per_second: u64) 
     let mut first = None;
     for step in 0..steps + BETWEEN {
         thread::sleep((started + STEP * step as u32).saturating_duration_since(Instant::now()));
-        for node in &mut *nodes {
-            if step < steps {
-                node.send(Kind::Opening, step * per_step, count(step))?;
-            }
-            if let Some(step) = step.checked_sub(BETWEEN) {
-                first.get_or_insert_with(Instant::now);
-                node.send(Kind::Established, step * per_step, count(step))?;
-            }
+        if step < steps {
+            nodes[step as usize % nodes.len()].send(Kind::Opening, step * per_step, count(step))?;
+        }
+        if let Some(step) = step.checked_sub(BETWEEN) {
+            first.get_or_insert_with(Instant::now);
+            nodes[step as usize % nodes.len()].send(Kind::Established, step * per_step, count(step))?;
         }
     }
     nodes.iter_mut().for_each(|node| node.opened += flows);

@@ -2,9 +2,8 @@
 //!
 //! Measures acknowledged flows per second, lag, and bytes per flow on the wire and in memory.
 //!
-//! Both nodes get the packets of every connection, and its owner tracks the flow. A second packet a few clock ticks
-//! later makes the flow assured, and the owner replicates it. The agents measure the lag from then until the peer's
-//! acknowledgement.
+//! Each node gets half of the connections. A second packet a few clock ticks later ends the handshake, and about 50 ms
+//! later the node copies the flow. The agents measure the lag from then until the peer's acknowledgement.
 
 use std::thread;
 use std::time::{Duration, Instant};

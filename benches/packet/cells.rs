@@ -78,7 +78,7 @@ pub(crate) enum Table {
     Older,
     /// The flow table has as many other flows. The cell's flows are new.
     Others,
-    /// Another node owns all slots.
+    /// Only another node is on the slots' lists.
     Elsewhere,
 }
 
@@ -167,10 +167,9 @@ impl Cell {
         Self { segments: std::slice::from_ref(segment), ..*self }
     }
 
-    /// The flow events that the packets of each flow cause: one for the end of the handshake, and one for the FIN.
-    pub(crate) fn events(&self) -> u64 {
-        let sends = |segment| u64::from(self.earlier.contains(&segment) || self.segments.contains(&segment));
-        if self.table == Table::Others { sends(Ack) + sends(Fin) } else { 0 }
+    /// The connections that the packets of each flow defer: one, if they end a handshake.
+    pub(crate) fn deferred(&self) -> u64 {
+        u64::from(self.table == Table::Others && (self.earlier.contains(&Ack) || self.segments.contains(&Ack)))
     }
 
     /// Whether its packets are replies of a backend.

@@ -28,9 +28,6 @@ const BURST: u32 = 20_000;
 /// to one in 25 of the last ones, and a slice may consist of these.
 const FULL_BUCKET_SHARE: u64 = 20;
 
-/// After this time, a flow has its replicas, and they are old enough to serve from.
-pub(crate) const REPLICA_AGE: Duration = Duration::from_secs(3);
-
 /// The wrapper, a program that returns at once, and the node.
 pub(crate) struct Bench {
     ebpf: Ebpf,
@@ -106,7 +103,7 @@ impl Bench {
 
     /// Prepares flow table and slots for a cell.
     pub(crate) fn prepare(&mut self, cell: &Cell, flows: u64) -> Result<()> {
-        self.node.own_slots(if cell.table == Table::Elsewhere { 2 } else { 1 })?;
+        self.node.set_ranks([if cell.table == Table::Elsewhere { 2 } else { 1 }, 0, 0, 0])?;
         self.node.expect_replies(cell.has_nat)?;
         self.node.sweep(true);
 
@@ -117,8 +114,8 @@ impl Bench {
         self.node.grow()?;
 
         if cell.table == Table::Replicas {
-            self.node.own_slots(2)?;
-            thread::sleep(REPLICA_AGE);
+            self.node.set_ranks([2, 1, 0, 0])?;
+            self.node.end_deferrals();
         }
         Ok(())
     }
@@ -167,7 +164,7 @@ impl Bench {
     /// Runs a slice of each packet of the cell, and checks by the counters that they took the intended way.
     fn checked_slice(&mut self, cell: &Cell, flows: u64) -> Result<f64> {
         let [reason_before, recorded_before] = self.flow_counters(cell)?;
-        let events_before = self.node.read_events();
+        let deferred_before = self.node.deferred();
         let base = self.base;
         let mut time = 0.0;
         for segment in cell.earlier {
@@ -180,15 +177,15 @@ impl Bench {
         let [reason, recorded] = self.flow_counters(cell)?;
         let reason = reason - reason_before;
         let recorded = recorded - recorded_before;
-        let events = self.node.read_events() - events_before;
+        let deferred = self.node.deferred() - deferred_before;
         let slice = u64::from(SLICE);
         let packets = slice * (cell.earlier.len() + cell.segments.len()) as u64;
         let few = slice / FULL_BUCKET_SHARE;
         let new = if cell.table == Table::Others { slice..=slice } else { 0..=few };
         ensure!(
-            reason == packets && new.contains(&recorded) && events >= cell.events() * slice,
-            "{}: of {packets} packets, {reason} were `{}`, {recorded} got or needed a new flow entry, and {events} sent \
-             an event",
+            reason == packets && new.contains(&recorded) && deferred >= cell.deferred() * slice,
+            "{}: of {packets} packets, {reason} were `{}`, {recorded} got or needed a new flow entry, and {deferred} were \
+             deferred",
             cell.name,
             cell.reason.name()
         );

@@ -33,9 +33,6 @@ pub(crate) const CLIENT_MAC: [u8; 6] = [2, 0, 0, 0, 9, 9];
 /// MAC address of the node.
 pub(crate) const NODE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-/// The replica lease must outlast a slice.
-const LEASE_NS: u64 = 1_000_000_000;
-
 /// A pin directory that is removed with this value.
 pub(crate) struct Pins(PathBuf);
 
@@ -123,11 +120,24 @@ impl Node {
         Ok(())
     }
 
-    /// Makes one node the owner of all slots, without a previous owner.
-    pub(crate) fn own_slots(&mut self, node: u8) -> Result<()> {
-        let slot = Slot { ranks: [node, 3 - node, 0, 0], version: 1, ..Slot::default() };
+    /// Gives all slots these ranks, and no previous owner.
+    pub(crate) fn set_ranks(&mut self, ranks: [u8; 4]) -> Result<()> {
+        let slot = Slot { ranks, version: 1, ..Slot::default() };
         let table = batch::new_array(&vec![slot; self.desired.slots.len()], "SLOTS")?;
         self.maps.slots.set(0, &table, 0).context("the slot table")
+    }
+
+    /// Ends the deferral of all flows, so that their entries look like copies.
+    pub(crate) fn end_deferrals(&self) {
+        let key = &self.desired.node.hash_key;
+        for flow in self.maps.flows.iter(key) {
+            self.maps.flows.end_deferral(key, flow.v6, flow.index(), |_| true);
+        }
+    }
+
+    /// The number of connections that have been deferred so far.
+    pub(crate) fn deferred(&self) -> u64 {
+        self.maps.flows.deferred_by_cpu().sum()
     }
 
     /// Sets whether packets may be replies to translate.
@@ -135,11 +145,9 @@ impl Node {
         Ok(self.maps.node.set(0, LocalNode { has_nat: has_nat.into(), ..self.desired.node }, 0)?)
     }
 
-    /// Stores the current time, as the kernel timer does every millisecond, and renews the replica lease, as the
-    /// agent does.
+    /// Stores the current time, as the kernel timer does every millisecond.
     pub(crate) fn tick(&self) {
         self.maps.liveness.timer_state().tick(now());
-        self.maps.liveness.local_status().replica_lease_until.store(now() + LEASE_NS);
     }
 
     /// The counter of a reason.

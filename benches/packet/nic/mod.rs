@@ -18,6 +18,7 @@ mod site;
 
 use std::collections::{BTreeMap, HashMap};
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use contender::{Contender, Method, System};
@@ -27,7 +28,6 @@ use lab::bench::machine::{Disturbance, DisturbanceMeter};
 use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
 use lab::testbed::retry;
-use redirector_base::clock::now;
 use redirector_ebpf::bench::POLL_FRAMES;
 use redirector_tables::liveness::LivenessTables as _;
 use serde::Serialize;
@@ -36,8 +36,9 @@ use site::{Site, TABLE_SIZE};
 
 use crate::Options;
 use crate::cells::SOME_FLOWS;
-use crate::measure::REPLICA_AGE;
 
+/// After this time, a flow has its replicas.
+const REPLICA_AGE: Duration = Duration::from_secs(3);
 /// Flows that send trains.
 const BULK_FLOWS: usize = 2 * POLL_FRAMES;
 /// Connections that open and close in each round.
@@ -157,9 +158,6 @@ impl Series {
     }
 
     fn measure(&mut self, site: &mut Site, workload: Workload) -> Result<()> {
-        if self.contender.system == System::Cluster {
-            wait_for_lease(site)?;
-        }
         // The other contenders have displaced the flows from the caches.
         let warm_up = match workload {
             Workload::Request => self.small.send_small(site, Side::Client)?,
@@ -199,10 +197,4 @@ impl Series {
             disturbance,
         }
     }
-}
-
-/// Waits until the first node may serve from its replicas. Without this lease, it forwards frames to their owners.
-fn wait_for_lease(site: &Site) -> Result<()> {
-    let lease = &site.maps()?.liveness.local_status().replica_lease_until;
-    site.lab.process("n1-agent")?.wait_until("it has a replica lease", || Ok(lease.load() > now()))
 }

@@ -6,6 +6,7 @@ use fixtures::node::{mac, send, tuple};
 use fixtures::packet::{Extension, Packet, ROUTER, echo, tcp, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
+use redirector_ebpf::pipeline::mark::Mark;
 use redirector_ebpf::reason::Reason;
 
 /// Three fragments of a packet with 1,000 bytes of payload.
@@ -131,31 +132,32 @@ fn fragments_go_through_owner_of_their_slot_to_owner_of_the_flow() {
         let done = send(&entry, &fragment);
         assert_eq!((done.verdict.reason, done.context.owner), (Reason::Forwarded, 3));
     }
-    // Node 1 owns the fragments' slot. It forwards all of them to the flow's owner as final.
+    // Node 1 owns the fragments' slot. It forwards all of them to the flow's owner.
     let (middle, packet) = node_with_owners(1, 2, 1);
     for fragment in in_fragments(packet) {
         let done = send(&middle, &fragment);
         assert_eq!(done.context.owner, 2);
         let seen = decode(&done.bytes);
-        assert_eq!((seen.to, seen.from, seen.mark), (mac(2, 0), mac(1, 0), Some(fixtures::packet::FINAL)));
+        assert_eq!((seen.to, seen.from, seen.mark), (mac(2, 0), mac(1, 0), Some(Mark::open(0))));
     }
 }
 
+/// The decision may be that for an older packet with this identification.
 #[test]
-fn flow_owner_serves_fragments_that_enter_there() {
-    // The fragments' owner forwarded the first fragment. The others enter the cluster at the flow's owner.
+fn node_uses_its_decision_only_for_fragments_from_the_owner_of_their_slot() {
     let (tables, packet) = node_with_owners(1, 1, 2);
-    let fragments = in_fragments(packet.clone());
-    assert_eq!(send(&tables, &in_fragments(packet.final_from(2))[0]).verdict.reason, Reason::Served);
-    assert_eq!(send(&tables, &fragments[1]).verdict.reason, Reason::Served);
+    let passed_on = in_fragments(packet.clone().marked(2, Mark::open(0)));
+    assert_eq!(send(&tables, &passed_on[0]).verdict.reason, Reason::Served);
+    assert_eq!(send(&tables, &in_fragments(packet)[1]).verdict.reason, Reason::Forwarded);
+    assert_eq!(send(&tables, &passed_on[1]).verdict.reason, Reason::Served);
 }
 
 #[test]
-fn forwarded_fragment_is_never_forwarded_again() {
+fn later_fragment_is_not_passed_on_without_a_greater_mark() {
     // With inconsistent slot tables, each of the two nodes forwards the first fragment to the other.
     let (tables, packet) = node_with_owners(1, 2, 1);
     assert_eq!(send(&tables, &in_fragments(packet.clone())[0]).verdict.reason, Reason::ForwardedFinal);
-    for forwarded in [packet.clone().final_from(2), packet.from(mac(2, 0))] {
+    for forwarded in [packet.clone().final_from(2), packet.marked(2, Mark::open(0))] {
         assert_eq!(send(&tables, &in_fragments(forwarded)[1]).verdict.reason, Reason::FragmentWithoutFirst);
     }
 }

@@ -63,7 +63,7 @@ const STATUS: NodeStatus = NodeStatus {
     health: 90,
     load: 100,
     shed: 3,
-    requests_headless: true,
+    is_behind: true,
     link_grade: 0xa5,
     agent_age: 0,
 };

@@ -7,6 +7,7 @@ use fixtures::node;
 use fixtures::node::{Family, mac, mac_of, send};
 use fixtures::packet::{Packet, ROUTER, tcp, udp};
 use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::pipeline::mark::Mark;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::trace::switch;
 
@@ -31,9 +32,9 @@ fn at_in(family: Family, me: u8, order: [u8; 4], previous: u8) -> MemoryTables {
 }
 
 #[test]
-fn first_alive_owner_serves() {
+fn first_live_rank_gets_an_unknown_flow() {
     let slot_with = |label, order, down: &[u8]| {
-        case(label, &https()).with(|tables| {
+        case(label, &super::sip(40_000)).with(|tables| {
             node::set_ranks(tables, order);
             node::set_only_backend(tables, "l2/a");
             down.iter().for_each(|node| tables.desired.alive.set(*node, false));
@@ -100,12 +101,12 @@ fn forwarded(packet: &Packet, receiver: &MemoryTables) -> node::Done {
 }
 
 #[test]
-fn receiver_serves_forwarded_packet_of_any_slot() {
+fn receiver_opens_a_forwarded_connection_of_any_slot() {
     // In the receivers' slot tables, another node owns the slot.
-    let segment = forwarded(&https(), &at(2, [1, 0, 0, 0], 0));
+    let segment = forwarded(&https().syn(), &at(2, [1, 0, 0, 0], 0));
     assert_eq!(segment.verdict.reason, Reason::Served);
     for family in [Family::V4, Family::V6] {
-        let routed = forwarded(&https(), &at_in(family, 3, [1, 2, 0, 0], 0));
+        let routed = forwarded(&https().syn(), &at_in(family, 3, [1, 2, 0, 0], 0));
         assert_eq!((routed.verdict.reason, routed.context.forwarded_by.sender()), (Reason::Served, 1), "{family:?}");
         let seen = decode(&routed.bytes);
         assert_eq!((seen.ips.len(), seen.outer().ttl), (1, 61), "no forward header, and one TTL step per node");
@@ -116,7 +117,7 @@ fn receiver_serves_forwarded_packet_of_any_slot() {
 fn trace_names_the_node_that_forwarded_a_packet() {
     let mut receiver = at(2, [1, 0, 0, 0], 0);
     receiver.desired.node.trace = switch::LOG;
-    let traced = forwarded(&https(), &receiver);
+    let traced = forwarded(&https().syn(), &receiver);
     assert_eq!((traced.verdict.reason, traced.context.forwarded_by.sender()), (Reason::Served, 1));
 }
 
@@ -124,16 +125,10 @@ fn trace_names_the_node_that_forwarded_a_packet() {
 fn unknown_flow_is_forwarded_to_previous_owner() {
     let third = forwarded(&https(), &at(2, [2, 0, 0, 0], 3));
     assert_eq!((third.verdict.reason, third.context.owner), (Reason::ForwardedFinal, 3));
-    let final_packet = send(&at(3, [2, 0, 0, 0], 2), &routed_to_node_3(third.bytes));
-    assert_eq!(
-        final_packet.verdict.reason,
-        Reason::Served,
-        "a final packet is served although the slot table names another owner"
-    );
-    assert!(final_packet.context.forwarded_by.is_final() && final_packet.context.forwarded_by.sender() == 2);
+    let asked = send(&at(3, [2, 0, 0, 0], 3), &routed_to_node_3(third.bytes));
+    assert_eq!((asked.context.forwarded_by.sender(), asked.context.forwarded_by.mark()), (2, Mark::ask(0)));
+    assert_eq!((asked.verdict.reason, asked.context.owner), (Reason::ForwardedFinal, 2));
 
-    let served = forwarded(&https(), &at(2, [2, 0, 0, 0], 1));
-    assert_eq!(served.verdict.reason, Reason::Served, "a packet was forwarded back to its sender");
     let opened = forwarded(&https().syn(), &at(2, [2, 0, 0, 0], 3));
     assert_eq!(opened.verdict.reason, Reason::Served, "a SYN is served by the new owner");
     let mut with_down = at(2, [2, 0, 0, 0], 3);
@@ -143,14 +138,14 @@ fn unknown_flow_is_forwarded_to_previous_owner() {
 }
 
 #[test]
-fn final_packet_has_a_mark_and_the_senders_own_mac() {
-    let straight = at(1, [1, 0, 0, 0], 2);
-    let done = send(&straight, &https().bytes());
-    assert_eq!(done.verdict.reason, Reason::ForwardedFinal);
-    let seen = decode(&done.bytes);
-    assert_eq!((seen.to, seen.from, seen.mark), (mac(2, 0), mac(1, 0), Some(fixtures::packet::FINAL)));
-    let final_packet = send(&at(2, [3, 0, 0, 0], 3), &done.bytes);
-    assert_eq!(final_packet.verdict.reason, Reason::Served);
+fn marked_packet_keeps_its_length_and_has_the_senders_own_mac() {
+    for packet in [https(), tcp("[2001:db8:7::7]:1", "[2001:db8:100::1]:443").tos(0xb8)] {
+        let done = send(&at(1, [1, 0, 0, 0], 2), &packet.bytes());
+        assert_eq!(done.bytes, packet.clone().ttl(62).marked(1, Mark::ask(0)).to(mac(2, 0)).bytes());
+
+        let served = send(&at(1, [3, 0, 0, 0], 3), &packet.clone().final_from(2).bytes());
+        assert_eq!(served.bytes, send(&at(1, [1, 0, 0, 0], 0), &packet.bytes()).bytes);
+    }
 }
 
 #[test]
@@ -162,21 +157,6 @@ fn previous_owner_serves_known_flow_and_forwards_unknown() {
     assert_eq!((known.verdict.reason, known.context.has_flow_entry), (Reason::Served, true));
     let unknown = send(&tables, &tcp("192.0.2.7:41111", "198.51.100.1:443").bytes());
     assert_eq!(unknown.verdict.reason, Reason::Forwarded);
-}
-
-#[test]
-fn previous_owner_keeps_a_syn_that_could_overtake_the_replica_of_its_fin() {
-    for (pause_s, expected) in [(0, Reason::Served), (4, Reason::Forwarded)] {
-        let mut tables = at(1, [1, 0, 0, 0], 0);
-        for packet in [https().syn(), https(), https().fin()] {
-            send(&tables, &packet.bytes());
-        }
-        tables.desired.slots.iter_mut().for_each(|slot| (slot.ranks, slot.previous) = ([2, 0, 0, 0], 1));
-        tables.now.set(tables.now.get() + pause_s * 1_000_000_000);
-        for packet in [https().syn(), https()] {
-            assert_eq!(send(&tables, &packet.bytes()).verdict.reason, expected, "after {pause_s} s");
-        }
-    }
 }
 
 #[test]
@@ -192,7 +172,8 @@ fn invalid_forward_header_is_dropped() {
     without_service[88] = 0xfe;
     for (label, frame, reason) in [
         ("unknown version", changed(44, 2), Reason::ForwardMalformed),
-        ("unknown kind", changed(45, 3), Reason::ForwardMalformed),
+        ("no mark", changed(45, 0), Reason::ForwardMalformed),
+        ("mark of a delivery", changed(45, 15), Reason::ForwardMalformed),
         ("wrong magic", changed(42, 0), Reason::ForwardMalformed),
         ("another cluster", changed(53, 8), Reason::ForwardMalformed),
         ("reserved byte set", changed(48, 1), Reason::ForwardMalformed),
@@ -204,7 +185,7 @@ fn invalid_forward_header_is_dropped() {
         ("sender id of another member", changed(46, 2), Reason::ForwardUnknownNode),
         ("source address of no member", changed(29, 99), Reason::ForwardUnknownNode),
         ("wrong authentication tag", changed(60, 0xff), Reason::ForwardBadAuth),
-        ("final flag changed after authentication", changed(45, 2), Reason::ForwardBadAuth),
+        ("mark changed after authentication", changed(45, 2), Reason::ForwardBadAuth),
         ("inner flow changed after authentication", changed(87, 0x01), Reason::ForwardBadAuth),
         ("inner destination is no VIP", changed(85, 99), Reason::TunnelNotVip),
         ("wrong authentication tag, port without a service", without_service, Reason::ForwardBadAuth),
@@ -233,7 +214,7 @@ fn reply_to_forwarded_packet_uses_kernel_route() {
 
 /// Switches and hypervisors with spoof checks drop frames from any other address.
 #[test]
-fn final_packet_in_a_forward_header_has_the_interfaces_own_mac_address() {
+fn marked_packet_in_a_forward_header_has_the_interfaces_own_mac_address() {
     let mut config = node::configuration(1);
     config.members.iter_mut().for_each(|member| member.forward = redirector_config::Forward::Udp);
     let mut tables = node::tables(&config);

@@ -1,4 +1,4 @@
-//! Flows that only the slot's owner may serve: stateful services, migrating Maglev entries, and flow entries.
+//! Tracked flows on the node that serves them: stateful services, migrating Maglev entries, and flow entries.
 
 use std::ops::Range;
 
@@ -15,9 +15,9 @@ use redirector_policy::backend::BackendId;
 
 use super::{http, https, sip};
 
-/// Node 1 as the owner of all slots. All Maglev entries have these backends.
+/// Node 1 as the only node of all slots. All Maglev entries have these backends.
 fn owner(current: &str, previous: &str) -> MemoryTables {
-    let mut tables = node::with_ranks([1, 2, 0, 0]);
+    let mut tables = node::with_ranks([1, 0, 0, 0]);
     let maglev_entry = MaglevEntry::new(backend(&tables, current), backend(&tables, previous), false);
     set_maglev_entries(&mut tables, "l2", maglev_entry);
     tables
@@ -136,6 +136,24 @@ fn scheduled_udp_flow_keeps_its_backend_when_it_gets_an_entry() {
     assert!(backends(&tables, 9..17).contains(&backend(&tables, "l2/b")), "the scheduler must resume");
 }
 
+/// A retransmission may open the connection a second time, on another node and another backend.
+#[test]
+fn syn_loses_its_data_only_if_a_scheduler_chooses_its_backend() {
+    let mut tables = owner("l2/a", "l2/a");
+    let data = |tables: &MemoryTables, packet: Packet| {
+        let seen = fixtures::decode::decode(&send(tables, &packet.syn().sized(101).bytes()).bytes);
+        let Body::Tcp(_, data) = &seen.inner().body else { panic!("{seen:?}") };
+        data.len()
+    };
+    assert_eq!(data(&tables, https(1)), 101);
+    tables.desired.services.values_mut().for_each(|service| service.options |= option::SCHEDULED | option::ROUND_ROBIN);
+    tables.service_cache = tables.desired.service_cache();
+    let with_options = https(3).options(8).flags(|tcp| tcp.set_options_raw(&[1; 40]).unwrap());
+    for packet in [https(2), with_options, tcp("[2001:db8:7::7]:1", "[2001:db8:100::1]:443")] {
+        assert_eq!(data(&tables, packet), 0);
+    }
+}
+
 /// The flow table still has entries from before the backend went down.
 #[test]
 fn known_flows_of_down_backend_are_reset() {
@@ -214,23 +232,19 @@ fn closed_and_fenced_backends_reject_clients() {
         (BackendState::Paused, Reason::NoBackend),
     ] {
         let mut tables = owner("l2/a", "l2/a");
-        tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
         for packet in [https(1).syn(), https(1), sip(1), https6(1).syn(), https6(1), sip6(1)] {
             assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Served);
         }
         tables.desired.overlay.states = tables.desired.backends.keys().map(|id| (BackendId(*id), state)).collect();
         if state == BackendState::Paused {
+            node::set_ranks(&mut tables, [1, 2, 0, 0]);
             for packet in [https(1), https(3).syn(), sip(1), http(1)] {
                 assert_eq!(send(&tables, &packet.bytes()).verdict.reason, Reason::ForwardedFinal);
             }
-            // Node 2 has taken the slot over, and asks about flows that it does not know. Each returns only once.
-            for (packet, second) in
+            for (packet, expected) in
                 [(sip(3), Reason::ReplyViaKernel), (sip(1), Reason::ReplyViaKernel), (https(1), Reason::NoBackend)]
             {
-                let packet = packet.final_from(2).bytes();
-                for expected in [Reason::ForwardedFinal, second] {
-                    assert_eq!(send(&tables, &packet).verdict.reason, expected);
-                }
+                assert_eq!(send(&tables, &packet.final_from(2).bytes()).verdict.reason, expected);
             }
             tables.desired.alive.set(2, false);
         }
@@ -424,72 +438,42 @@ fn flow_is_served_untracked_over_insert_limit_and_dropped_without_backend() {
     assert_eq!((done.verdict.reason, done.notes.len()), (Reason::NoBackend, 0));
 }
 
-#[test]
-fn headless_node_serves_only_connections_that_it_knows() {
-    let mut tables = owner("l2/a", "l2/a");
-    served(&tables, "SYN", &https(1).syn(), "l2/a", false, RECORDED);
-    served(&tables, "ACK", &https(1), "l2/a", true, &[]);
-    served(&tables, "datagram", &sip(1), "l2/a", false, RECORDED);
-    tables.desired.node.is_headless = 1;
-    served(&tables, "known connection", &https(1), "l2/a", true, &[]);
-    for packet in [https(2).syn(), https(3), http(1).syn(), http(1), sip(1), sip(2)] {
-        let done = send(&tables, &packet.bytes());
-        assert_eq!((done.verdict.reason, done.context.owner), (Reason::Forwarded, 2));
-    }
-    served(&tables, "known connection, as final", &https(1).final_from(2), "l2/a", true, &[]);
-    for packet in [https(3), sip(1), sip(2)] {
-        let done = send(&tables, &packet.final_from(2).bytes());
-        assert_eq!((done.verdict.reason, done.context.owner), (Reason::ForwardedFinal, 2));
-    }
-    assert_eq!(tables.entries(false).len(), 2, "a headless node recorded a flow");
-    tables.desired.alive.set(2, false);
-    served(&tables, "no other owner is alive", &http(1), "l2/a", false, RECORDED);
+/// Node 1 has lost its agent, and hears node 2.
+fn make_stale(tables: &mut MemoryTables) {
+    node::set_ranks(tables, [1, 2, 0, 0]);
+    tables.unfit.set(1, true);
+    tables.desired.node.is_stale = 1;
 }
 
 #[test]
-fn headless_node_leaves_a_new_connection_from_a_used_port_to_its_peer() {
+fn stale_node_leaves_a_new_connection_from_a_used_port_to_its_peer() {
     let [syn, ack, fin] = [https(1).syn(), https(1), https(1).fin()];
-    // The last value: whether the packet is forwarded if the entry follows the hash, and if it does not.
-    for (label, earlier, idle_ms, packet, expected) in [
-        ("a duplicate of the SYN", &[&syn][..], 0, &syn, [true, false]),
-        ("a retransmission", &[&syn], 1000, &syn, [true, true]),
-        ("an open connection in use", &[&syn, &ack, &ack], 1000, &syn, [false, false]),
-        ("a connection that has closed through a peer", &[&syn, &ack, &ack], 5000, &syn, [true, false]),
-        ("a connection that has just closed", &[&syn, &ack, &fin], 1000, &syn, [true, false]),
-        ("a closed connection", &[&syn, &ack, &fin], 5000, &syn, [true, true]),
-        ("a SYN that has passed another node", &[&syn, &ack, &fin], 5000, &ack, [true, false]),
+    for (label, earlier, idle_ms, packet, is_forwarded) in [
+        ("a retransmission", &[&syn][..], 1000, &syn, false),
+        ("a SYN that its backend does not answer", &[&syn], 3000, &syn, true),
+        ("an open connection in use", &[&syn, &ack, &ack], 1000, &syn, false),
+        ("a connection that has closed through a peer", &[&syn, &ack, &ack], 5000, &syn, true),
+        ("a connection that has just closed", &[&syn, &ack, &fin], 1000, &syn, true),
+        ("a closed connection", &[&syn, &ack, &fin], 5000, &syn, true),
+        ("a SYN that has passed another node", &[&syn, &ack, &fin], 5000, &ack, true),
     ] {
-        let are_forwarded = ["l2/a", "l2/b"].map(|previous| {
+        for previous in ["l2/a", "l2/b"] {
             let mut tables = owner("l2/a", previous);
             earlier.iter().for_each(|packet| drop(send(&tables, &packet.bytes())));
-            tables.desired.node.is_headless = 1;
+            make_stale(&mut tables);
             advance_ms(&tables, idle_ms);
-            [packet, &ack].map(|packet| send(&tables, &packet.bytes()).verdict.reason == Reason::Forwarded)
-        });
-        assert_eq!(are_forwarded, expected.map(|is_forwarded| [is_forwarded; 2]), "{label}");
+            let are_forwarded =
+                [packet, &ack].map(|packet| send(&tables, &packet.bytes()).verdict.reason == Reason::Forwarded);
+            assert_eq!(are_forwarded, [is_forwarded; 2], "{label}, previous backend {previous}");
+        }
     }
 }
 
 #[test]
-fn headless_node_follows_the_entry_of_a_service_that_it_takes_for_stateless() {
-    let mut tables = owner("l2/a", "l2/a");
-    tables.desired.node.is_headless = 1;
-    tables.desired.alive.set(2, false);
+fn stale_node_follows_the_entry_of_a_service_that_it_takes_for_stateless() {
+    let mut tables = owner("l2/a", "l2/b");
     served(&tables, "SYN", &http(1).syn(), "l2/a", false, RECORDED);
-    tables.desired.alive.set(2, true);
+    node::set_only_backend(&mut tables, "l2/b");
+    make_stale(&mut tables);
     served(&tables, "known connection", &http(1), "l2/a", true, &[]);
-}
-
-#[test]
-fn owner_forwards_only_unknown_connections_after_headless_forwarding() {
-    let mut tables = owner("l2/a", "l2/a");
-    tables.desired.node.was_headless = 1;
-    let done = send(&tables, &https(1).bytes());
-    assert_eq!((done.verdict.reason, done.context.owner), (Reason::ForwardedFinal, 2));
-    served(&tables, "SYN", &https(2).syn(), "l2/a", false, RECORDED);
-    served(&tables, "known connection", &https(2), "l2/a", true, &[]);
-    served(&tables, "stateless service", &http(1), "l2/a", false, &[]);
-    served(&tables, "datagram", &sip(1), "l2/a", false, RECORDED);
-    tables.desired.alive.set(2, false);
-    served(&tables, "no other owner is alive", &https(1), "l2/a", false, RECORDED);
 }

@@ -7,7 +7,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::{Tuple, protocol};
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::path::{REPLICA_DELAY_NS, alive};
+use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use redirector_policy::backend::BackendId;
 
@@ -18,7 +18,6 @@ const STAYS_NEW: &[Reason] = &[Reason::FlowInserted, Reason::NoPathAlive];
 /// Node 1 as the only owner of all slots. These backends are suspect: all their paths are down.
 fn owner_without(down: &[&str]) -> MemoryTables {
     let mut tables = node::with_ranks([1, 0, 0, 0]);
-    tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
     down.iter().for_each(|name| take_down(&mut tables, name));
     tables
 }
@@ -97,7 +96,7 @@ fn new_flow_of_suspect_backend_gets_another_and_keeps_it() {
 }
 
 #[test]
-fn retransmitted_syn_leaves_suspect_backend_and_established_flow_stays() {
+fn syn_leaves_suspect_backend_only_after_three_seconds_and_established_flow_stays() {
     let mut tables = owner_without(&[]);
     let [opening, established] = [0, 1].map(|at| tcp_of(&tables, HTTPS, "l2/a", at));
     let [single_datagram, established_udp] = [0, 1].map(|at| sip_of(&tables, "l2/a", at));
@@ -108,6 +107,9 @@ fn retransmitted_syn_leaves_suspect_backend_and_established_flow_stays() {
     stays(&tables, "ACK after the SYN", &established, "l2/a", &[]);
     stays(&tables, "second datagram", &established_udp, "l2/a", &[]);
     take_down(&mut tables, "l2/a");
+    node::advance_ms(&tables, 1_000);
+    stays(&tables, "the backend may have answered the first SYN", &opening.clone().syn(), "l2/a", STAYS);
+    node::advance_ms(&tables, 2_000);
     let done = served(&tables, "retransmitted SYN", &opening.clone().syn(), &[Reason::FlowRedispatched]);
     assert!(done.context.has_flow_entry && done.context.redispatched_from == backend(&tables, "l2/a"));
     let got = done.context.backend;
@@ -160,6 +162,7 @@ fn old_flow_stays_on_suspect_backend_during_migration() {
     stays(&tables, "SYN before the change", &opening, "l2/a", &[Reason::FlowInserted]);
     take_down(&mut tables, "l2/a");
     set_maglev_entries(&mut tables, "l2", maglev_entry);
+    node::advance_ms(&tables, 3_000);
     let done = served(&tables, "retransmitted SYN after the change", &opening, &[Reason::FlowRedispatched]);
     assert_eq!(done.context.backend, backend(&tables, "l2/b"));
 }
@@ -203,130 +206,8 @@ fn only_owner_redispatches_and_fragments_follow_the_first() {
     }
 }
 
-const ALL: [&str; 3] = ["l2/a", "l2/b", "l2/c"];
-
 #[test]
-fn node_without_a_path_forwards_to_another_owner() {
-    let reroute = Reason::ForwardedFinal;
-    let client: fn(Packet) -> Packet = |packet| packet;
-    let peer: fn(Packet) -> Packet = |packet| packet.from(node::mac(2, 0));
-    for (label, order, from, expected) in [
-        ("from a client", [1, 2, 3, 0], client, (reroute, 2)),
-        ("not back to the sender", [1, 2, 3, 0], peer, (reroute, 3)),
-        ("only the sender is left", [1, 2, 0, 0], peer, (reroute, 2)),
-        ("final already", [2, 1, 3, 0], |packet| packet.final_from(2), (Reason::Served, 1)),
-        ("no other node", [1, 0, 0, 0], client, (Reason::Served, 1)),
-    ] {
-        let mut tables = owner_without(&ALL);
-        node::set_ranks(&mut tables, order);
-        let packet = from(tcp_of(&tables, HTTPS, "l2/a", 0).syn());
-        let done = send(&tables, &packet.bytes());
-        assert_eq!((done.verdict.reason, done.context.owner), expected, "{label}");
-    }
-}
-
-/// Node 2 has installed the move of the slot from node 1, which may still have its table from before.
-#[test]
-fn previous_owner_without_a_path_returns_an_unreplicated_flow_once() {
-    for (ranks, previous) in [([2, 3, 1, 0], 1), ([1, 2, 3, 0], 0), ([1, 2, 3, 0], 2)] {
-        for has_served_a_datagram in [false, true] {
-            let mut tables = owner_without(&[]);
-            let datagram = sip_of(&tables, "l2/a", 0);
-            if has_served_a_datagram {
-                served(&tables, "first datagram", &datagram, &[Reason::FlowInserted]);
-            }
-            ALL.iter().for_each(|name| take_down(&mut tables, name));
-            node::set_ranks(&mut tables, ranks);
-            for slot in &mut tables.desired.slots {
-                slot.previous = previous;
-                slot.version = 8;
-            }
-            let label = format!("{ranks:?}, previous {previous}, known: {has_served_a_datagram}");
-            for expected in [(Reason::ForwardedFinal, 2), (Reason::Served, 1)] {
-                let done = send(&tables, &datagram.clone().final_from(2).bytes());
-                assert_eq!((done.verdict.reason, done.context.owner), expected, "{label}");
-            }
-        }
-    }
-}
-
-/// In a conflict, the later version wins. Node 2 records its choice under version 7.
-#[test]
-fn entry_of_a_rerouted_syn_yields_to_the_choice_of_its_target() {
-    for (failed, is_retransmitted, version) in [(&[][..], true, 7), (&ALL[..], false, 6), (&ALL[..], true, 6)] {
-        let mut tables = owner_without(&[]);
-        node::set_ranks(&mut tables, [1, 2, 0, 0]);
-        tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
-        let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
-        if is_retransmitted {
-            send(&tables, &packet.clone().syn().bytes());
-        }
-        failed.iter().for_each(|name| take_down(&mut tables, name));
-        send(&tables, &packet.clone().syn().bytes());
-        send(&tables, &packet.bytes());
-        let versions: Vec<u32> =
-            tables.flows.iter(&tables.desired.node.hash_key).map(|flow| flow.record.version).collect();
-        assert_eq!(versions, [version]);
-    }
-}
-
-#[test]
-fn next_connection_from_a_port_does_not_yield_as_the_rerouted_one_did() {
-    let mut tables = owner_without(&ALL);
-    node::set_ranks(&mut tables, [1, 2, 0, 0]);
-    tables.desired.slots.iter_mut().for_each(|slot| slot.version = 7);
-    let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
-    for segment in [packet.clone().syn(), packet.clone(), packet.clone().fin()] {
-        send(&tables, &segment.bytes());
-    }
-    tables.paths_off.clear();
-    // The entry's version never falls, or an old replica would win.
-    for slot_version in [7, 6] {
-        tables.desired.slots.iter_mut().for_each(|slot| slot.version = slot_version);
-        for segment in [packet.clone().syn(), packet.clone(), packet.clone().fin()] {
-            send(&tables, &segment.bytes());
-        }
-        let flow = tables.flows.iter(&tables.desired.node.hash_key).next().unwrap();
-        assert_eq!(flow.record.version, 7);
-    }
-}
-
-#[test]
-fn flow_that_opens_on_a_reroute_keeps_its_backend_afterwards() {
-    let mut tables = owner_without(&["l2/a"]);
-    node::set_ranks(&mut tables, [1, 2, 0, 0]);
-    let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
-    served(&tables, "the first SYN, which is lost", &packet.clone().syn(), REDISPATCHED);
-    ALL.iter().for_each(|name| take_down(&mut tables, name));
-    assert_eq!(send(&tables, &packet.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
-    tables.paths_off.clear();
-    stays(&tables, "as node 2 has chosen", &packet, "l2/a", &[]);
-}
-
-/// Node 2 has not seen the FIN, so it keeps the backend.
-#[test]
-fn port_that_is_reused_on_a_reroute_keeps_its_backend() {
-    let mut tables = owner_without(&[]);
-    node::set_ranks(&mut tables, [1, 2, 0, 0]);
-    let packet = tcp_of(&tables, HTTPS, "l2/a", 0).sized(0);
-    stays(&tables, "SYN", &packet.clone().syn(), "l2/a", &[Reason::FlowInserted]);
-    let [old, new] = ["l2/a", "l2/b"].map(|name| backend(&tables, name));
-    set_maglev_entries(&mut tables, "l2", MaglevEntry::new(new, old, true));
-
-    take_down(&mut tables, "l2/a");
-    tables.desired.alive.set(2, false);
-    send(&tables, &packet.bytes());
-    send(&tables, &packet.clone().flags(|tcp| tcp.fin = true).bytes());
-    ALL.iter().for_each(|name| take_down(&mut tables, name));
-    tables.desired.alive.set(2, true);
-    assert_eq!(send(&tables, &packet.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
-
-    tables.paths_off.clear();
-    stays(&tables, "as node 2 has chosen", &packet, "l2/a", &[]);
-}
-
-#[test]
-fn connection_is_rerouted_unless_its_backend_is_down() {
+fn connection_without_a_path_is_passed_on_unless_its_backend_is_down() {
     for (state, expected) in [
         (BackendState::Draining, Reason::ForwardedFinal),
         (BackendState::Orphaned, Reason::ForwardedFinal),
@@ -336,35 +217,9 @@ fn connection_is_rerouted_unless_its_backend_is_down() {
         node::set_ranks(&mut tables, [1, 2, 0, 0]);
         let packet = tcp_of(&tables, HTTPS, "l2/a", 0);
         stays(&tables, "SYN", &packet.clone().syn(), "l2/a", &[Reason::FlowInserted]);
+        stays(&tables, "ACK", &packet, "l2/a", &[]);
         take_down(&mut tables, "l2/a");
         tables.desired.overlay.states = [(BackendId(backend(&tables, "l2/a")), state)].into();
         assert_eq!(send(&tables, &packet.bytes()).verdict.reason, expected, "{state:?}");
-    }
-}
-
-/// Node 2 would send an unknown connection to the previous backend of its Maglev entry.
-#[test]
-fn connection_is_not_rerouted_ahead_of_the_replica_that_it_needs() {
-    for (previous, first_second) in [("l2/b", Reason::Served), ("l2/a", Reason::ForwardedFinal)] {
-        let mut tables = owner_without(&[]);
-        node::set_ranks(&mut tables, [1, 2, 0, 0]);
-        let [old, open, new] = [0, 1, 2].map(|at| tcp_of(&tables, HTTPS, "l2/a", at));
-        let entry = MaglevEntry::new(backend(&tables, "l2/a"), backend(&tables, previous), previous != "l2/a");
-        set_maglev_entries(&mut tables, "l2", entry);
-        for connection in [&old, &open] {
-            tables.now.update(|now| now + REPLICA_DELAY_NS);
-            stays(&tables, "SYN", &connection.clone().syn(), "l2/a", &[Reason::FlowInserted]);
-            for _ in 0..2 {
-                assert_eq!(send(&tables, &connection.bytes()).verdict.reason, Reason::Served);
-            }
-        }
-
-        ALL.iter().for_each(|name| take_down(&mut tables, name));
-        for (word, expected) in [(alive::JUST_FAILED, first_second), (alive::OFF, Reason::ForwardedFinal)] {
-            tables.paths_off.values_mut().for_each(|state| *state = word);
-            assert_eq!(send(&tables, &open.bytes()).verdict.reason, expected, "previous backend {previous}");
-            assert_eq!(send(&tables, &old.bytes()).verdict.reason, Reason::ForwardedFinal);
-            assert_eq!(send(&tables, &new.clone().syn().bytes()).verdict.reason, Reason::ForwardedFinal);
-        }
     }
 }

@@ -133,7 +133,7 @@ fn first_alive_path_is_used_or_best_fallback() {
         ("all down, only the last has carrier", &[(0, UNPLUGGED), (1, UNPLUGGED), (2, OFF)], 1, third, &[], none_alive),
         ("all without carrier", &[(0, UNPLUGGED), (1, UNPLUGGED), (2, UNPLUGGED)], 0, first, &[], none_alive),
     ] {
-        // Another owner would get the packet by rerouting.
+        // Another node on the slot's list would get the packet.
         let out = case(label, &v4(6))
             .with(super::ranks([1, 0, 0, 0]))
             .with(with_down(ranks))

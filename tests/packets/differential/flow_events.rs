@@ -4,10 +4,13 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use fixtures::node;
-use fixtures::packet::{Packet, tcp_between, udp_between};
+use fixtures::packet::{Packet, tcp, tcp_between, udp_between};
+use redirector_dataplane::flows::DeferredReader;
 use redirector_ebpf::reason::Reason;
+use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::flow::{FlowState, MIDSTREAM_MIN_AGE_MS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
+use redirector_types::time::Time;
 
 use super::kernel::Kernel;
 
@@ -26,12 +29,10 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
     let config = node::configuration(1);
     let mut host = node::tables(&config);
     assert_eq!(host.desired.node.emit_flow_events, 1, "flow events must be on in a cluster with other members");
-    host.desired.slots.iter_mut().enumerate().for_each(|(at, slot)| {
-        slot.ranks = [1, 2, 0, 0];
-        slot.version = at as u64 + 1;
-    });
+    node::set_ranks(&mut host, [1, 0, 0, 0]);
     let backend = node::backend(&host, "l2/a");
-    node::set_only_backend(&mut host, "l2/a");
+    // Flows of a migrating Maglev entry are copied at once.
+    node::set_maglev_entries(&mut host, "l2", MaglevEntry::new(backend, backend, true));
     let mut kernel = Kernel::load(&config, &host);
 
     let client = |port: u16| (std::net::Ipv4Addr::new(10, 9, 0, 1), port).into();
@@ -76,11 +77,35 @@ fn flow_event_is_emitted_when_flow_becomes_assured_or_closes() {
         assert_eq!(emitted, states.iter().map(|state| *state as u8).collect::<Vec<_>>(), "{label}");
         for event in &expected {
             let flow = host.flows.of_event(&host.desired.node.hash_key, event).expect("the flow exists");
-            assert!(event.entry.backend() == backend && flow.record.version != 0, "{label}: {flow:?}");
+            assert!(event.entry.backend() == backend, "{label}: {flow:?}");
         }
         sleep(PAUSE);
         host.now.set(host.now.get() + PAUSE.as_nanos() as u64);
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn agent_finds_the_deferred_connections_that_are_still_open() {
+    let config = node::configuration(1);
+    let host = node::with_ranks([2, 1, 0, 0]);
+    let mut kernel = Kernel::load(&config, &host);
+    for (client, vip) in [("192.0.2.7", "198.51.100.1:443"), ("[2001:db8:7::7]", "[2001:db8:100::1]:443")] {
+        let [short, long] = [1, 2].map(|port| tcp(&format!("{client}:{port}"), vip));
+        for packet in [short.clone().syn(), long.clone().syn(), short.clone(), long, short.fin()] {
+            kernel.run(&packet.bytes());
+        }
+    }
+    let events = kernel.flow_events();
+    assert!(!events.is_empty() && events.iter().all(|event| event.entry == FlowEvent::WAKE_UP), "{events:?}");
+
+    let mut reader = DeferredReader::new(Time::ZERO);
+    let mut found = Vec::new();
+    while let Some(due) = reader.due() {
+        found.extend(reader.poll(&kernel.maps.flows, &host.desired.node.hash_key, due));
+    }
+    found.sort_by_key(|flow| flow.v6);
+    assert_eq!(Vec::from_iter(found.iter().map(|flow| (flow.v6, flow.source().port()))), [(false, 2), (true, 2)]);
 }
 
 #[test]
@@ -89,6 +114,8 @@ fn event_of_a_removed_flow_does_not_name_the_next_flow_in_its_place() {
     config.map_sizes.flows4 = 8;
     let mut host = node::tables(&config);
     node::set_ranks(&mut host, [1, 2, 0, 0]);
+    let backend = node::backend(&host, "l2/a");
+    node::set_maglev_entries(&mut host, "l2", MaglevEntry::new(backend, backend, true));
     let key = host.desired.node.hash_key;
     let open_alone = |port: u16| {
         host.flows.sweep((0, 1), &key, |_| false, |_, _| true, |_, _, _| ());

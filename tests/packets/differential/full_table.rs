@@ -33,10 +33,10 @@ fn redispatched_connection_evicts_one_that_follows_its_hash() {
 
         // The agent must agree with XDP about which flows are redundant.
         let key = &host.desired.node.hash_key;
-        let backend_by_hash = kernel.maps.backend_by_hash(*key);
+        let entry_by_hash = kernel.maps.entry_by_hash(*key);
         for flow in kernel.maps.flows.iter(key) {
-            let expected = hash_fallback::backend_by_hash(&host, || Some(flow.record), flow.v6);
-            assert!(expected.is_some() && backend_by_hash(&flow.record, flow.v6) == expected);
+            let expected = hash_fallback::entry_by_hash(&host, || Some(flow.record), flow.v6);
+            assert!(expected.is_some() && entry_by_hash(&flow.record, flow.v6) == expected);
         }
     }
 }

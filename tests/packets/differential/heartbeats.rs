@@ -98,7 +98,7 @@ impl Source {
             health,
             load,
             shed,
-            requests_headless: random.once_in(2),
+            is_behind: random.once_in(2),
             link_grade: random.number() as u8,
             agent_age: random.number() as u32,
         };
@@ -120,7 +120,7 @@ fn host() -> MemoryTables {
         health: 77,
         load: 33,
         shed: 2,
-        requests_headless: true,
+        is_behind: true,
         link_grade: 0xa5,
         agent_age: 0,
     };

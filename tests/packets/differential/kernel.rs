@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
+use aya::maps::{Array, Map, MapData, PerCpuArray, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use fixtures::backend::Backend;
 use redirector_base::namespace;
@@ -18,7 +18,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::install::GcStats;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::LivenessMaps;
-use redirector_dataplane::maps::{Maps, install};
+use redirector_dataplane::maps::{self, Maps, install};
 use redirector_dataplane::program::load;
 use redirector_dataplane::program::loader;
 use redirector_dataplane::program::shared::ProgramSet;
@@ -30,7 +30,7 @@ use redirector_ebpf::tables::FlowSample;
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_ebpf::tables::{DenyReason, Pool};
+use redirector_ebpf::tables::{DenyReason, NodeSet, Pool};
 use redirector_tables::address::{address, mapped};
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::desired::{DesiredTables, compile};
@@ -108,11 +108,13 @@ impl Kernel {
         let mut maps = Maps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let liveness = LivenessMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let paths = PathMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
+        let mut unfit: Array<MapData, NodeSet> = maps::open(&directory, "UNFIT_NODES", Map::Array).expect("a map");
+        unfit.set(0, host.unfit, 0).expect("set the unfit nodes");
         let opened = open(&directory);
         std::fs::remove_dir_all(&pins).expect("remove the pins; the maps stay open");
         install::install(&mut maps, &host.desired).unwrap_or_else(|error| panic!("{error:?}"));
         maps.flows.grow_fully(&host.desired.table_needs).expect("grow the flow tables");
-        // Only the timer begins headless forwarding, and it does not run here.
+        // Only the timer makes a node stale, and it does not run here.
         maps.node.set(0, host.desired.node, 0).expect("set the node");
         let mut kernel = Self { ebpf, maps, liveness, paths, hash_key: host.desired.node.hash_key };
         kernel.copy_changes(host);
@@ -200,7 +202,7 @@ impl Kernel {
 
     /// Collects garbage after changes, as the agent does periodically.
     pub(crate) fn collect_garbage(&mut self, desired: &mut DesiredTables) -> GcStats {
-        let task = ScanTask::new(desired, BTreeSet::new(), Vec::new());
+        let task = ScanTask::new(desired, BTreeSet::new());
         let scan = FlowScan::run(task, &self.maps, &self.maps.flows).unwrap_or_else(|error| panic!("{error:?}"));
         install::collect_garbage(&mut self.maps, desired, &scan).unwrap_or_else(|error| panic!("{error:?}"))
     }

@@ -33,7 +33,7 @@ use kernel::Kernel;
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::flow::FlowEntry;
-use redirector_ebpf::tables::path::alive::{BYPASSED, JUST_FAILED, OFF, ON, UNPLUGGED};
+use redirector_ebpf::tables::path::alive::{BYPASSED, OFF, ON, UNPLUGGED};
 use redirector_ebpf::tables::service::option;
 use redirector_ebpf::tables::{BackendState, MaglevEntry, SegmentId, XdpInterface};
 use redirector_policy::backend::BackendId;
@@ -70,18 +70,17 @@ fn randomize(tables: &mut MemoryTables, random: &mut Random) {
     for slot in &mut tables.desired.slots {
         slot.ranks = [0; 4].map(|_: u8| random.pick(&[0, 1, 2, 3, 4, me, me, me]));
         slot.previous = random.pick(&[0, 0, 1, 2, 3, 4]);
-        slot.version = random.number() >> 20;
     }
     (1..=5).for_each(|id| tables.desired.alive.set(id, !random.once_in(4)));
     for path in tables.desired.paths.keys() {
-        let word = random.pick(&[ON, ON, ON, ON, JUST_FAILED, OFF, UNPLUGGED, BYPASSED]);
+        let word = random.pick(&[ON, ON, ON, ON, OFF, OFF, UNPLUGGED, BYPASSED]);
         if word != ON {
             tables.paths_off.insert(*path, word);
         }
     }
     tables.desired.node.shed_level = random.pick(&[0, 0, 1, 2, 3]);
-    tables.desired.node.is_headless = u8::from(random.once_in(5));
-    tables.desired.node.was_headless = u8::from(random.once_in(3));
+    tables.desired.node.is_stale = u8::from(random.once_in(5));
+    (1..=5).for_each(|id| tables.unfit.set(id, random.once_in(4)));
     tables.desired.node.reply_to_denied = random.pick(&[0, 1]);
     // Sort by key: the order in a hash map would make a seed unrepeatable.
     let mut services: Vec<_> = tables.desired.services.iter_mut().collect();
@@ -237,5 +236,6 @@ fn program_gives_same_results_as_host_code() {
         is_custom_run || reached.contains(Reason::FlowRedispatched.name()),
         "no new flow was redispatched from a suspect backend"
     );
+    assert!(is_custom_run || reached.contains(Reason::ForwardedFinal.name()), "no packet made a round");
     println!("{packets} packets compared, 0 differences, in {:.1?}", started.elapsed());
 }

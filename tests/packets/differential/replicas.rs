@@ -11,7 +11,7 @@ use redirector_dataplane::flows::{FlowInsert, InsertResult};
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState, Serial};
 use redirector_ebpf::tables::snat::Binding;
 
 use super::kernel::pins;
@@ -56,7 +56,7 @@ impl SmallTable {
         let src = self.client(number);
         let dst = self.vip;
         let tuple = node::tuple((src.ip(), src.port()), (dst.ip(), dst.port()), protocol::TCP);
-        FlowRecord { tuple, service: 1, since, version: 1, binding: Binding::NONE }
+        FlowRecord { tuple, service: 1, since, serial: Serial(1), binding: Binding::NONE }
     }
 
     /// Inserts a client's flow with this backend, last refreshed at `at`.

@@ -1,5 +1,5 @@
 //! Random conversations with source NAT, through the slow path, the fast path and the kernel's programs. All three have
-//! the same clock, and flow tables that overflow and grow. At times a peer owns the slots, so that the flows are replicas.
+//! the same clock, and flow tables that overflow and grow. At times a peer owns the slots.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,7 +16,6 @@ use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_tables::committed::ClusterTables as _;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::flows::Flow;
-use redirector_tables::liveness::LivenessTables as _;
 
 use crate::kernel::Kernel;
 use crate::sites::{ENDS, Site, socket};
@@ -120,14 +119,11 @@ fn try_fast_path(tables: &MemoryTables, bytes: &[u8]) -> Option<(Reason, Vec<u8>
     verdict.map(|verdict| (verdict.reason, frame.bytes().to_vec()))
 }
 
-/// Rotates the ranks on all three, with a lease for most of the turn.
+/// Rotates the ranks on all three.
 fn rotate_ranks(hosts: [&mut MemoryTables; 2], kernel: &mut Kernel) {
     for host in hosts {
         node::rotate_ranks(host);
         kernel.maps.set_slots(&host.desired.slots).unwrap();
-        for status in [&*host.local_status, kernel.liveness.local_status()] {
-            status.replica_lease_until.store(host.now.get() + 7_000_000_000);
-        }
     }
 }
 
@@ -169,8 +165,8 @@ fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
         }
         if let Some(result) = try_fast_path(&fast, &packet.bytes()) {
             assert_eq!(result, (reason, expected.bytes.clone()), "seed {seed}, packet {at}");
-            let is_from_replica = reason == Reason::Served && slow.desired.slots[0].ranks[0] == 2;
-            *taken.entry(if is_from_replica { "replica" } else { reason.name() }).or_default() += 1;
+            let is_of_peer = reason == Reason::Served && slow.desired.slots[0].ranks[0] == 2;
+            *taken.entry(if is_of_peer { "slot of a peer" } else { reason.name() }).or_default() += 1;
         }
         let counted = kernel.counted(reason);
         let (_, bytes) = kernel.run(&packet.bytes());
@@ -191,7 +187,7 @@ fn snat_fast_path_equals_the_slow_path_while_the_tables_grow() {
     let mut taken = BTreeMap::new();
     // Each thread gets a network namespace of its own.
     (0..SEEDS).for_each(|seed| in_new_thread(|| compare(seed, &mut taken)));
-    for (kind, least) in [(Reason::Served.name(), 2_000), (Reason::NatReply.name(), 2_000), ("replica", 100)] {
+    for (kind, least) in [(Reason::Served.name(), 2_000), (Reason::NatReply.name(), 2_000), ("slot of a peer", 100)] {
         assert!(taken[kind] > least, "the fast path took too few packets: {taken:?}");
     }
 }

@@ -11,7 +11,9 @@ mod node;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use explore::{explore, race};
+use fixtures::packet::tcp;
 use node::{Client, Cpu, Node, Request, flow_of_peer};
+use redirector_ebpf::pipeline::mark::Mark;
 use redirector_ebpf::reason::Reason;
 
 /// The defaults of `flow_timeouts`.
@@ -201,15 +203,35 @@ fn replica_survives_the_new_flow_that_it_evicts() {
 }
 
 #[test]
-fn replica_that_is_refreshed_during_a_syn_serves_no_more() {
-    let client = Client::tcp(1);
-    let (replica, source) = flow_of_peer(client);
-    let node = Node::with_replica(&replica);
-    assert!(node.0.has_flow(client, source));
+fn connection_that_closes_while_the_agent_copies_it_reports_its_end() {
+    let connection = tcp("192.0.2.7:1", "198.51.100.1:443");
+    let node = Node::with_deferred(&connection);
+    let (index, entry) = node.0.only_entry();
+    assert!(entry.is_deferred() && entry.is_open());
     explore(node, move |Node(a, agent)| {
-        race(|| a.request(&client.first()), || agent.insert_replica(&replica));
-        assert_eq!(a.request(&client.next()), Request::Refused(Reason::Forwarded));
+        let (is_reported, copied) = race(|| a.reports(&connection.clone().fin()), || agent.end_deferral(index));
+        assert!(a.only_entry().1.is_closed());
+        assert_eq!(is_reported, copied.is_some());
     });
+}
+
+#[test]
+fn segment_of_a_round_is_served_by_its_own_flow_or_passed_on() {
+    let (asked, newcomer) = (Client::tcp(1), Client::tcp(2));
+    for mark in [Mark::ask(0), Mark::relay(0)] {
+        let node = Node::crowded().with_peer();
+        let source = node.0.open(asked).expect("the flow opens");
+        explore(node, move |Node(a, b)| {
+            let (request, opened) = race(|| a.request(&asked.next().marked(2, mark)), || b.request(&newcomer.first()));
+            let is_passed_on = request == Request::Refused(Reason::ForwardedFinal);
+            assert!(
+                request.source() == Some(source) || is_passed_on || matches!(request, Request::Dropped(_)),
+                "{request:?}"
+            );
+            assert_ne!(opened.source(), Some(source));
+            a.reply(asked, &asked.next_reply(source));
+        });
+    }
 }
 
 #[test]

@@ -152,10 +152,30 @@ impl Cpu {
         self.reply(client, &client.first_reply(source)).then_some(source)
     }
 
+    /// Ends the deferral of a flow if that is open, as the agent does. Returns the entry that it would copy.
+    pub(crate) fn end_deferral(&self, index: u32) -> Option<FlowEntry> {
+        let tables = self.tables();
+        tables
+            .flows
+            .end_deferral(&tables.desired.node.hash_key, false, index, FlowEntry::is_open)
+            .map(|flow| flow.entry)
+    }
+
+    /// Returns the only IPv4 entry, with its index.
+    pub(crate) fn only_entry(&self) -> (u32, FlowEntry) {
+        let [(index, entry)] = self.tables().entries(false)[..] else { panic!("one flow") };
+        (index, FlowEntry(entry))
+    }
+
     /// Sends a client's later packet, and returns whether that has assured its flow.
     pub(crate) fn assure(&self, client: Client) -> bool {
+        self.reports(&client.next())
+    }
+
+    /// Sends a packet, and returns whether the node has reported a change of an assured flow.
+    pub(crate) fn reports(&self, packet: &Packet) -> bool {
         self.tables().flow_events.borrow_mut().clear();
-        self.request(&client.next());
+        self.request(packet);
         self.tables().flow_events.borrow().iter().any(|event| event.entry.is_assured())
     }
 
@@ -168,7 +188,7 @@ impl Cpu {
     /// Scans the flows, as the agent does.
     pub(crate) fn scan(&self) -> ScanResult {
         let tables = self.tables();
-        let task = ScanTask::new(&tables.desired, BTreeSet::new(), Vec::new());
+        let task = ScanTask::new(&tables.desired, BTreeSet::new());
         FlowScan::run(task, &*tables, &tables.flows).expect("tables in memory can be read")
     }
 
@@ -259,18 +279,37 @@ impl Node {
         node
     }
 
-    /// Creates a node that serves from this replica of node 2, which owns all slots. Node 2 drains, so replies come here.
+    /// Creates a node that serves from this replica of node 2. That drains, so packets of both directions come here.
     pub(crate) fn with_replica(replica: &Flow) -> Self {
         let node = Self::new();
         assert!(node.0.insert_replica(replica));
         for mut tables in [node.0.tables(), node.1.tables()] {
             node::set_ranks(&mut tables, [2, 1, 0, 0]);
-            tables.local_status.replica_lease_until.store(u64::MAX);
+            tables.unfit.set(2, true);
             let status = NodeStatus { state: state::DRAINING, ..NodeStatus::default() };
             tables.link_rx[link(2, 0) as usize].node_status.store(status.word());
         }
         node.advance_s(2);
         node
+    }
+
+    /// Creates a node of the standard cluster that has opened a connection with direct server return, and deferred it.
+    pub(crate) fn with_deferred(connection: &Packet) -> Self {
+        let mut config = node::configuration(1);
+        config.map_sizes.flows4 = WAYS as u32;
+        let [mut first, second] = [(); 2].map(|()| node::tables(&config));
+        node::set_ranks(&mut first, [1, 2, 0, 0]);
+        node::send(&first, &connection.clone().syn().bytes());
+        node::send(&first, &connection.bytes());
+        let node = Self(Cpu(Mutex::new(first)), Cpu(Mutex::new(second)));
+        node.1.tables().flows = node.0.tables().flows.clone();
+        node
+    }
+
+    /// Makes node 2 the owner of all slots.
+    pub(crate) fn with_peer(self) -> Self {
+        [self.0.tables(), self.1.tables()].iter_mut().for_each(|tables| node::set_ranks(tables, [2, 1, 0, 0]));
+        self
     }
 
     /// Opens and assures a TCP connection, and returns its source.

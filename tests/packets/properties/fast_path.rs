@@ -15,8 +15,6 @@ use redirector_policy::backend::{BackendId, ServiceId};
 
 const SEEDS: u64 = 36;
 const PACKETS: usize = 3_000;
-/// The lease for serving from replicas begins after half of the packets, and ends before the last ones.
-const LEASE_NS: u64 = 1_200_000_000;
 
 /// Random tables. The same seed gives the same tables.
 fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
@@ -36,7 +34,11 @@ fn tables(seed: u64, family: Family, me: u8) -> MemoryTables {
         tables.desired.node.prefixes = 0;
     }
     tables.desired.node.reply_to_denied = random.pick(&[0, 0, 1]);
-    tables.desired.node.was_headless = u8::from(seed.is_multiple_of(5));
+    (1..=5).for_each(|id| tables.unfit.set(id, random.once_in(4)));
+    if seed.is_multiple_of(5) {
+        tables.desired.node.is_stale = 1;
+        tables.unfit.set(me, true);
+    }
     for slot in &mut tables.desired.slots {
         slot.ranks = [0; 4].map(|_: u8| random.pick(&[0, 1, 2, 3, 4, me, me, me]));
         slot.previous = random.pick(&[0, 0, 0, 1, 2, 3, 4]);
@@ -149,13 +151,13 @@ fn fast_path_gives_same_result_as_slow_path() {
                 tables.now.set(tables.now.get() + 1_000_000);
                 if at == PACKETS / 2 {
                     node::rotate_ranks(tables);
-                    tables.local_status.replica_lease_until.store(tables.now.get() + LEASE_NS);
                 }
             }
         }
         for v6 in [false, true] {
             assert_eq!(fast.entries(v6), slow.entries(v6), "seed {seed}: flow entries");
         }
+        assert!(fast.flows.deferred_by_cpu().eq(slow.flows.deferred_by_cpu()), "seed {seed}: deferred flows");
         assert_eq!(*fast.denied.borrow(), *slow.denied.borrow(), "seed {seed}: denied packets");
         assert_eq!(*fast.flow_events.borrow(), *slow.flow_events.borrow(), "seed {seed}: flow events");
     }
@@ -244,12 +246,13 @@ fn fast_path_takes_backends_on_nodes_listed_clients_and_packets_for_a_nat_node()
 }
 
 #[test]
-fn fast_path_takes_new_and_older_flows_of_a_changing_service() {
+fn fast_path_takes_the_known_flows_of_a_changing_service() {
     let mut tables = node::with_ranks([1, 0, 0, 0]);
     let assert_taken = |tables: &MemoryTables, client: &str| {
         let new = tcp(&format!("{client}:1"), "198.51.100.1:80");
         let older = tcp(&format!("{client}:2"), "198.51.100.1:80");
-        for packet in [new.clone().syn(), new, older.clone(), older] {
+        for (first, packet) in [(new.clone().syn(), new), (older.clone(), older)] {
+            send(tables, &first.bytes(), true);
             let ((reason, ..), by_fast_path) = send(tables, &packet.bytes(), true);
             assert_eq!((reason, by_fast_path), (Reason::Served as u32, true), "{client}");
         }

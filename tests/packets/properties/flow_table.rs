@@ -269,7 +269,7 @@ fn diverted_connections_without_a_request_keep_their_entries_in_a_full_table() {
             connect(&tables, &packet);
             node::send(&tables, &packet.bytes());
         }
-        FlowScan::run(ScanTask::new(&tables.desired, BTreeSet::new(), Vec::new()), &tables, &tables.flows).unwrap();
+        FlowScan::run(ScanTask::new(&tables.desired, BTreeSet::new()), &tables, &tables.flows).unwrap();
     }
     assert!(idle.iter().all(|packet| node::send(&tables, &packet.bytes()).context.backend == current));
 }

@@ -1,11 +1,16 @@
-//! Forwarding: even with inconsistent tables, a packet is forwarded twice at most and never visits a node twice.
+//! Forwarding: whatever the nodes' tables say, a packet's mark grows with each hop, so it cannot circle.
+
+use std::collections::BTreeSet;
 
 use fixtures::cluster::{Cluster, ForwardMode};
 use fixtures::node;
 use fixtures::packet::{Packet, tcp, too_big, udp};
 use fixtures::random::Random;
+use redirector_ebpf::pipeline::mark::Mark;
 use redirector_ebpf::reason::{Reason, XdpAction};
-use redirector_ebpf::tables::MaglevEntry;
+use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_policy::backend::BackendId;
 
 /// Gives each node its own random tables, so that they are inconsistent.
 fn randomize_tables(cluster: &mut Cluster, random: &mut Random) {
@@ -15,12 +20,17 @@ fn randomize_tables(cluster: &mut Cluster, random: &mut Random) {
         for slot in &mut tables.desired.slots {
             slot.ranks = [node(random), node(random), node(random), node(random)];
             slot.previous = node(random);
-            slot.version = random.number();
         }
         for id in 1..=count {
             tables.desired.alive.set(id as u8, !random.once_in(4));
+            tables.unfit.set(id as u8, random.once_in(3));
         }
+        tables.desired.node.is_stale = random.once_in(4).into();
+        let off = tables.desired.paths.keys().filter(|_| random.once_in(2));
+        tables.paths_off = off.map(|path| (*path, alive::OFF)).collect();
         let backends: Vec<u16> = tables.desired.backends.keys().copied().collect();
+        let states = backends.iter().map(|id| (BackendId(*id), BackendState::from_number(random.below(24) as u32)));
+        tables.desired.overlay.states = states.collect();
         for maglev_entries in tables.tables.values_mut() {
             for maglev_entry in maglev_entries {
                 *maglev_entry = MaglevEntry::new(random.pick(&backends), random.pick(&backends), random.once_in(2));
@@ -32,10 +42,11 @@ fn randomize_tables(cluster: &mut Cluster, random: &mut Random) {
 fn packets(random: &mut Random) -> Vec<Vec<u8>> {
     let client = |random: &mut Random| format!("192.0.2.{}:{}", random.below(4), 40_000 + random.below(8));
     let http = tcp(&client(random), random.pick(&["198.51.100.1:80", "198.51.100.1:443"]));
-    let dns = udp(&client(random), random.pick(&["198.51.100.1:53", "198.51.100.1:5060"]));
+    let dns = udp(&client(random), random.pick(&["198.51.100.1:53", "198.51.100.1:80", "198.51.100.1:5060"]));
     let mut packets = vec![
         http.bytes(),
         http.clone().syn().bytes(),
+        http.clone().fin().bytes(),
         dns.bytes(),
         too_big("203.0.113.9", &http.clone().reversed()).bytes(),
     ];
@@ -46,11 +57,16 @@ fn packets(random: &mut Random) -> Vec<Vec<u8>> {
     packets
 }
 
-/// Sends random packets through clusters with inconsistent tables and checks each packet's route.
-fn check_routes(mode: ForwardMode) {
-    for seed in 0..150 {
+#[test]
+fn mark_grows_with_each_hop_although_the_tables_are_inconsistent() {
+    let mut reached = BTreeSet::new();
+    for seed in 0..60 {
         let mut random = Random::new(seed);
-        let mut cluster = Cluster::new(2 + random.below(7) as u8, mode);
+        let mut cluster = match seed % 3 {
+            0 => Cluster::with_snat(),
+            1 => Cluster::new(2 + random.below(7) as u8, ForwardMode::Mac),
+            _ => Cluster::new(2 + random.below(7) as u8, ForwardMode::Udp),
+        };
         for round in 0..60 {
             if round % 20 == 0 {
                 // Flow entries and fragment decisions are kept, so they become inconsistent too.
@@ -58,26 +74,17 @@ fn check_routes(mode: ForwardMode) {
             }
             let packets = packets(&mut random);
             for _ in 0..packets.len() {
-                let packet = random.below(packets.len());
+                cluster.advance_ms(random.pick(&[0, 1, 100]));
                 let entry = 1 + random.below(cluster.nodes.len()) as u8;
-                let route = cluster.send(entry, &packets[packet]);
-                let visited = &route.visited;
-                let visits_node_twice = (1..visited.len()).any(|at| visited[..at].contains(&visited[at]));
-                assert!(visited.len() <= 3 && !visits_node_twice, "{mode:?}, seed {seed}, round {round}: {route:?}");
-                assert!(route.done.verdict.reason != Reason::ForwardBadAuth, "{mode:?}, seed {seed}: {route:?}");
+                let route = cluster.send(entry, &packets[random.below(packets.len())]);
+                assert!(route.marks.is_sorted_by(|a, b| a < b), "seed {seed}, round {round}: {route:?}");
+                assert!(route.visited.is_sorted_by(|a, b| a != b), "seed {seed}: a node sent to itself: {route:?}");
+                assert!(route.done.verdict.reason != Reason::ForwardBadAuth, "seed {seed}: {route:?}");
+                reached.extend(route.marks);
             }
         }
     }
-}
-
-#[test]
-fn packet_is_forwarded_twice_at_most_within_segment() {
-    check_routes(ForwardMode::Mac);
-}
-
-#[test]
-fn packet_is_forwarded_twice_at_most_across_routers() {
-    check_routes(ForwardMode::Udp);
+    assert!(reached.iter().map(|mark| mark.0).eq(Mark::FIRST.0..=Mark::FINAL.0), "only {reached:?} occurred");
 }
 
 /// With consistent tables, one backend serves all packets of a flow, whichever node they enter.
@@ -96,7 +103,7 @@ fn flow_has_one_backend_with_consistent_tables() {
                 assert_eq!(
                     route.visited.last(),
                     opened.visited.last(),
-                    "another node than the owner served the packet"
+                    "another node than the opener served the packet"
                 );
             }
             let error =
@@ -119,10 +126,10 @@ fn flow_has_one_backend_with_consistent_tables() {
     }
 }
 
-/// Opens flows of a stateful service on backend `a`, and returns them with their slots.
+/// Opens flows of a stateful service on backend `a`. If the Maglev entries migrate, their owners do.
 ///
 /// Unknown flows then get another backend. So a packet that the wrong node serves is noticed.
-fn open_flows(cluster: &mut Cluster, random: &mut Random) -> Vec<(Packet, u32)> {
+fn open_flows(cluster: &mut Cluster, previous: &str, random: &mut Random) -> Vec<Packet> {
     let flows: Vec<Packet> =
         (0..20).map(|client| tcp(&format!("192.0.2.1:{}", 2_000 + client), "198.51.100.1:443")).collect();
     let set_maglev_entries = |cluster: &mut Cluster, current: &str, previous: &str| {
@@ -131,20 +138,18 @@ fn open_flows(cluster: &mut Cluster, random: &mut Random) -> Vec<(Packet, u32)> 
             node::set_maglev_entries(tables, "pool", MaglevEntry::new(current, previous, false));
         }
     };
-    set_maglev_entries(cluster, "a", "a");
-    let open = |flow: Packet| {
-        let route = cluster.send(1 + random.below(cluster.nodes.len()) as u8, &flow.clone().syn().bytes());
-        (flow, route.done.context.slot)
-    };
-    let flows = flows.into_iter().map(open).collect();
+    set_maglev_entries(cluster, "a", previous);
+    for flow in &flows {
+        cluster.send(1 + random.below(cluster.nodes.len()) as u8, &flow.clone().syn().bytes());
+    }
     set_maglev_entries(cluster, "b", "c");
     flows
 }
 
-/// Asserts that all flows keep backend `a`, whichever of the `entries` of their slot they enter.
-fn assert_flows_stay(cluster: &Cluster, flows: &[(Packet, u32)], entries: impl Fn(u32) -> Vec<u8>, label: &str) {
-    for (flow, slot) in flows {
-        for entry in entries(*slot) {
+/// Asserts that all flows keep backend `a`, whichever of the `entries` they enter.
+fn assert_flows_stay(cluster: &Cluster, flows: &[Packet], entries: &[u8], label: &str) {
+    for flow in flows {
+        for &entry in entries {
             let route = cluster.send(entry, &flow.bytes());
             assert_eq!(route.done.context.backend, node::backend(&cluster.nodes[0], "pool/a"), "{label}: {route:?}");
         }
@@ -160,10 +165,10 @@ fn new_flows_keep_backend_while_nodes_switch_to_new_owner() {
             let mut random = Random::new(seed);
             let count = 3 + seed as usize % 3;
             let mut cluster = Cluster::new(count as u8, mode);
-            let flows = open_flows(&mut cluster, &mut random);
+            let flows = open_flows(&mut cluster, ["a", "b"][seed as usize % 2], &mut random);
             let mut order: Vec<usize> = (0..count).collect();
             (0..count).for_each(|at| order.swap(at, random.below(count)));
-            let all_nodes = |_| (1..=count as u8).collect();
+            let all_nodes = &Vec::from_iter(1..=count as u8);
             for (switched, node) in order.into_iter().enumerate() {
                 assert_flows_stay(&cluster, &flows, all_nodes, &format!("seed {seed}, {switched} switched"));
                 for slot in &mut cluster.nodes[node].desired.slots {
@@ -177,7 +182,7 @@ fn new_flows_keep_backend_while_nodes_switch_to_new_owner() {
     }
 }
 
-/// A node that wrongly suspects an owner forwards its packets to the next owner, which forwards them to the first.
+/// A node that wrongly suspects an owner asks the other nodes, which still hear it.
 #[test]
 fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
     for mode in [ForwardMode::Mac, ForwardMode::Udp] {
@@ -185,16 +190,12 @@ fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
             let mut random = Random::new(seed);
             let count = 4;
             let mut cluster = Cluster::new(count, mode);
-            let flows = open_flows(&mut cluster, &mut random);
-            let slots = cluster.nodes[0].desired.slots.clone();
+            let flows = open_flows(&mut cluster, "b", &mut random);
             for mistaken in 1..=count {
                 for owner in (1..=count).filter(|owner| *owner != mistaken) {
                     cluster.nodes[usize::from(mistaken) - 1].desired.alive.set(owner, false);
-                    // If the next owner itself is mistaken, it serves the flow. Skip these slots.
-                    let entries =
-                        |slot: u32| if slots[slot as usize].ranks[1] == mistaken { Vec::new() } else { vec![mistaken] };
                     let label = format!("seed {seed}, node {mistaken} suspects node {owner}");
-                    assert_flows_stay(&cluster, &flows, entries, &label);
+                    assert_flows_stay(&cluster, &flows, &[mistaken], &label);
                     cluster.nodes[usize::from(mistaken) - 1].desired.alive.set(owner, true);
                 }
             }
@@ -202,38 +203,21 @@ fn new_flows_keep_backend_if_one_node_suspects_their_owner() {
     }
 }
 
-/// When headless forwarding ends, its last connections have no copies yet, and must still keep their backend.
+/// When a node is fit again, the last connections of its slots have no copies yet, and must still keep their backend.
 #[test]
-fn new_connections_keep_backend_when_headless_forwarding_ends() {
+fn new_connections_keep_backend_when_a_stale_node_is_fit_again() {
     for mode in [ForwardMode::Mac, ForwardMode::Udp] {
         for count in 2..=5 {
             let mut cluster = Cluster::new(count, mode);
-            let [new, old] = ["pool/a", "pool/b"].map(|name| node::backend(&cluster.nodes[0], name));
-            for tables in &mut cluster.nodes {
-                node::set_maglev_entries(tables, "pool", MaglevEntry::new(new, old, true));
-            }
-            let send_all = |cluster: &Cluster, clients: std::ops::Range<u16>, is_syn: bool, backend: u16| {
-                for client in clients {
-                    let port = [80, 443][usize::from(client % 7 % 2)];
-                    let flow = tcp(&format!("192.0.2.1:{client}"), &format!("198.51.100.1:{port}"));
-                    let packet = if is_syn { flow.syn() } else { flow };
-                    let route = cluster.send(1 + client as u8 % count, &packet.bytes());
-                    assert_eq!(route.done.context.backend, backend, "{mode:?}, {count} nodes: {:?}", route.visited);
-                    assert!(route.visited.len() <= 3, "{mode:?}, {count} nodes: {:?}", route.visited);
-                }
+            let set_stale = |cluster: &mut Cluster, is_stale: bool| {
+                cluster.node_mut(1).desired.node.is_stale = is_stale.into();
+                cluster.nodes.iter_mut().for_each(|tables| tables.unfit.set(1, is_stale));
             };
-            cluster.nodes[0].desired.node.is_headless = 1;
-            cluster.nodes[0].desired.node.was_headless = 1;
-            send_all(&cluster, 2_000..2_200, true, new);
-            cluster.nodes[0].desired.node.is_headless = 0;
-            send_all(&cluster, 2_000..2_200, false, new);
-            // Packets do not circle if all nodes have used headless forwarding. Later and older connections keep their
-            // backends too.
-            cluster.nodes.iter_mut().for_each(|tables| tables.desired.node.was_headless = 1);
-            send_all(&cluster, 3_000..3_200, true, new);
-            send_all(&cluster, 2_000..2_200, false, new);
-            send_all(&cluster, 3_000..3_200, false, new);
-            send_all(&cluster, 4_000..4_200, false, old);
+            set_stale(&mut cluster, true);
+            let flows = open_flows(&mut cluster, "b", &mut Random::new(count.into()));
+            assert!(cluster.node(1).entries(false).is_empty());
+            set_stale(&mut cluster, false);
+            assert_flows_stay(&cluster, &flows, &Vec::from_iter(1..=count), &format!("{mode:?}, {count} nodes"));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use fixtures::timer_state::Maps;
 use proptest::prelude::*;
-use redirector_ebpf::peer_liveness::{LATE, PeerLivenessTables as _, ROUND, round, shed_level};
+use redirector_ebpf::peer_liveness::{LATE, ROUND, check_own_fitness, round, shed_level};
 use redirector_ebpf::tables::liveness::{
     AGENT_TIMEOUT, HeartbeatConfig, LinkRx, LinkTx, LocalStatus, MULTIPLIER_MAX, NodeStatus, REMEMBERED, TrackedPeer,
     link, slot, state,
@@ -485,33 +485,32 @@ proptest! {
 }
 
 #[test]
-fn headless_forwarding_begins_without_an_agent_and_lasts_while_it_is_asked_for() {
+fn node_with_outdated_tables_is_stale_while_it_hears_a_fit_peer() {
+    let fit = NodeStatus { state: state::ACTIVE, ..NodeStatus::default() };
+    let silent = NodeStatus { agent_age: 2_000, ..fit };
+    let behind = NodeStatus { is_behind: true, ..fit };
+    let draining = NodeStatus { state: state::DRAINING, ..fit };
     let mut node = MonitoringNode::new(2, 3);
     node.now += 10_000 * MS;
-    // Seconds since the last row, age of this node's agent, whether peer 2 asks, age of the agent of peer 3, and results.
-    for (label, wait_s, own_age_ms, is_asked, peer_age_ms, is_headless, was_headless) in [
-        ("the agent runs", 0, 0, true, 0, false, false),
-        ("peers may not know yet that the agent is gone", 0, 520, true, 0, false, false),
-        ("no peer asks", 0, 2_000, false, 0, false, false),
-        ("a peer has no agent either", 0, 2_000, true, 2_000, false, false),
-        ("a peer asks", 0, 2_000, true, 0, true, true),
-        ("the agent is back", 0, 0, true, 0, true, true),
-        ("it has caught up", 0, 0, false, 0, false, true),
-        ("a peer asks another node", 0, 0, true, 0, false, true),
-        ("a peer cannot send the last flows", 50, 0, false, 2_000, false, true),
-        ("this node cannot receive them", 50, 2_000, false, 0, false, true),
-        ("all agents run again", 50, 0, false, 0, false, true),
-        ("they have run for a minute", 11, 0, false, 0, false, false),
+    for (label, [own, second, third], unfit, is_stale) in [
+        ("all agents run", [fit, fit, fit], &[][..], false),
+        ("the agent is a little late", [NodeStatus { agent_age: 400, ..fit }, fit, fit], &[], false),
+        ("the agent is gone", [silent, fit, fit], &[1], true),
+        ("one peer is left", [silent, silent, fit], &[1, 2], true),
+        ("no peer is fit", [silent, silent, draining], &[1, 2, 3], false),
+        ("the agent catches up", [behind, behind, fit], &[1, 2], true),
+        ("the node drains", [draining, fit, fit], &[1], false),
     ] {
-        node.now += wait_s * 1_000 * MS;
-        node.maps.status.agent.store(node.now - own_age_ms * MS);
-        for (peer, requests_headless, agent_age) in [(2, is_asked, 0), (3, false, peer_age_ms)] {
+        node.maps.status.agent.store(node.now - u64::from(own.agent_age) * MS);
+        node.maps.status.node_status.store(own.word());
+        for (peer, status) in [(2, second), (3, third)] {
             let rx = node.rx((peer, FIRST));
             rx.at.store(node.now);
-            rx.node_status.store(NodeStatus { requests_headless, agent_age, ..NodeStatus::default() }.word());
+            rx.node_status.store(status.word());
         }
         node.advance(ROUND);
-        let timer = node.maps.timer_state().unwrap();
-        assert_eq!((timer.is_headless.load() == 1, timer.was_headless()), (is_headless, was_headless), "{label}");
+        assert_eq!(check_own_fitness(&node.maps, 1), Some(is_stale), "{label}");
+        let found = NodeSet { words: node.maps.timer.next_unfit.each_ref().map(|word| word.load()) };
+        assert_eq!(Vec::from_iter((1..=3).filter(|id| found.contains(*id))), unfit, "{label}");
     }
 }

@@ -116,17 +116,6 @@ fn unreachable_path_is_suspected_until_new_alive_epoch() {
 }
 
 #[test]
-fn path_that_the_agent_turns_off_waits_a_second_for_replicas() {
-    let world = World::new(NO_MONITOR, 1);
-    world.advance(50, true, |_| true);
-    world.track(NO_MONITOR, 0);
-    for (wait_ms, expected) in [(1, alive::JUST_FAILED), (990, alive::JUST_FAILED), (20, alive::OFF)] {
-        world.advance(wait_ms, true, |_| true);
-        assert_eq!(world.bits[usize::from(PATH)].load(), expected);
-    }
-}
-
-#[test]
 fn path_is_not_suspected_without_reason() {
     for (monitor, label) in [(MONITOR, "never replied before"), (NO_MONITOR, "has no heartbeats")] {
         assert_eq!(World::new(monitor, 1).advance(500, true, |_| false), None, "suspected although the path {label}");

@@ -4,6 +4,7 @@ mod fragments;
 mod growth;
 mod ports;
 mod replicas;
+mod routes;
 mod tcp;
 mod udp;
 
@@ -15,8 +16,8 @@ use fixtures::decode::{Body, decode};
 use fixtures::node::{self, Done, mac};
 use fixtures::packet::{Packet, tcp_between, udp_between};
 use redirector_config::Config;
+use redirector_dataplane::flows::Ports;
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
-use redirector_dataplane::flows::{FlowInsert, Ports};
 use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::LocalStatus;
@@ -62,8 +63,8 @@ fn reply(source: SocketAddr) -> Packet {
     numbered(tcp_between(BACKEND, source).sized(0), BACKEND_NEXT, CLIENT_NEXT)
 }
 
-/// A node of two. Node 1 owns all slots. It stays in its boot range, whose ports are used up sooner, and does not
-/// divide them among its services.
+/// A node of two. Node 1 owns all slots, and passes nothing on unless it is [with its peer](Node::with_peer). It stays
+/// in its boot range, whose ports are used up sooner, and does not divide them among its services.
 struct Node(MemoryTables);
 
 impl Node {
@@ -73,10 +74,15 @@ impl Node {
 
     fn of(config: &Config) -> Self {
         let mut tables = node::tables(config);
-        node::set_ranks(&mut tables, [1, 2, 0, 0]);
+        node::set_ranks(&mut tables, [1, if config.node.id.0 == 2 { 2 } else { 0 }, 0, 0]);
         tables.desired.port_shares.clear();
         tables.local_status.synced_at.store(u64::MAX / 2);
         Self(tables)
+    }
+
+    fn with_peer(mut self) -> Self {
+        node::set_ranks(&mut self.0, [1, 2, 0, 0]);
+        self
     }
 
     fn with_main_range(self) -> Self {
@@ -137,7 +143,7 @@ impl Node {
     /// Lets time pass, and scans the flow table. Returns the connections that the agent would reset.
     fn wait_s(&self, seconds: u64) -> Vec<Reset> {
         self.0.now.update(|now| now + seconds * 1_000_000_000);
-        let task = ScanTask::new(&self.0.desired, BTreeSet::new(), Vec::new());
+        let task = ScanTask::new(&self.0.desired, BTreeSet::new());
         FlowScan::run(task, &self.0, &self.0.flows).unwrap().resets
     }
 
@@ -164,20 +170,8 @@ impl Node {
     }
 
     fn store_replica(&self, flow: &Flow) {
-        self.store_entry(flow);
+        node::store_copy(&self.0, flow);
         self.store_claim(flow);
-    }
-
-    fn store_entry(&self, flow: &Flow) {
-        let node = &self.0.desired.node;
-        let copy = FlowInsert {
-            record: &flow.record,
-            v6: false,
-            idle: &node.idle,
-            now: self.0.now.get(),
-            backend_by_hash: &|_, _| None,
-        };
-        self.0.flows.insert(&node.hash_key, &copy, |_| flow.entry, |_| true);
     }
 
     fn store_claim(&self, flow: &Flow) {

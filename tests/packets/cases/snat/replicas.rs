@@ -1,9 +1,6 @@
 //! Which node translates a flow, and how its replicas keep its port.
 
-use fixtures::packet::ROUTER;
-use redirector_ebpf::tables::Route;
 use redirector_ebpf::tables::liveness::{NodeStatus, link, state};
-use redirector_tables::address::address;
 
 use super::*;
 
@@ -59,39 +56,15 @@ fn passive_check_samples_no_flow_whose_replies_pass_a_peer() {
 }
 
 #[test]
-fn replica_serves_requests_except_a_response_to_a_tickle() {
+fn peer_leaves_requests_to_their_member_while_that_is_fit() {
     let first = Node::new(1);
-    let second = Node::new(2);
+    let mut second = Node::new(2);
     let source = first.connect(client(1)).unwrap();
     second.store_replica(&first.flow(client(1)).unwrap());
-    second.0.local_status.replica_lease_until.store(u64::MAX);
-    second.wait_s(1);
+    node::set_ranks(&mut second.0, [2, 1, 0, 0]);
+    assert_eq!(second.reason(request(client(1))), Reason::Forwarded);
+    second.0.unfit.set(1, true);
     assert_eq!(second.source_of(request(client(1))), Some(source));
-    second.wait_s(130);
-    assert_eq!(second.reason(request(client(1)).flags(|tcp| tcp.psh = false)), Reason::Forwarded);
-    assert_eq!(second.source_of(request(client(1)).flags(|tcp| tcp.psh = true)), Some(source));
-}
-
-#[test]
-fn fin_after_unseen_data_counts_if_a_peer_forwards_it_with_the_exact_ack() {
-    for (sender, ack, counts) in
-        [(mac(2, 0), BACKEND_NEXT, true), (mac(2, 0), BACKEND_NEXT - 1, false), (ROUTER, BACKEND_NEXT, false)]
-    {
-        let node = Node::new(1);
-        let source = node.connect(client(1)).unwrap();
-        node.send(numbered(request(client(1)), CLIENT_NEXT + 500, ack).fin().from(sender));
-        node.send(numbered(reply(source), BACKEND_NEXT, CLIENT_NEXT + 501).fin());
-        assert_eq!(node.is_finished(client(1)), counts);
-    }
-}
-
-#[test]
-fn reset_after_unseen_data_ends_nothing_but_has_the_client_tickled() {
-    let node = Node::new(1);
-    node.connect(client(1)).unwrap();
-    node.send(numbered(request(client(1)), CLIENT_NEXT + 500, 0).rst().from(mac(2, 0)));
-    let flow = node.flow(client(1)).unwrap();
-    assert!(node.ports().state_of(&flow, node.place(&flow)).unwrap().phase().is_unanswered());
 }
 
 #[test]
@@ -144,27 +117,27 @@ fn connection_with_a_replica_behind_a_partition_keeps_its_port_and_is_not_reset(
 }
 
 #[test]
-fn node_without_its_flows_leaves_packets_to_a_peer() {
-    let node = Node::new(1);
+fn node_without_its_flows_resets_nothing() {
+    let node = Node::new(1).with_peer();
     node.0.local_status.lacks_flows.store(1);
     node.0.local_status.synced_at.store(0);
     let unknown = || reply("10.0.0.101:5000".parse().unwrap());
-    assert_eq!(node.reason(syn(client(1))), Reason::ForwardedFinal);
+    assert_eq!(node.reason(request(client(1)).final_from(2)), Reason::SnatNoBinding);
     assert_eq!(node.reason(unknown()), Reason::ForwardedFinal);
     assert_eq!(node.reason(unknown().final_from(2)), Reason::SnatUnknownReply);
     assert!(node.source_of(syn(client(1)).final_from(2)).unwrap().port() >= 49_152);
 }
 
 #[test]
-fn headless_node_leaves_an_unknown_udp_reply_to_the_peer_with_its_replica() {
-    let mut node = Node::new(1);
+fn stale_node_leaves_an_unknown_udp_reply_to_the_peer_with_its_replica() {
+    let mut node = Node::new(1).with_peer();
     let [replicated, other] = [1, 2].map(|number| node.query(client(number)).unwrap());
     let flow = node.flow(client(1)).unwrap();
     assert!(node.ports().add_replica(&flow, node.place(&flow), PEER));
     node.wait_s(31);
     assert_eq!(node.reason(udp_between(BACKEND, replicated)), Reason::SnatUnknownReply);
 
-    node.0.desired.node.is_headless = 1;
+    node.0.desired.node.is_stale = 1;
     assert_eq!(node.reason(udp_between(BACKEND, replicated)), Reason::ForwardedFinal);
     assert_eq!(node.reason(udp_between(BACKEND, replicated).final_from(2)), Reason::SnatUnknownReply);
     assert_eq!(node.reason(udp_between(BACKEND, other)), Reason::IcmpUnreachableSent);
@@ -174,44 +147,14 @@ fn headless_node_leaves_an_unknown_udp_reply_to_the_peer_with_its_replica() {
 }
 
 #[test]
-fn node_without_an_agent_leaves_a_client_that_it_cannot_resolve_to_a_peer() {
-    for (has_agent, mac, expected) in
-        [(true, 0, Reason::Served), (false, 1, Reason::Served), (false, 0, Reason::ForwardedFinal)]
-    {
-        let mut node = Node::new(1);
-        node.0.local_status.agent.store(if has_agent { node.0.now.get() } else { 0 });
-        node.0.routes.insert(address(client(1).ip()), Route::new(0, 0, mac));
-        assert_eq!(node.reason(syn(client(1))), expected);
-    }
-}
-
-#[test]
 fn replica_survives_a_packet_that_arrives_before_its_claim() {
     let before_reboot = Node::new(1);
     let source = before_reboot.connect(client(1)).unwrap();
     let flow = before_reboot.flow(client(1)).unwrap();
 
-    let node = Node::new(1);
-    node.store_entry(&flow);
+    let node = Node::new(1).with_peer();
+    node::store_copy(&node.0, &flow);
     assert_eq!(node.reason(request(client(1))), Reason::ForwardedFinal);
     node.store_claim(&flow);
     assert_eq!(node.client_of(reply(source)), Some(client(1)));
-}
-
-#[test]
-fn unknown_connection_is_reset_if_no_replica_comes() {
-    assert_eq!(Node::new(1).reason(request(client(1))), Reason::ForwardedFinal);
-    let second = Node::new(2);
-    assert_eq!(second.reason(request(client(1)).final_from(1)), Reason::SnatNoBinding);
-    second.wait_s(2);
-    assert!(second.send(request(client(1)).final_from(1)).notes.contains(&Reason::FlowReset));
-}
-
-#[test]
-fn fragments_return_to_the_owner_that_binds_their_flow() {
-    let second = Node::new(2);
-    for fragment in udp_between(client(1), VIP).from(mac(1, 0)).to(mac(2, 0)).sized(3_000).fragments(9, 1_200) {
-        let done = node::send(&second.0, &fragment);
-        assert_eq!((done.verdict.reason, done.context.owner), (Reason::ForwardedFinal, 1));
-    }
 }

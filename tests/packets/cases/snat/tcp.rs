@@ -41,10 +41,10 @@ fn new_flow_gets_only_the_response_to_its_own_syn() {
     let node = Node::new(1);
     let source = node.source_of(syn(client(1))).unwrap();
     let leftover = |packet: Packet| numbered(packet, 5_000, 6_000);
-    for segment in [reply(source), reply(source).sized(100), reply(source).fin(), syn_ack(source)] {
+    for segment in [reply(source).sized(100), reply(source).fin(), syn_ack(source)] {
         assert_eq!(node.reset_for(leftover(segment)).unwrap().sequence_number, 6_000);
     }
-    assert!(node.reset_for(reply(source)).is_some(), "a plain ACK does not accept a SYN");
+    assert!(node.reset_for(reply(source).sized(1)).is_some(), "a segment without a SYN does not accept one");
     assert_eq!(node.reason(leftover(reply(source).rst())), Reason::SnatOutOfState);
     assert_eq!(node.reason(leftover(request(client(1)).sized(100))), Reason::SnatOutOfState);
 
@@ -54,7 +54,7 @@ fn new_flow_gets_only_the_response_to_its_own_syn() {
     assert_eq!(node.reason(reply(source).rst()), Reason::ConnectionQueued);
     node.wait_s(3);
     assert_eq!(node.client_of(reply(source).rst()), Some(client(1)));
-    assert!(node.reset_for(leftover(reply(source))).is_some(), "a refused flow is still new");
+    assert!(node.reset_for(leftover(reply(source).sized(1))).is_some(), "a refused flow is still new");
     assert_eq!(node.connect(client(1)), Some(source));
 }
 
@@ -76,19 +76,37 @@ fn syn_after_an_abandoned_handshake_gets_another_port() {
     }
 }
 
+/// A retransmission may open the connection a second time, on another node and another socket.
 #[test]
-fn fast_open_survives_a_retransmitted_syn_without_data() {
-    for is_answered in [false, true] {
-        let node = Node::new(1);
-        let with_data = syn(client(1)).sized(100);
-        let source = node.source_of(with_data).unwrap();
-        let accepted = || numbered(syn_ack(source), BACKEND_NEXT - 1, CLIENT_NEXT + 100);
-        if is_answered {
-            node.send(accepted());
+fn syn_loses_its_data() {
+    let node = Node::new(1);
+    let done = node.send(syn(client(1)).sized(100));
+    assert!(matches!(&decode(&done.bytes).inner().body, Body::Tcp(tcp, data) if tcp.syn && data.is_empty()));
+    assert_eq!(node.connect(client(1)), Some(done.translated().0));
+}
+
+/// After a reboot of the node, the backend still has the connections of its ports.
+#[test]
+fn challenge_ack_gives_the_syn_another_port_three_times() {
+    let node = Node::new(1);
+    let challenge = |source| numbered(reply(source), 5_000, 6_000);
+    for (client, challenges) in [(client(1), 1), (client(2), 3), (client(3), 4)] {
+        let mut sources = vec![node.source_of(syn(client)).unwrap()];
+        for _ in 0..challenges.min(3) {
+            let seen = decode(&node.send(challenge(sources[0])).bytes);
+            let (source, backend) = seen.inner().ends();
+            assert!(
+                matches!(&seen.inner().body, Body::Tcp(tcp, _) if tcp.syn && tcp.sequence_number == CLIENT_NEXT - 1)
+            );
+            assert!(backend == BACKEND && !sources.contains(&source));
+            sources.insert(0, source);
         }
-        assert!(node.reset_for(numbered(reply(source).sized(10), BACKEND_NEXT, CLIENT_NEXT + 100)).is_none());
-        assert_eq!(node.source_of(syn(client(1)).sized(0)), Some(source));
-        assert_eq!(node.client_of(accepted()), Some(client(1)));
+        if challenges > 3 {
+            assert_eq!(node.reset_for(challenge(sources[0])).unwrap().sequence_number, 6_000);
+        }
+        assert_eq!(node.client_of(syn_ack(sources[1])), None);
+        assert_eq!(node.client_of(syn_ack(sources[0])), Some(client));
+        assert_eq!(node.source_of(request(client)), Some(sources[0]));
     }
 }
 
@@ -162,7 +180,7 @@ fn vanished_client_loses_its_port_soon_after_the_fin_of_its_backend() {
 fn raised_timeout_applies_to_a_connection_that_is_already_idle() {
     let mut node = Node::new(1);
     let source = node.connect(client(1));
-    let task = |node: &Node| ScanTask::new(&node.0.desired, BTreeSet::new(), Vec::new());
+    let task = |node: &Node| ScanTask::new(&node.0.desired, BTreeSet::new());
     let before = task(&node);
     node.wait_s(5_000);
     node.0.desired.node.idle = [86_400; 8];

@@ -103,12 +103,9 @@ fn fragment_does_not_follow_an_earlier_datagram_with_its_identification() {
 
 #[test]
 fn quarantined_address_leaves_udp_flows_to_a_peer() {
-    let mut node = Node::new(1);
+    let node = Node::new(1).with_peer();
     node.0.local_status.udp_quarantine_until_s[0].store(node.0.now.get() / 1_000_000_000 + 180);
     node.wait_s(179);
-    assert_eq!(node.reason(datagram(client(0))), Reason::ForwardedFinal);
-    // The peer drains, or is in poor health.
-    node.0.desired.slots.iter_mut().for_each(|slot| slot.ranks = [1, 0, 0, 0]);
     assert_eq!(node.reason(datagram(client(0))), Reason::ForwardedFinal);
     assert_eq!(node.reason(datagram(client(2)).final_from(2)), Reason::SnatNotReady);
     assert!(node.connect(client(1)).is_some());

@@ -50,7 +50,7 @@ impl Redirector {
 
     /// Deletes the flows that have ended. The resets that an agent would send are lost, which is the harder case.
     pub(super) fn scan(&self) {
-        let task = ScanTask::new(&self.0.desired, BTreeSet::new(), Vec::new());
+        let task = ScanTask::new(&self.0.desired, BTreeSet::new());
         FlowScan::run(task, &self.0, &self.0.flows).expect("tables in memory can be read");
     }
 

@@ -1,26 +1,26 @@
-//! The short rule: when a node serves an established flow from its replica, and when it leaves the packet to the owner.
+//! When a node serves a flow from its copy, and when it passes the packet on.
 
-use redirector_ebpf::tables::BackendState;
 use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::{BackendState, MaglevEntry};
 use redirector_policy::backend::BackendId;
 
 use super::*;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Returns node 1, with a lease and with replicas of a connection and a stream of node 2. Both are one second old.
-fn with_replicas() -> MemoryTables {
+/// Returns node 1, with copies of a connection and a stream of node 2. Both are one second old.
+fn with_copies() -> MemoryTables {
     let mut tables = node::node(1);
-    node::set_only_backend(&mut tables, "l2/a");
+    let backend = node::backend(&tables, "l2/a");
+    node::set_maglev_entries(&mut tables, "l2", MaglevEntry::new(backend, backend, true));
     node::set_ranks(&mut tables, [1, 2, 0, 0]);
     for packet in [https(1).syn(), https(1), https(1), sip(1), sip(1)] {
         tables.now.update(|now| now + SECOND / 100);
         node::send(&tables, &packet.bytes());
     }
     node::set_only_backend(&mut tables, "l2/b");
-    node::rotate_ranks(&mut tables);
+    node::set_ranks(&mut tables, [2, 1, 0, 0]);
     tables.now.update(|now| now + SECOND);
-    tables.local_status.replica_lease_until.store(u64::MAX);
     tables
 }
 
@@ -28,7 +28,7 @@ fn with_replicas() -> MemoryTables {
 #[track_caller]
 fn assert_reason_after(change: impl Fn(&mut MemoryTables), reason: Reason) {
     for packet in [https(1), sip(1)] {
-        let [slow, fast] = [with_replicas(), with_replicas()].map(|mut tables| {
+        let [slow, fast] = [with_copies(), with_copies()].map(|mut tables| {
             change(&mut tables);
             tables
         });
@@ -40,15 +40,14 @@ fn assert_reason_after(change: impl Fn(&mut MemoryTables), reason: Reason) {
 }
 
 #[test]
-fn replica_serves_with_a_lease_and_a_rank_once_it_is_a_second_old() {
+fn copy_serves_only_on_the_list_of_its_slot() {
     assert_reason_after(|_| {}, Reason::Served);
-    assert_reason_after(|tables| tables.local_status.replica_lease_until.store(tables.now.get()), Reason::Forwarded);
+    assert_reason_after(ranks([2, 3, 4, 1]), Reason::Served);
     assert_reason_after(ranks([2, 3, 4, 5]), Reason::Forwarded);
-    assert_reason_after(|tables| tables.now.update(|now| now - now % SECOND), Reason::Forwarded);
 }
 
 #[test]
-fn replica_serves_only_an_active_backend_with_a_live_path() {
+fn copy_serves_only_an_active_backend_with_a_live_path() {
     use BackendState::{Closed, Draining, Fenced, Paused, Refusing, Rehashed, Unhealthy, Unreachable};
     let backend = BackendId(node::backend(&node::node(1), "l2/a"));
     for state in [Draining, Unhealthy, Refusing, Unreachable, Rehashed, Closed, Paused, Fenced] {
@@ -56,25 +55,23 @@ fn replica_serves_only_an_active_backend_with_a_live_path() {
     }
     assert_reason_after(
         |tables| tables.paths_off.extend(tables.desired.backends[&backend.0].paths.map(|path| (path, alive::OFF))),
-        Reason::Forwarded,
+        Reason::ForwardedFinal,
     );
 }
 
 #[test]
-fn replica_serves_only_a_failover_after_a_segment_that_may_open_or_close() {
-    for packet in [https(1).syn(), https(1).fin(), https(1).rst()] {
-        let mut tables = with_replicas();
-        let reasons = [https(1), packet, https(1)].map(|packet| node::send_fast(&tables, &packet.bytes()).0);
-        assert_eq!(reasons, [Reason::Served, Reason::Forwarded, Reason::Forwarded]);
-
-        tables.desired.alive.set(2, false);
-        assert_eq!(node::send(&tables, &https(1).bytes()).context.backend, node::backend(&tables, "l2/a"));
+fn copy_serves_the_end_of_its_connection_and_reports_it() {
+    for packet in [https(1).fin(), https(1).rst()] {
+        let tables = with_copies();
+        tables.flow_events.take();
+        assert_eq!(node::send_fast(&tables, &packet.bytes()).0, Reason::Served);
+        assert!(matches!(tables.flow_events.take()[..], [event] if event.entry.is_closed()));
     }
 }
 
 #[test]
-fn replica_reports_a_packet_whose_flow_is_about_to_expire_on_its_owner() {
-    let tables = with_replicas();
+fn copy_reports_a_packet_whose_flow_is_about_to_expire_on_its_owner() {
+    let tables = with_copies();
     tables.flow_events.take();
     for (pause_s, events) in [(1_000, 0), (7_000, 1)] {
         tables.now.update(|now| now + pause_s * SECOND);
