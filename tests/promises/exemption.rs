@@ -53,20 +53,14 @@ exemptions! {
     COPIES_LOST: "faults have destroyed the newest copies of a standby group",
 
     // Known faults that the simulations meet.
-    NO_COPIES_WITHOUT_AGENT: "known fault: a node without an agent opens flows, but copies none to its peers",
-    NO_CHECKS_WITHOUT_AGENT: "known fault: a node without an agent chooses a dead backend until a peer's heartbeat stops it",
+    NO_COPIES_WITHOUT_AGENT: "known fault: a node that has just lost its agent, or hears no fit peer, opens flows but copies none to its peers",
     NO_LIVENESS_WITHOUT_AGENT: "known fault: a node without an agent keeps sending to a peer that it has lost, or that has rebooted",
-    OLD_TABLES_WITHOUT_AGENTS: "known fault: two nodes without agents choose backends by their old tables",
-    NODE_WITHOUT_BACKENDS: "known fault: a node that reaches no backend drops the packets that it cannot reroute",
-    REROUTED_TO_LOST_PATH: "known fault: until a backend's failure is committed, peers reroute to a node without a path to it",
+    NODE_WITHOUT_BACKENDS: "known fault: a node that reaches no backend drops the packets that it cannot pass on",
     SWITCH_AWAITS_LOSSY_NODE: "known fault: a pool with one active backend switches only with the report of a lossy node",
     BOOTS_INTO_PARTITION: "known fault: a node that boots without its peers serves without flows, and resets their connections",
-    SPLIT_HANDSHAKE: "known fault: a node that returns guesses the backend of a handshake that a peer has begun in its place",
     DEAD_PREVIOUS_BACKEND: "known fault: after a change, new UDP flows count as old, and go to a backend that has died with its node",
     GROUP_MOVES_SLOWLY: "known fault: a standby group needs up to 10 s to leave a host that is cut off from one other",
     REUSED_PORT: "known fault: with source NAT, a client that reconnects at once keeps the port of a failed node",
-    LEFT_AT_PREVIOUS_OWNER: "known fault: a slot's previous owner opens new UDP flows, and hands over only the assured ones",
-    PAUSED_PREVIOUS_OWNER: "known fault: a slot's previous owner that has paused a pool drops the flows that only it has picked up",
 
     // Of chaos and the fault sweep.
     SERVER_REPLACED: "a floating VIP or a pool with one active backend may move away from the connection's server",

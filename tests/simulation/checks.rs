@@ -11,7 +11,6 @@ use redirector_config::ConfigVersion;
 use redirector_ebpf::heartbeat::Heartbeat;
 use redirector_ebpf::pipeline::hash_fallback;
 use redirector_ebpf::pipeline::owner::first_alive;
-use redirector_ebpf::tables::Slot;
 use redirector_node::heartbeats::controller::digest;
 use redirector_policy::codec;
 use redirector_policy::codec::Kind;
@@ -249,7 +248,7 @@ impl World {
         }
         let applied = plane.board.local_status().applied.load();
         if applied == state.index.0 {
-            let committed: Vec<Slot> = state.slots.iter().map(|slot| (*slot).into()).collect();
+            let committed = state.slot_table();
             if digest(plane.slots()) != digest(&committed)
                 || plane.board.local_status().slots.load() != digest(&committed)
             {
@@ -392,14 +391,15 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
-            // A handshake that was split between nodes leaves unassured entries on both, and full buckets keep their
+            // A handshake has no copies, those of a closed connection stay deferred, and full buckets keep their
             // entries for the flows that need one. Such a flow needs no copy if the peer's hash finds the same backend.
             let buckets = || theirs.tables.memory.flows.buckets(&hash, &flow.record.tuple, flow.v6);
             let has_no_room = || buckets().as_flattened().iter().all(Option::is_some);
             let by_hash = || hash_fallback::backend_by_hash(&theirs.tables.memory, || Some(flow.record), flow.v6);
             let works_by_hash = || own.is_some() && by_hash().and_then(|id| theirs.backend(id)) == own;
             (copied.is_none()
-                && !((!flow.entry.is_assured() || has_no_room()) && works_by_hash())
+                && !((!flow.entry.is_assured() || flow.entry.is_deferred() && flow.entry.is_closed() || has_no_room())
+                    && works_by_hash())
                 && (self.checks.guaranteed_clients.contains(&flow.source())
                     || live && self.checks.open_clients.contains(&flow.source())))
             .then(|| {

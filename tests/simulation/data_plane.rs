@@ -11,9 +11,10 @@ use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::abi::NODES;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
-use redirector_ebpf::packet::Tuple;
-use redirector_ebpf::peer_liveness::{PeerLivenessTables, round, shed_level};
-use redirector_ebpf::pipeline::owner::Owners;
+use redirector_ebpf::packet::{Tuple, protocol};
+use redirector_ebpf::peer_liveness::{PeerLivenessTables, check_own_fitness, round, shed_level};
+use redirector_ebpf::pipeline::mark::Mark;
+use redirector_ebpf::pipeline::owner::NodeList;
 use redirector_ebpf::pipeline::{self, PacketContext};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::liveness::{
@@ -42,6 +43,7 @@ use super::path_table::PathTable;
 pub struct Board {
     heartbeat_config: HeartbeatConfig,
     alive: NodeSet,
+    unfit: NodeSet,
     local_status: Arc<LocalStatus>,
     link_tx: Arc<[LinkTx]>,
     link_rx: Arc<[LinkRx]>,
@@ -77,8 +79,8 @@ impl LivenessTables for Board {
         &self.latches[usize::from(node)]
     }
 
-    fn is_headless(&self) -> bool {
-        self.timer_state.is_headless.load() != 0
+    fn unfit(&self) -> NodeSet {
+        self.unfit
     }
 
     fn alive(&self) -> NodeSet {
@@ -156,6 +158,8 @@ pub struct Done {
     pub reason: Reason,
     /// The backend, if the packet was served.
     pub backend: u16,
+    /// The list of its slot, if it is a TCP segment whose backend this node has guessed.
+    pub guessed_on: Option<NodeList>,
     /// The frame after the pipeline.
     pub bytes: Vec<u8>,
 }
@@ -188,6 +192,7 @@ impl Plane {
         let board = Board {
             heartbeat_config: HeartbeatConfig::default(),
             alive: NodeSet::default(),
+            unfit: NodeSet::default(),
             local_status: memory.local_status.clone(),
             link_tx: memory.link_tx.clone(),
             link_rx: memory.link_rx.clone(),
@@ -215,13 +220,18 @@ impl Plane {
         let tables = &self.tables.memory;
         tables.now.set(now);
         let mut frame = MemoryFrame::new(frame);
+        let mut context = PacketContext::default();
         let verdict = pipeline::fast_path::run(&mut frame, tables)
-            .unwrap_or_else(|| pipeline::process_packet(&mut frame, tables, &mut PacketContext::default()));
+            .unwrap_or_else(|| pipeline::process_packet(&mut frame, tables, &mut context));
+        let PacketContext { packet, lookup, has_flow_entry, slot, .. } = context;
+        let is_midstream = packet.tuple.protocol == protocol::TCP && !packet.is_syn();
+        let is_guess = verdict.reason == Reason::Served && lookup.is_tracked && is_midstream && !has_flow_entry;
+        let guessed_on = NodeList::of_slot(tables, slot).filter(|_| is_guess);
         self.served_packets += u64::from(matches!(verdict.reason, Reason::Served | Reason::Delivered));
         for reason in tables.counted.borrow_mut().drain(..) {
             self.counted[reason as usize] = true;
         }
-        Done { reason: verdict.reason, backend: tables.last_backend.take(), bytes: frame.bytes().to_vec() }
+        Done { reason: verdict.reason, backend: tables.last_backend.take(), guessed_on, bytes: frame.bytes().to_vec() }
     }
 
     /// Records that it has served a packet that came straight from this client.
@@ -229,16 +239,15 @@ impl Plane {
         self.serving_replica = self.serving_replica.or_else(|| self.replica_of(tuple, v6));
     }
 
-    /// Returns a flow of a stateful service, unless this node is its owner or its previous owner.
+    /// Returns a flow of a stateful service, if this node has a copy of it and is not its owner.
     fn replica_of(&self, tuple: &Tuple, v6: bool) -> Option<Flow> {
         let MemoryTables { desired, flows, .. } = &self.tables.memory;
         let key = &desired.node.hash_key;
         let flow = flows.find(key, tuple, v6)?;
         let service = desired.services.values().find(|service| service.id == flow.record.service)?;
         let hash = service.slot_hash(FlowHash::of(key, tuple, v6), key, tuple, v6);
-        let slot = desired.slots.get(hash.slot(desired.node.slot_mask) as usize)?;
-        let is_own = Owners::of(slot, &desired.alive, self.me.0).is_own() || slot.previous == self.me.0;
-        (service.is_stateful() && !is_own).then_some(flow)
+        let list = NodeList::of_slot(&self.tables.memory, hash.slot(desired.node.slot_mask))?;
+        (service.is_stateful() && flow.entry.is_replicated() && !list.is_owner(self.me.0)).then_some(flow)
     }
 
     pub(crate) fn has_counted(&self, reason: Reason) -> bool {
@@ -257,8 +266,9 @@ impl Plane {
         let timer = &self.board.timer_state;
         let node = &mut self.tables.memory.desired.node;
         node.shed_level = shed_level(node, &self.board.local_status, now);
-        node.is_headless = timer.is_headless.load() as u8;
-        node.was_headless = timer.was_headless().into();
+        node.is_stale = (check_own_fitness(&self.board, self.me.0) == Some(true)).into();
+        self.board.unfit = NodeSet { words: timer.next_unfit.each_ref().map(SharedU64::load) };
+        self.tables.memory.unfit = self.board.unfit;
         self.has_peer_event |= timer.has_changes();
         self.next_round = now + timer.pause.load() + 1;
 
@@ -290,8 +300,7 @@ impl Plane {
         // The maps keep the paths of removed backends.
         let paths = Arc::new(desired.registry.paths.iter().map(|(id, path)| (*id, *path)).collect());
         // They also keep what the timer has written.
-        let LocalNode { is_headless, was_headless, .. } = memory.desired.node;
-        let node = LocalNode { is_headless, was_headless, ..desired.node };
+        let node = LocalNode { is_stale: memory.desired.node.is_stale, ..desired.node };
         memory.desired = DesiredTables { node, slots, alive, paths, ..desired.clone() };
         committed::follow(&mut self.tables, desired).expect("writes to memory do not fail");
         self.write_overlay(desired);
@@ -301,7 +310,8 @@ impl Plane {
             memory.neighbours.get_mut().insert(id, mac_word(mac) | RESOLVED);
         }
         let peers = desired.peers.keys().filter(|_| *bug != InjectedBug::Unmarked);
-        memory.peer_macs = peers.map(|peer| (mac_word(node::mac(peer.0, 0)), ForwardedBy::forwarded(peer.0))).collect();
+        memory.peer_macs =
+            peers.map(|peer| (mac_word(node::mac(peer.0, 0)), ForwardedBy::new(peer.0, Mark::FIRST))).collect();
     }
 
     /// Writes the overlay of the desired tables.

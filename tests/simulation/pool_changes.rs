@@ -65,7 +65,7 @@ fn last_of_three_nodes_follows_its_own_checks() -> Result {
     finish(site)
 }
 
-/// The death changes no Maglev table. The node without an agent must use headless forwarding all the same.
+/// The death changes no Maglev table. The node without an agent must leave new flows to its peers all the same.
 #[test]
 fn flows_leave_a_dead_removed_backend_while_an_agent_is_away() -> Result {
     let mut site = start(Kind::Tier, 3, 3, |layout| {

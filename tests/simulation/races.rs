@@ -29,8 +29,7 @@ fn reopen(site: &mut Site, flows: &[Flow]) -> Vec<ServerId> {
 }
 
 #[test]
-fn rerouted_syn_is_bound_where_its_ack_arrives() -> Result {
-    // If the previous owner suspects the backend too, it binds the SYN, and must keep the ACK.
+fn passed_on_syn_is_bound_where_its_ack_arrives() -> Result {
     for nodes in [&[2][..], &[1, 2]] {
         let mut site = start(Kind::Snat, 2, 1, |_| {})?;
         site.drain_node(2)?;
@@ -45,25 +44,13 @@ fn rerouted_syn_is_bound_where_its_ack_arrives() -> Result {
 }
 
 #[test]
-fn rerouted_syn_from_a_reused_port_gets_one_backend() -> Result {
+fn passed_on_syn_from_a_reused_port_gets_one_backend() -> Result {
     let mut site = stateful_tier(2, 3)?;
     site.connect(0, 100, Habit::Busy);
     site.change(|layout| layout.pools[0].servers.push(4))?;
     let flows = close_all(&mut site);
     site.while_backends_are_suspect(&[1], |site| reopen(site, &flows));
     site.use_all_connections();
-    site.run_for(1)?;
-    finish(site)
-}
-
-#[test]
-fn syn_from_a_reused_port_is_not_rerouted_before_its_ack_would_be() -> Result {
-    let mut site = stateful_tier(2, 3)?;
-    site.change(|layout| layout.pools[0].servers.push(4))?;
-    assert!(site.connect(0, 100, Habit::Busy).contains(&4));
-    site.change(|layout| _ = layout.pools[0].draining.insert(4))?;
-    let flows = close_all(&mut site);
-    site.while_backends_have_just_failed(&[1], |site| reopen(site, &flows));
     site.run_for(1)?;
     finish(site)
 }
@@ -89,7 +76,7 @@ fn replica_of_a_restarted_agent_loses_against_the_next_connection_from_its_port(
 }
 
 #[test]
-fn previous_owner_serves_reused_ports_while_the_owner_has_no_agent() -> Result {
+fn peers_serve_reused_ports_while_the_owner_has_no_agent() -> Result {
     let mut site = start(Kind::Snat, 3, 2, |_| {})?;
     site.drain_node(2)?;
     site.connect(0, 60, Habit::ReusesPort);
@@ -98,12 +85,11 @@ fn previous_owner_serves_reused_ports_while_the_owner_has_no_agent() -> Result {
     assert!(site.is_previous_owner(1));
     site.kill_agent(2);
     site.run_for(25)?;
-    assert!(site.is_previous_owner(1), "the owner has no replicas of the latest connections");
     site.repair_nodes()?;
     finish(site)
 }
 
-/// A previous owner takes new UDP flows, and those without a replica break when it is cleared. So that must not be late.
+/// Each new UDP flow costs a hop to the previous owner until then.
 #[test]
 fn previous_owners_of_all_moves_that_are_due_are_cleared_at_once() -> Result {
     let mut site = start(Kind::Snat, 2, 2, |_| {})?;
@@ -127,19 +113,15 @@ fn hops_from_first_node(site: &mut Site) -> usize {
 }
 
 #[test]
-fn replicas_serve_only_while_all_agents_replicate() -> Result {
+fn known_connections_take_no_hop_with_or_without_agents() -> Result {
     let mut site = stateful_tier(3, 3)?;
-    // The first node of a new cluster is the previous owner of the others' slots, and needs no lease until that ends.
-    site.settle()?;
-    site.wait(120)?;
-    assert!(!site.is_previous_owner(1));
     site.connect(0, 50, Habit::Busy);
     for node in [1, 2] {
         site.run_for(3)?;
         assert_eq!(hops_from_first_node(&mut site), 0);
         site.kill_agent(node);
         site.run_for(2)?;
-        assert!(hops_from_first_node(&mut site) > 0, "n{node} has no agent");
+        assert_eq!(hops_from_first_node(&mut site), 0, "n{node} has no agent");
         site.repair_nodes()?;
     }
     finish(site)
@@ -316,17 +298,14 @@ fn open_connections_during(fault: fn(&mut Site, u8)) -> Result {
 }
 
 #[test]
-fn previous_owner_without_a_path_gives_up_a_connection_that_it_has_picked_up() -> Result {
+fn owner_without_a_path_gives_up_a_connection_that_it_has_picked_up() -> Result {
     let mut site = stateful_tier(2, 3)?;
-    site.drain_node(2)?;
-    site.undrain_node(2)?;
-    assert!(site.is_previous_owner(1));
     let flows: Vec<Flow> = (0..60).map(|_| site.new_flow(0)).collect();
     let send_all = |site: &mut Site| -> Vec<(Outcome, NodeId)> {
         flows.iter().map(|flow| (site.send_by(2, *flow, Segment::Ack), site.last_node())).collect()
     };
     let before = send_all(&mut site);
-    assert!(before.iter().all(|(_, node)| *node == NodeId(1)));
+    assert!(before.iter().any(|(_, node)| *node == NodeId(1)));
 
     let after = site.while_backends_are_suspect(&[1], send_all);
     assert!(before.iter().map(|(outcome, _)| (*outcome, NodeId(2))).eq(after));

@@ -192,6 +192,9 @@ fn replicas_last_as_long_as_a_connection_that_has_become_idle() -> Result {
 fn packet_just_before_the_timeout_keeps_the_replicas() -> Result {
     let mut site = stateful_tier(3, 3)?;
     site.connect(0, 50, Habit::HalfClosed);
+    site.run_for(1)?;
+    assert_eq!(site.flows_with_replicas(), 50, "only a later packet shows that a closed connection needs copies");
+    site.use_all_connections();
     // Each pause ends at another time between two scans.
     for second in 1..=5 * 28 {
         site.run_for(1)?;

@@ -100,9 +100,9 @@ fn connections_survive_the_death_of_each_node_in_turn() -> Result {
 }
 
 /// Without its agent, a node moves the flows of a failed backend, but their replicas keep that backend and the old port.
-/// The pool change then makes it leave all UDP flows to its peers.
+/// It then becomes stale, and leaves all UDP flows to its peers.
 #[test]
-fn udp_flows_with_outdated_replicas_get_replies_during_headless_forwarding() -> Result {
+fn udp_flows_with_outdated_replicas_get_replies_at_a_node_without_an_agent() -> Result {
     let mut site = start(Kind::Snat, 3, 2, |layout| _ = layout.add_service(0, Protocol::Udp))?;
     site.wait(120)?;
     site.connect(TCP, 20, Habit::Busy);

@@ -32,7 +32,7 @@ fn pool_fails_open_only_if_no_backend_passes_and_it_has_no_backup() -> Result {
 }
 
 #[test]
-fn node_without_a_path_reroutes_the_flows_of_a_backend_that_is_not_ready() -> Result {
+fn node_without_a_path_passes_on_the_flows_of_a_backend_that_is_not_ready() -> Result {
     for (kind, protocol, is_cut_first) in [
         (Kind::Tier, Protocol::Tcp, false),
         (Kind::Tier, Protocol::Udp, true),
@@ -63,7 +63,7 @@ fn node_without_a_path_reroutes_the_flows_of_a_backend_that_is_not_ready() -> Re
 }
 
 #[test]
-fn node_without_a_path_reroutes_if_the_whole_pool_fails_its_probe() -> Result {
+fn node_without_a_path_passes_packets_on_if_the_whole_pool_fails_its_probe() -> Result {
     for (has_backup, is_draining, settings) in
         [(false, false, ""), (false, true, ""), (true, false, ""), (false, false, "health.panic_threshold = 0")]
     {
@@ -125,7 +125,7 @@ fn drained_node_serves_while_no_peer_reaches_a_backend() -> Result {
 }
 
 #[test]
-fn node_without_backends_reroutes_through_a_peer_without_an_agent() -> Result {
+fn node_without_backends_passes_packets_to_a_peer_without_an_agent() -> Result {
     for (cut_off, peer) in [(1, 2), (2, 1)] {
         let mut site = start(Kind::Tier, 2, 1, |layout| layout.has_witness = true)?;
         site.kill_agent(peer);

@@ -15,8 +15,9 @@ use redirector_cluster::flow_sync::targets::{SyncTargets, sync_status};
 use redirector_cluster::flow_sync::wire::Response;
 use redirector_cluster::flow_sync::{PeerCounters, sender as copying};
 use redirector_config::Config;
-use redirector_dataplane::flows::InsertResult;
+use redirector_dataplane::flows::{DeferredReader, InsertResult};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord};
+use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_node::flow_report::{FlowReport, PeerFlowReports};
 use redirector_node::flow_sync::{FlowSync, FlowSyncStatus, SyncInput};
 use redirector_tables::flows::Flow;
@@ -39,6 +40,7 @@ pub(super) struct FlowReplication {
     pub(super) connected: Vec<NodeId>,
     pub(super) in_flight: BTreeMap<(NodeId, u64), u64>,
     flow_reports: PeerFlowReports,
+    deferred: DeferredReader,
     /// Whether copies leave as late as those of an agent without time to spare. It holds for half of the agents.
     is_busy: bool,
     pub(super) bug: InjectedBug,
@@ -53,7 +55,7 @@ impl FlowReplication {
             incarnation: random.number() | 1,
             hash_key: plane.hash_key(),
         };
-        let live = Arc::new(ReplicatedFlows::new(me, own.incarnation));
+        let live = Arc::new(ReplicatedFlows::new(own.incarnation));
         let pace = SendLimits {
             flush_interval: flow_sync::FLUSH_INTERVAL,
             // With the normal rate, copies arrive within ms, and this bug would have no effect.
@@ -71,6 +73,7 @@ impl FlowReplication {
             connected: Vec::new(),
             in_flight: BTreeMap::new(),
             flow_reports: PeerFlowReports::default(),
+            deferred: DeferredReader::new(Time::from_nanos(0)),
             is_busy: own.incarnation & 2 != 0,
             bug,
         }
@@ -79,6 +82,7 @@ impl FlowReplication {
 
 impl FlowSync for FlowReplication {
     fn set_targets(&mut self, input: SyncInput<'_>) {
+        self.sender.handle_pool_changes(input.pool_changes);
         if let Some(view) = self.sync_targets.poll_view(input) {
             self.view_version = view.version();
             flow_sync::outdate(&mut self.peers);
@@ -145,13 +149,19 @@ impl Agent {
             sender.handle_view(view);
         }
         let memory = &plane.tables.memory;
-        for event in memory.flow_events.take() {
-            let Some(flow) = memory.flows.of_event(&memory.desired.node.hash_key, &event) else { continue };
+        let hash_key = &memory.desired.node.hash_key;
+        let events = memory.flow_events.take();
+        let deferred = &mut self.replication.deferred;
+        let is_awake = !events.is_empty() || deferred.due().is_some();
+        let lasting = if is_awake { deferred.poll(&memory.flows, hash_key, Time::from_nanos(now)) } else { Vec::new() };
+        let changes = events.iter().filter(|event| event.entry != FlowEvent::WAKE_UP);
+        let changed = changes.filter_map(|event| Some((memory.flows.of_event(hash_key, event)?, event.time)));
+        for (flow, time) in changed.chain(lasting.into_iter().map(|flow| (flow, now))) {
             let key = FlowKey::new(&flow.record.tuple, flow.v6);
             if sender.needs_no_copy(&key, &Self::flows(plane), &memory.desired.registry, Time::from_nanos(now)) {
                 continue;
             }
-            sender.handle_event(key, event.entry.backend(), Time::from_nanos(event.time), Time::from_nanos(now));
+            sender.handle_event(key, Time::from_nanos(time), Time::from_nanos(now));
             if flow.entry.is_open() && !self.replication.is_busy {
                 sender.flush();
             }

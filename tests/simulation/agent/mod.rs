@@ -157,6 +157,9 @@ fn compile(config: &Config, plane: &Plane) -> DesiredTables {
     let mut desired =
         compile_after(config, key, &links, &plane.tables.memory.desired).expect("the configuration is valid");
     desired.forget_old_names();
+    // The simulated router spreads the clients of each VIP over all nodes.
+    desired.spread = desired.service_pools.keys().copied().collect();
+    desired.set_overlay(desired.overlay.clone());
     desired
 }
 
@@ -192,7 +195,7 @@ impl Agent {
             .configure(&mut plane.board, &config, &heartbeat_keys(&config), &desired, host_info)
             .expect("writes to memory do not fail");
         controller.adopt(&plane.board);
-        plane.board.local_status().agent.store(now);
+        controller.note_activity(plane.board.local_status(), Time::from_nanos(now));
         let mut scheduler = HeartbeatScheduler::new(random.number(), now);
         scheduler.set_plan(&plane.board, plan, now);
         let incarnation = u64::from(plane.board.heartbeat_config().expect("reads from memory do not fail").incarnation);
@@ -277,7 +280,7 @@ impl Agent {
             tables: &memory.flows,
             hash_key: memory.desired.node.hash_key,
             idle: memory.desired.node.idle,
-            backend_by_hash: Box::new(|record, v6| hash_fallback::backend_by_hash(memory, || Some(*record), v6)),
+            entry_by_hash: Box::new(|record, v6| hash_fallback::entry_by_hash(memory, || Some(*record), v6)),
         }
     }
 

@@ -7,7 +7,6 @@ use anyhow::{Result, anyhow, ensure};
 use redirector_cluster::raft::commands;
 use redirector_config::{Config, ConfigVersion};
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
-use redirector_ebpf::pipeline::owner::first_alive;
 use redirector_node::addresses::floating::FloatingGroup;
 use redirector_node::addresses::holder::AddressInput;
 use redirector_node::addresses::settings::AddressSettings;
@@ -246,13 +245,12 @@ impl Agent {
         self.scanned_at = now;
         let memory = &plane.tables.memory;
         let draining = self.node.backends().drains.countable(now).map(|id| id.0).collect();
-        let owners = plane.slots().iter().map(|slot| first_alive(slot, &memory.desired.alive));
-        let task = ScanTask::new(&self.desired, draining, owners.map(|owner| owner == self.desired.node.id).collect());
+        let task = ScanTask::new(&self.desired, draining);
         let alive = memory.desired.alive;
         let synced = self.replication.delivered().map(|status| status.to).unwrap_or_default();
         let task = task.with_unsynced_peer(self.desired.peers.keys().any(|peer| !synced.contains(peer)));
         let is_replicated = self.desired.peers.keys().all(|peer| !alive.is_alive(peer.0) || synced.contains(peer));
-        let task = task.with_alive(alive).with_replicated(is_replicated).with_time(now);
+        let task = task.with_liveness(alive, memory.unfit).with_replicated(is_replicated).with_time(now);
         let scan = FlowScan::run_with(task, &plane.tables, &memory.flows, &mut self.inquiries);
         let scan = scan.expect("reads from memory do not fail");
         for flow in scan.idle.iter().chain(&scan.unanswered) {

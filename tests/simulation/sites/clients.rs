@@ -9,6 +9,7 @@ use promises::Exemption;
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_config::{Protocol, Scheduler};
 use redirector_ebpf::packet::protocol;
+use redirector_ebpf::pipeline::mark::Mark;
 use redirector_ebpf::pipeline::{hash_fallback, path};
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::{Slot, Tables};
@@ -22,8 +23,8 @@ use crate::SECOND;
 use crate::data_plane::Done;
 use crate::host::Host;
 
-/// A packet is forwarded twice at most. A node without a path may return it once, and a headless node each time.
-const NODES_ON_ROUTE_MAX: usize = 6;
+/// Each hop raises a packet's mark.
+const NODES_ON_ROUTE_MAX: usize = Mark::FINAL.0 as usize + 1;
 
 /// What a client does after it has connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -376,9 +377,6 @@ impl Site {
             }
             Err(outcome) => outcome,
         };
-        if self.layout.kind == Kind::Cluster {
-            self.check_route();
-        }
         self.trace(flow, format_args!("{segment:?}: {outcome:?}"));
         outcome
     }
@@ -411,6 +409,7 @@ impl Site {
         let done = self.run_nodes(entry, frame).ok_or(Outcome::Lost)?;
         match done.reason {
             Reason::Served | Reason::Delivered | Reason::NatReply => {
+                self.check_guess(flow, &done);
                 let tuple = self.tuple(flow);
                 let at = usize::from(self.last_node()) - 1;
                 self.world.hosts[at].record_assured_flow(&tuple, self.layout.is_ipv6, self.world.now);
@@ -449,7 +448,8 @@ impl Site {
             }
             frame = done.bytes;
         }
-        panic!("a packet circles: {:?}", self.route);
+        self.world.checks.fail(format_args!("a packet circles: {:?}", self.route));
+        None
     }
 
     /// Returns the node at which the last packet has ended.
@@ -485,14 +485,16 @@ fn describe_entry(host: &Host, flow: Flow, now: u64) -> Option<String> {
     let slot = FlowKey::new(&found.record.tuple, found.v6).slot(&plane.hash_key(), slots.len() as u32 - 1);
     let Slot { ranks, previous, .. } = slots[slot as usize];
     Some(format!(
-        "n{}: {} ({:?}) {:?} v{}, owners {ranks:?} after n{previous}, idle for {} s{}{}{}",
+        "n{}: {} ({:?}) {:?} #{}, owners {ranks:?} after n{previous}, idle for {} s{}{}{}{}{}",
         host.id,
         plane.backend(found.entry.backend())?,
         plane.tables.memory.desired.overlay.state(BackendId(found.entry.backend())),
         found.state(),
-        found.record.version,
+        found.record.serial.0,
         found.entry.idle_s(host.time(now)),
         if found.entry.is_assured() { "" } else { ", unassured" },
+        if found.entry.is_deferred() { ", deferred" } else { "" },
+        if plane.tables.memory.unfit.contains(host.id.0) { ", unfit" } else { "" },
         if by_hash == Some(found.entry.backend()) { "" } else { ", diverted" },
         if has_path { "" } else { ", no live path" },
     ))

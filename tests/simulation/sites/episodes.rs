@@ -3,18 +3,15 @@
 use std::time::Duration;
 
 use fixtures::random::Random;
-use promises::{EventKind, Exemption, outage};
+use promises::EventKind;
 use redirector_config::Scheduler;
 use redirector_types::node::NodeId;
 
 use super::{Habit, Health, Kind, Layout, SETTLING_TIME, STEP, ServerId, Site, cluster, endpoints};
 use crate::injected_bugs::InjectedBug;
-use crate::{Failure, Summary, catch_panic, nanos};
+use crate::{Failure, Summary, catch_panic};
 
 const EPISODES: u8 = 7;
-
-/// The sites' probes have failed after this time.
-const PROBE_TIME: Duration = Duration::from_secs(1);
 
 /// More open connections would fill the smallest flow table by themselves.
 const CONNECTIONS_MAX: usize = 150;
@@ -249,8 +246,6 @@ impl Site {
         let server = random.pick(&self.layout.pools[self.layout.services[0].pool].servers);
         self.cut_path(node, server);
         self.settle()?;
-        let committed_at = self.world.now + nanos(outage::BACKEND_FAILURE + PROBE_TIME);
-        self.world.timeline.tolerate(None, Exemption::REROUTED_TO_LOST_PATH, committed_at);
         self.fail_server(server)?;
         self.run_for(3)?;
         self.recover_servers()?;
@@ -320,16 +315,13 @@ impl Site {
         self.layout.kind == Kind::TwoServers && (has_draining_server || !self.servers.faulty().is_empty())
     }
 
-    /// Two nodes without an agent do not forward headless, so they serve by their old tables until the agents return.
+    /// Two nodes without an agent leave new flows to the others, and never to each other.
     pub fn add_backend_without_two_agents(&mut self, node: u8, server: ServerId) -> Result<(), Failure> {
         for service in 0..self.layout.services.len() {
             if self.layout.services[service].pool == 0 {
                 self.connect(service, 10, Habit::Busy);
             }
         }
-        // New connections could break when the agents return.
-        let has_arrivals = std::mem::take(&mut self.has_arrivals);
-        self.exempt(Exemption::OLD_TABLES_WITHOUT_AGENTS, |_, one| one.habit == Habit::ReusesPort);
         self.run_for(2)?;
 
         self.kill_agent(node);
@@ -339,9 +331,7 @@ impl Site {
         for service in 0..self.layout.services.len() {
             self.connect(service, 5, Habit::Short);
         }
-        self.repair_nodes()?;
-        self.has_arrivals = has_arrivals;
-        Ok(())
+        self.repair_nodes()
     }
 
     pub(super) fn recover_servers(&mut self) -> Result<(), Failure> {

@@ -2,10 +2,9 @@
 
 use promises::{AGE_FOR_ONE_FAULT, Exemption};
 use redirector_config::Scheduler;
-use redirector_ebpf::reason::Reason;
 use redirector_types::node::NodeId;
 
-use super::{Connection, Flow, Habit, Kind, Outcome, SETTLING_TIME, Segment, Site};
+use super::{Connection, Flow, Habit, Kind, SETTLING_TIME, Segment, Site};
 use crate::checks::MAX_COPY_DELAY;
 use crate::{SECOND, nanos};
 
@@ -21,9 +20,6 @@ const CLOSED_FLOW_TIMEOUT: u64 = 35 * SECOND;
 
 /// Slots move for up to this long after a node or its agent has left or returned.
 const SLOT_MOVE_TIME: u64 = 40 * SECOND;
-
-/// The default of `tcp_syn`. A slot's previous owner gets the unknown flows for this long after the move.
-const PREVIOUS_OWNER_TIME: u64 = 60 * SECOND;
 
 impl Site {
     /// Stops using the connections that an event may break.
@@ -116,30 +112,15 @@ impl Site {
         let needs_entry = is_scheduled || connection.may_count_as_old;
         let may_have_chosen = |node: u8| binding_node.map_or(needs_entry, |own| own == node);
         let slots_moved_at = self.slots_disturbed_at + SLOT_MOVE_TIME;
-        let may_have_previous_owner =
-            self.layout.nodes > 1 && connection.opened_at < slots_moved_at + PREVIOUS_OWNER_TIME;
         if self.agents_died_at.keys().any(|node| may_have_chosen(*node) && self.has_missed_agent(connection, *node)) {
             Some(Exemption::NO_COPIES_WITHOUT_AGENT)
         } else if connection.assured_at.is_some() {
             None
         } else if connection.opened_at < slots_moved_at {
             Some(Exemption::SINGLE_DATAGRAM)
-        } else if may_have_previous_owner && (is_scheduled || self.is_tracked(connection.flow)) {
-            Some(Exemption::LEFT_AT_PREVIOUS_OWNER)
         } else {
             self.may_evict().then_some(Exemption::CROWDED_TABLE)
         }
-    }
-
-    /// Returns why a node that returns from isolation may drop a packet. The retransmission must still reach the server.
-    pub(super) fn pause_exemption(&self, connection: &Connection, outcome: Outcome) -> Option<Exemption> {
-        let may_be_paused = self.layout.kind == Kind::Database
-            && self.isolation_ended_at.is_some_and(|at| self.world.now < at + SETTLING_TIME);
-        // Its last packet came after its flow had timed out. The new entry is unassured, so it has no replica.
-        let was_picked_up =
-            connection.habit == Habit::HalfClosed && connection.sent_at > connection.opened_at + CLOSED_FLOW_TIMEOUT;
-        let is_dropped = outcome == Outcome::Dropped(Reason::NoBackend);
-        (may_be_paused && was_picked_up && is_dropped).then_some(Exemption::PAUSED_PREVIOUS_OWNER)
     }
 
     /// Returns whether a fault keeps the replies to its source address from a node. Only it may translate their SYN-ACKs.

@@ -13,6 +13,7 @@ use super::exemptions::UDP_MIGRATION_TIME;
 use super::layout::{Kind, ServerId, server_of};
 use super::{Health, SETTLING_TIME, Site};
 use crate::SECOND;
+use crate::data_plane::Done;
 use crate::host::Host;
 
 /// A change may move this share of the clients more than it must.
@@ -58,8 +59,7 @@ impl Site {
             Outcome::Reached(_) if self.excuse_move(connection) => {}
             Outcome::Lost | Outcome::Dropped(_) => {
                 self.world.status_checks.has_loss = true;
-                let exemption =
-                    self.loss_exemption().or(self.pause_exemption(connection, outcome)).or(self.reroute_exemption());
+                let exemption = self.loss_exemption();
                 self.world.checks.fail_unless(
                     exemption,
                     format_args!("a packet is lost at {:?}: {connection:?}: {outcome:?}", self.route),
@@ -73,6 +73,23 @@ impl Site {
         let tuple = self.sockets.reply_tuple(connection.flow);
         if tuple != connection.reply_tuple {
             self.world.checks.fail(format_args!("a connection has got the reply tuple {tuple:?}: {connection:?}"));
+        }
+    }
+
+    /// No TCP segment gets a guessed backend while a live node on its slot's list knows another one.
+    pub(super) fn check_guess(&mut self, flow: Flow, done: &Done) {
+        // In a partition, each side asks whom it hears.
+        let Some(list) = done.guessed_on.filter(|_| self.world.network.cuts.is_empty()) else { return };
+        let guessed = self.server_with_id(self.last_node(), done.backend);
+        let knows_better = |host: &&Host| {
+            let plane = host.plane.as_ref().filter(|_| list.contains(host.id.0));
+            let known = plane
+                .and_then(|it| it.tables.memory.flows.find(&it.hash_key(), &self.tuple(flow), self.layout.is_ipv6));
+            known.is_some_and(|it| it.entry.is_open() && self.server_with_id(host.id, it.entry.backend()) != guessed)
+        };
+        if let Some(node) = self.world.hosts.iter().find(knows_better).map(|host| host.id) {
+            let what = format!("{flow:?} is guessed on the route {:?}, although n{node} knows it", self.route);
+            self.world.checks.fail(what);
         }
     }
 

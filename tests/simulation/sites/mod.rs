@@ -328,7 +328,7 @@ impl Site {
                 && site.is_udp(one.flow)
                 && site.layout.pools[one.pool].selects_role()
         });
-        // A UDP flow without a replica is new to the node that it is rerouted to, and new flows avoid a failed backend.
+        // A UDP flow without a replica is new to the node that it is passed on to, and new flows avoid a failed backend.
         self.exempt(Exemption::SINGLE_DATAGRAM, |_, one| {
             one.server == server && health == Health::FailsProbe && one.assured_at.is_none()
         });

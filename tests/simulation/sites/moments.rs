@@ -11,32 +11,21 @@ use super::Site;
 impl Site {
     /// Runs `clients` while these nodes suspect all backends, and the cluster has not reacted yet. No time may pass in it.
     pub fn while_backends_are_suspect<T>(&mut self, nodes: &[u8], clients: impl FnOnce(&mut Self) -> T) -> T {
-        self.while_paths_are("", alive::OFF, nodes, clients)
-    }
-
-    /// The same in the first second of the suspicion, when flows that need their entries are not rerouted yet.
-    pub fn while_backends_have_just_failed<T>(&mut self, nodes: &[u8], clients: impl FnOnce(&mut Self) -> T) -> T {
-        self.while_paths_are("", alive::JUST_FAILED, nodes, clients)
+        self.while_paths_are_off("", nodes, clients)
     }
 
     /// The same for one backend, such as `p0/b1`, on one node.
     pub fn while_backend_is_suspect<T>(&mut self, node: u8, backend: &str, clients: impl FnOnce(&mut Self) -> T) -> T {
-        self.while_paths_are(&format!("{backend}/"), alive::OFF, &[node], clients)
+        self.while_paths_are_off(&format!("{backend}/"), &[node], clients)
     }
 
-    /// Sets the state of the paths whose names begin with `prefix`.
-    fn while_paths_are<T>(
-        &mut self,
-        prefix: &str,
-        state: u64,
-        nodes: &[u8],
-        clients: impl FnOnce(&mut Self) -> T,
-    ) -> T {
+    /// Turns off the paths whose names begin with `prefix`.
+    fn while_paths_are_off<T>(&mut self, prefix: &str, nodes: &[u8], clients: impl FnOnce(&mut Self) -> T) -> T {
         let mut before = Vec::new();
         for at in nodes.iter().map(|node| usize::from(*node) - 1) {
             let memory = &mut self.world.hosts[at].plane.as_mut().expect("the node runs").tables.memory;
             let paths = memory.desired.registry.of(kind::PATH).into_iter().filter(|(_, name)| name.starts_with(prefix));
-            let all = paths.map(|(id, _)| (id as u16, state)).collect();
+            let all = paths.map(|(id, _)| (id as u16, alive::OFF)).collect();
             before.push((at, mem::replace(&mut memory.paths_off, all)));
         }
         let result = clients(self);

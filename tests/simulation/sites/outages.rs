@@ -16,9 +16,6 @@ const CLIENTS_AT_DEADLINE: usize = 16;
 /// The interval of the sites' probes.
 const PROBE_INTERVAL: u64 = 500 * MS;
 
-/// A node without an agent learns of a dead backend from its peers within this time.
-const HEADLESS_DELAY: Duration = Duration::from_millis(200);
-
 impl Site {
     /// Records that a node has died, or has lost its link or its peers.
     pub(super) fn record_node_failure(&mut self, node: u8) {
@@ -47,8 +44,6 @@ impl Site {
 
         let (exemption, delay) = if is_database && self.world.network.link_loss.is_some() {
             (Exemption::SWITCH_AWAITS_LOSSY_NODE, outage::LOSSY_LINK)
-        } else if health == Health::Dead && !self.agents_died_at.is_empty() {
-            (Exemption::NO_CHECKS_WITHOUT_AGENT, HEADLESS_DELAY)
         } else if has_died_with_node && self.layout.services[service].protocol == Protocol::Udp {
             (Exemption::DEAD_PREVIOUS_BACKEND, outage::NODE_FAILURE)
         } else {

@@ -6,22 +6,14 @@
 use std::collections::BTreeSet;
 
 use promises::Exemption;
-use redirector_ebpf::peer_liveness::AFTER_HEADLESS;
 use redirector_types::node::NodeId;
 
-use crate::host::Host;
 use crate::sites::{Connection, Flow, Kind, Site};
 use crate::timeline::time;
 use crate::{MS, SECOND};
 
 /// After a partition, nodes have connected again and exchanged their flows within this time.
 const REJOIN_TIME: u64 = 3 * SECOND;
-
-/// A node forwards headless until its new agent has caught up, which takes less than this time.
-const CATCH_UP_TIME: u64 = 10 * SECOND;
-
-/// Flows that need their entries are rerouted this much later than others.
-const REROUTE_DELAY: u64 = SECOND;
 
 #[derive(Default)]
 pub(crate) struct Guarantees {
@@ -74,7 +66,6 @@ impl Site {
 
     fn move_exemption(&self, connection: &Connection) -> Option<Exemption> {
         let world = &self.world;
-        let has_returned = |node: NodeId| world.now - world.host(node).booted_at < CATCH_UP_TIME;
         let has_sent_no_copies = |node: NodeId| world.now - world.host(node).agent_running_since < REJOIN_TIME;
         match self.route[..] {
             [entry, ..] if self.is_cut_off(entry) => Some(Exemption::CUT_OFF),
@@ -84,7 +75,6 @@ impl Site {
             [.., sender, last] if !world.host(sender).is_agent_running() && !world.host(last).has_served => {
                 Some(Exemption::NO_LIVENESS_WITHOUT_AGENT)
             }
-            [.., last] if connection.opened_at == world.now && has_returned(last) => Some(Exemption::SPLIT_HANDSHAKE),
             _ => None,
         }
     }
@@ -112,33 +102,5 @@ impl Site {
         let sender = world.host(self.route[self.route.len().saturating_sub(2)]);
         let is_agent_away = world.now - sender.agent_running_since <= detection_time;
         promised.or(is_agent_away.then_some(Exemption::NO_LIVENESS_WITHOUT_AGENT))
-    }
-
-    /// Returns why the last packet of an open connection may still take a dead path, when new ones no longer do.
-    pub(crate) fn reroute_exemption(&self) -> Option<Exemption> {
-        let has_dead_path = self.world.host(*self.route.last()?).is_cut_from_backends;
-        let is_early = self.world.timeline.times_since_outages(None, self.world.now).any(|ago| ago < REROUTE_DELAY);
-        (has_dead_path && is_early).then_some(Exemption::FAILOVER)
-    }
-
-    /// Checks that the last packet was forwarded at most twice. Only rerouting or headless forwarding may add a hop, or
-    /// lead back to a node.
-    pub(crate) fn check_route(&mut self) {
-        let Self { world, route, .. } = self;
-        let visits_node_twice = (1..route.len()).any(|at| route[..at].contains(&route[at]));
-        if route.len() <= 3 && !visits_node_twice {
-            return;
-        }
-        let mut hosts = route.iter().map(|node| world.host(*node));
-        // A node keeps rerouting after a cut, until its checks pass again.
-        let has_path_out = |host: &Host| host.plane.as_ref().is_some_and(|it| !it.tables.memory.paths_off.is_empty());
-        let is_rerouted = hosts.clone().any(|host| host.is_cut_from_backends || has_path_out(host));
-        let is_headless = hosts.any(|host| world.now - host.agent_running_since < CATCH_UP_TIME);
-        // An owner that was headless looks for an unknown flow on a peer, and only the sender may be left.
-        let was_headless = |node| world.now - world.host(node).agent_running_since < CATCH_UP_TIME + AFTER_HEADLESS;
-        let has_asked_sender = matches!(route[..], [entry, owner, last] if entry == last && was_headless(owner));
-        if !is_rerouted && !is_headless && !has_asked_sender {
-            world.checks.fail(format_args!("a packet took the route {route:?}"));
-        }
     }
 }
