@@ -10,8 +10,8 @@ use crate::harness::requests::ensure_served;
 use crate::harness::views::{committed_state, nodes, slots_by_owner};
 use crate::harness::{Cluster, ensure_for, wait_until};
 
-/// Fast path, its part for owners, slow path, transmission and timer.
-const DSR_PROGRAMS: usize = 5;
+/// Fast path, slow path, transmission and timer.
+const DSR_PROGRAMS: usize = 4;
 const SET_SCHEDULER: [&str; 4] = ["set", "service", "stateful4", "scheduler=round-robin"];
 
 #[test]

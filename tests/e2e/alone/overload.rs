@@ -145,19 +145,20 @@ mod long {
 
     #[test]
     fn forged_handshakes_cost_only_the_redundancy_of_tracked_flows() -> Result<()> {
+        const CONNECTIONS: u32 = 30_000;
         // This flood may saturate a CPU too, which would rightly deny flows.
         let cluster = &start(&Topology { backends: 2, ..Topology::for_test("backlog") }, "count_softirq = false")?;
         let [flooding, free] = two_cpus()?;
         slow_down_replication(cluster, flooding)?;
-        let handshake = |number| {
-            let segment = || {
-                tcp_between(forged_client(number), (vip4(2), HTTP_PORT).into())
-                    .to(NODE.mac_bytes())
-                    .from(Role::Backend(1).mac_bytes())
-            };
-            [segment().syn().bytes(), segment().bytes(), segment().flags(|tcp| tcp.fin = true).bytes()]
+        let segment = |number| {
+            tcp_between(forged_client(number), (vip4(2), HTTP_PORT).into())
+                .to(NODE.mac_bytes())
+                .from(Role::Backend(1).mac_bytes())
         };
-        with_flood(cluster, ("b1", "eth0"), (0..30_000).flat_map(handshake).collect(), || {
+        // All connections open before the first one closes, since short ones get no copies.
+        let handshakes = (0..CONNECTIONS).flat_map(|number| [segment(number).syn().bytes(), segment(number).bytes()]);
+        let closes = (0..CONNECTIONS).map(|number| segment(number).flags(|tcp| tcp.fin = true).bytes());
+        with_flood(cluster, ("b1", "eth0"), handshakes.chain(closes).collect(), || {
             cluster.wait_for_output("n1", &["status", "-o", "wide"], "replicates tracked flows too late")?;
             ensure_nothing_is_denied(cluster, free)
         })

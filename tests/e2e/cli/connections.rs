@@ -24,7 +24,7 @@ pub(super) fn connections_are_counted_once_in_the_cluster(cluster: &Cluster) -> 
 
     let made = cluster.lab.client().run(connect)??;
     let mut counted = counts(cluster)?;
-    ensure!(cluster.count("n1", Reason::Forwarded)? > 0, "no packet went to its owner");
+    ensure!(cluster.count("n1", Reason::Forwarded)? > 0, "no UDP flow went to its owner");
     let repeated = repeated_syns(cluster)?;
     counted.retain(|_, count| *count > 0);
     let is_right = |(name, count): (&String, &u64)| (*count..=count + repeated).contains(&counted[name]);

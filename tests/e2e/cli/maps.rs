@@ -26,6 +26,8 @@ fn maps_are_readable_with_and_without_agent() -> Result<()> {
     let cluster = Cluster::without_agents(&topology, config)?;
     cluster.lab.enable_forwarding()?;
     cluster.lab.start_agents()?;
+    // So n1 opens the connections, from its own source address.
+    cluster.steer_to(&["n1"])?;
     let mut open = Idle::open(&cluster, &cluster.config.targets(HTTP_PORT)[2..], CONNECTIONS)?;
     ensure!(open.speak().is_empty(), "a connection broke");
 
@@ -152,9 +154,11 @@ fn keys_are_what_the_user_knows(cluster: &Cluster) -> Result<()> {
 fn watch_shows_ownership_move(cluster: &Cluster) -> Result<()> {
     cluster.lab.spawn("n1", "watch", cluster.lab.redirector("n1", &arguments("slots --watch 100ms"))?)?;
     let log = || cluster.log("n1-watch");
-    wait_until("n2 owns slots", || Ok(ensure_line(&log()?, "n2 yes would go").is_ok()))?;
+    wait_until("n1 leaves its slots to its peers", || Ok(ensure_line(&log()?, "n1 yes 0 0.0%").is_ok()))?;
+    ensure_line(&log()?, "agent, leaves new flows")?;
+    ensure_line(&log()?, "n2 yes would go")?;
     cluster.lab.kill("n2")?;
-    wait_until("the others own the slots of n2", || Ok(ensure_line(&log()?, "n2 no 0 taken over n1 n3").is_ok()))?;
+    wait_until("n3 owns the slots of n2", || Ok(ensure_line(&log()?, "n2 no 0 taken over n3").is_ok()))?;
     println!("{}", log()?);
     Ok(())
 }

@@ -2,5 +2,6 @@
 
 mod canary;
 mod idle;
+mod moving_routes;
 mod pool_changes;
 mod replicated;

@@ -219,6 +219,11 @@ impl Cluster {
         self.lab.nodes().iter().map(|node| self.count(node, reason)).sum()
     }
 
+    /// Returns how many packets the nodes have passed on to each other.
+    pub(crate) fn count_hops(&self) -> Result<u64> {
+        Ok(self.count_on_all(Reason::Forwarded)? + self.count_on_all(Reason::ForwardedFinal)?)
+    }
+
     /// Checks that no node has dropped a packet. Clients retransmit lost packets, which would hide drops.
     ///
     /// Heartbeats count as dropped when XDP has handled them. Some arrive before a starting node knows their sender, or

@@ -15,8 +15,15 @@ use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, ensure_all_ok, pool_o
 
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Sends requests to all services, and compares their routes with the sniffer's records and the nodes' flow tables.
+/// Sends requests to all services. Each must be served by the node where it arrives.
 pub(crate) fn check_requests(cluster: &Cluster) -> Result<()> {
+    // A node passes new connections on for a moment after its agent has restarted or stalled.
+    wait_until("no connection takes a hop", || Ok(count_hops_of_requests(cluster)? == 0))
+}
+
+/// Sends requests to all services, and compares the sniffer's records with the nodes' flow tables. Returns the number of
+/// hops between nodes.
+fn count_hops_of_requests(cluster: &Cluster) -> Result<usize> {
     let sniffer = cluster.lab.watch()?;
     let load = Load::new(cluster.config.targets(HTTP_PORT), 200, Duration::from_secs(3));
     let load = cluster.lab.client().run(|| load.run())?;
@@ -33,23 +40,18 @@ pub(crate) fn check_requests(cluster: &Cluster) -> Result<()> {
             recorded.entry((flow.source(), flow.destination())).or_default().insert(node.clone());
         }
     }
-    let mut entered_elsewhere = 0;
+    let mut hops_between_nodes = 0;
     for (flow, ObservedRoute { hops, tunnelled }) in &routes {
         let pool = pool_of(&cluster.config, flow.1.ip());
         let (backend, nodes) = hops.split_last().context("a route without hops")?;
         ensure!(backend.starts_with('b') && *tunnelled != pool.starts_with("l2"), "{pool}: {hops:?}, {tunnelled}");
         let recorded = recorded.get(flow).cloned().unwrap_or_default();
-        if pool.contains("stateless") {
-            ensure!(nodes.len() == 1 && recorded.is_empty(), "{pool}: {hops:?}, recorded at {recorded:?}");
-        } else {
-            let owner = nodes.last().context("a route without nodes")?;
-            // The next owners of its slot have copies.
-            ensure!(nodes.len() <= 2 && recorded.contains(owner), "{pool}: {hops:?}, recorded at {recorded:?}");
-            entered_elsewhere += u32::from(nodes.len() == 2);
-        }
+        let opener = nodes.last().context("a route without nodes")?;
+        let is_right = if pool.contains("stateless") { recorded.is_empty() } else { recorded.contains(opener) };
+        ensure!(is_right, "{pool}: {hops:?}, recorded at {recorded:?}");
+        hops_between_nodes += nodes.len() - 1;
     }
-    ensure!(entered_elsewhere > 0, "no stateful connection entered at another node than its owner");
-    Ok(())
+    Ok(hops_between_nodes)
 }
 
 pub(crate) fn check_datagrams(cluster: &Cluster, payload: &[u8], each: usize) -> Result<()> {

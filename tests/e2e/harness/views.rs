@@ -12,6 +12,7 @@ use redirector::api::view::{Flow, Node, Owner, Path, ProblemKind, Summary};
 use redirector::api::why::Explanation;
 use redirector_ebpf::tables::{MaglevEntry, NodeSet, Slot};
 use redirector_status::problem::ClusterProblem;
+use redirector_tables::liveness::LivenessTables as _;
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -83,15 +84,14 @@ pub(crate) fn committed_state<'a>(nodes: &'a BTreeMap<String, Node>, of: &str) -
     nodes.get(of).and_then(|node| node.cluster_state.as_ref()).map_or("", |member| member.state.as_str())
 }
 
-/// Checks that connections which enter at a node take the route that `why` reports there, and that their owner lists
-/// them in `maps flows`.
+/// Checks that connections to the VIPs' holders take the route that `why` reports at a node, and that the node which
+/// opens them lists them in `maps flows`.
 pub(crate) fn ensure_why_matches_packets(cluster: &Cluster, at: &str) -> Result<()> {
-    cluster.steer_to(&[at])?;
+    cluster.lab.route_vips_on_link()?;
     // A change of the tables excuses no failed request.
     let load = Load::new(cluster.config.targets(HTTP_PORT), 5 * CONNECTIONS, Duration::from_millis(200));
     ensure_all_ok(&cluster.lab.client().run(|| load.run())?)?;
-    with_stable_tables(cluster, at, || compare_why_with_packets(cluster, at))
-        .with_context(|| format!("connections that enter at {at}"))
+    with_stable_tables(cluster, at, || compare_why_with_packets(cluster, at)).with_context(|| format!("`why` on {at}"))
 }
 
 /// Runs a comparison while a node's tables are stable, and repeats it if they change. Otherwise a packet and a later
@@ -115,6 +115,7 @@ pub(crate) struct SeenTables {
     pub(crate) slots: Vec<Slot>,
     maglev_entries: Vec<(String, Vec<MaglevEntry>)>,
     pub(crate) alive: NodeSet,
+    unfit: NodeSet,
     pub(crate) suspicions: u64,
 }
 
@@ -124,7 +125,8 @@ pub(crate) fn tables(cluster: &Cluster, node: &str) -> Result<SeenTables> {
     let seen = nodes(cluster, node)?.into_values().filter_map(|peer| peer.measured);
     let suspicions = seen.map(|measured| measured.peer.suspicions).sum();
     let maglev_entries = cluster.maglev_entries(node)?;
-    Ok(SeenTables { slots: maps.slots()?, maglev_entries, alive: maps.alive.get(&0, 0)?, suspicions })
+    let unfit = maps.liveness.unfit();
+    Ok(SeenTables { slots: maps.slots()?, maglev_entries, alive: maps.alive.get(&0, 0)?, unfit, suspicions })
 }
 
 fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
@@ -146,29 +148,26 @@ fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {
         Ok(explanations.keys().all(|ends| sniffer.last_hop(ends).is_some_and(|host| backends.contains(&host))))
     })?;
     let routes = sniffer.finish()?;
-    let mut listed: BTreeMap<&String, Vec<Flow>> = BTreeMap::new();
+    let mut listed: BTreeMap<&str, Vec<Flow>> = BTreeMap::new();
     let mut forwarded = 0;
     for (ends, why) in &explanations {
         let ObservedRoute { hops, .. } =
             routes.get(ends).with_context(|| format!("no packet of {ends:?} was recorded"))?;
         let (backend, nodes) = hops.split_last().context("a route without hops")?;
-        let path = [Some(at), why.owner.as_deref().filter(|owner| *owner != at)];
-        ensure!(nodes.iter().map(String::as_str).eq(path.into_iter().flatten()), "{hops:?} differs from {why:?}");
+        ensure!(nodes == why.route, "{hops:?} differs from {why:?}");
         ensure!(why.backend.as_ref() == Some(backend), "{hops:?} differs from {why:?}");
         let Some(owner) = &why.owner else { continue };
-        forwarded += u32::from(owner != at);
-        if !listed.contains_key(owner) {
-            listed.insert(owner, flows_of_node(cluster, owner)?);
+        forwarded += usize::from(nodes.len() > 1);
+        let opener = nodes.last().context("a route without nodes")?.as_str();
+        if !listed.contains_key(opener) {
+            listed.insert(opener, flows_of_node(cluster, opener)?);
         }
         let has_ends = |flow: &&Flow| (flow.source, flow.destination) == *ends;
-        let flow = listed[owner].iter().find(has_ends).with_context(|| format!("{owner} does not list {ends:?}"))?;
+        let flow = listed[opener].iter().find(has_ends).with_context(|| format!("{opener} does not list {ends:?}"))?;
         ensure!(flow.backend == *backend && flow.owner == *owner, "{hops:?} is listed as {flow:?}");
     }
     ensure!(!listed.is_empty(), "no connection had an owner");
-    println!(
-        "{} connections entered at {at}, {forwarded} of them were forwarded, all as `why` said",
-        explanations.len()
-    );
+    println!("{forwarded} of {} connections were passed on, all as `why` on {at} said", explanations.len());
     Ok(())
 }
 

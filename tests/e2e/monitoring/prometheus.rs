@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::{ensure_promtool_accepts, sample};
 use crate::harness::backends::answering;
+use crate::harness::traffic::Idle;
 use crate::harness::{Cluster, output_text, wait_at_most, wait_until};
 
 const SERVER: &str = "127.0.0.1:9090";
@@ -123,10 +124,11 @@ fn prometheus_fires_for_a_dead_node_and_a_dead_service() -> Result<()> {
     wait_at_most(ALERT_TIMEOUT, "just these two alerts fire", || Ok(firing(&cluster)? == expected))
         .with_context(|| format!("{:#?}", firing(&cluster)))?;
     let mut empty = Vec::new();
+    let mut open = Vec::new();
     cluster.lab.steer(lab::testbed::VIPS4, &["n1"])?;
     wait_until("all panels have data", || {
-        // The panel of the replication lag needs new flows.
-        let _ = answering(&cluster, &cluster.config.targets(HTTP_PORT)[2..3]);
+        // The panel of the replication lag needs new connections that stay open.
+        open.extend(Idle::open(&cluster, &cluster.config.targets(HTTP_PORT)[2..3], 8));
         empty = empty_panels(&cluster)?;
         Ok(empty.is_empty())
     })

@@ -18,9 +18,9 @@ use crate::harness::{Cluster, wait_until};
 const VICTIM: &str = "n1";
 const ID: u8 = 1;
 
-/// Returns how many slots list the node at any rank or as previous owner, in the map of node `by`.
-fn listed_slots(cluster: &Cluster, by: &str) -> Result<usize> {
-    Ok(cluster.maps(by)?.slots()?.iter().filter(|slot| slot.ranks.contains(&ID) || slot.previous == ID).count())
+/// Returns how many slots list the node first, second or as previous owner, in the map of node `by`.
+fn leading_slots(cluster: &Cluster, by: &str) -> Result<usize> {
+    Ok(cluster.maps(by)?.slots()?.iter().filter(|slot| slot.ranks[..2].contains(&ID) || slot.previous == ID).count())
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn drained_node_fails_and_returns_without_loss() -> Result<()> {
     let cluster = Cluster::with_holders(&topology, Config::standard(&topology).with_echo())?;
     ensure_in_multicast_groups(&cluster)?;
     let held = cluster.lab.held_vips(VICTIM)?;
-    ensure!(!held.is_empty() && listed_slots(&cluster, "n2")? > 0, "{VICTIM} holds no VIP or owns no slots");
+    ensure!(!held.is_empty() && leading_slots(&cluster, "n2")? > 0, "{VICTIM} holds no VIP or owns no slots");
     let traffic = cluster.start_workload()?;
     wait_until("every flow gets replies", || Ok(traffic.all_flows_get_replies()))?;
 
@@ -39,7 +39,9 @@ fn drained_node_fails_and_returns_without_loss() -> Result<()> {
         wait_until(&format!("{by} shows that it is drained"), || {
             Ok(committed_state(&cluster, &by, VICTIM)? == "drained")
         })?;
-        wait_until(&format!("{by} lists it for no slot"), || Ok(listed_slots(&cluster, &by)? == 0))?;
+        wait_until(&format!("{by} ranks it last"), || Ok(leading_slots(&cluster, &by)? == 0))?;
+        let is_listed = cluster.maps(&by)?.slots()?.iter().all(|slot| slot.ranks[2] == ID);
+        ensure!(is_listed, "{by} would not ask it for its flows");
     }
     ensure!(cluster.lab.held_vips(VICTIM)?.is_empty(), "it still holds {:?}", cluster.lab.held_vips(VICTIM)?);
     held.iter().try_for_each(|vip| wait_until_client_uses_holder(&cluster, *vip))?;
@@ -48,7 +50,7 @@ fn drained_node_fails_and_returns_without_loss() -> Result<()> {
 
     cluster.lab.heal()?;
     wait_until("it is back and still drained", || Ok(committed_state(&cluster, "n2", VICTIM)? == "drained"))?;
-    ensure!(listed_slots(&cluster, "n2")? == 0, "it owns slots although it is drained");
+    ensure!(leading_slots(&cluster, "n2")? == 0, "it owns slots although it is drained");
     cluster.lab.undrain(VICTIM)?;
     cluster.lab.wait_until_healthy()?;
     finish_lossless(traffic)?;

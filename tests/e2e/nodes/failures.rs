@@ -14,7 +14,7 @@ use crate::harness::{Cluster, all_service_kinds, vips, wait_until};
 const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// Packets enter at the holders of their VIPs. So the other nodes must take over the victim's VIPs, and must stop
-/// forwarding the packets of their own VIPs to it.
+/// passing packets on to it.
 #[test]
 fn failure_of_a_vip_holder_breaks_no_connection() -> Result<()> {
     let topology = Topology::for_test("holder");

@@ -107,7 +107,7 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
     let forwarded = cluster.count("n1", Reason::Forwarded)?;
     let traffic = cluster.start_workload()?;
     wait_until("packets are forwarded over the second link", || {
-        // Only new flows take the hop.
+        // Only new UDP flows take the hop.
         check_datagrams(cluster, b"new flow", 32)?;
         Ok(traffic.all_flows_get_replies() && cluster.count("n1", Reason::Forwarded)? > forwarded + 500)
     })?;
@@ -118,7 +118,7 @@ fn failure_of_the_primary_link_moves_traffic(cluster: &Cluster) -> Result<()> {
     finish_lossless(traffic)
 }
 
-/// Starts traffic and waits until its flows are replicated. Newer flows may be lost with their owner.
+/// Starts traffic and waits until its flows are replicated. Newer flows may be lost with their node.
 fn start_replicated_traffic(cluster: &Cluster) -> Result<Workload> {
     let traffic = cluster.start_workload()?;
     wait_until("every flow has run for a while", || Ok(traffic.all_flows_get_replies() && traffic.is_warmed_up()))?;

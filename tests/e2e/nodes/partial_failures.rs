@@ -90,7 +90,7 @@ mod long {
 
     fn drained_node_serves_while_it_is_the_last(cluster: &Cluster) -> Result<()> {
         cluster.lab.drain("n1")?;
-        wait_for_reason(cluster, "n1", "without n2, no node would have the flows of its slots")?;
+        wait_for_reason(cluster, "n1", "without n2, no node in service would take over its slots")?;
         ensure_served(cluster, || cluster.lab.kill("n2").map(drop))?;
         ensure_served(cluster, || {
             cluster.lab.heal()?;

@@ -7,11 +7,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use fixtures::packet::{DELIVER, Packet, udp_between};
+use fixtures::packet::{Packet, udp_between};
 use lab::testbed::{Role, Topology, client_addresses, vip4, vip6};
 use redirector::api::view::ProblemKind;
 use redirector_base::net::interface;
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_ebpf::pipeline::mark::Mark;
 use xtask::step;
 
 use crate::harness::examples::SiteFiles;
@@ -179,7 +180,7 @@ impl Way {
             Self::Broadcast => sockets.fabric.send(&mut [packet.to([0xff; 6]).bytes()]),
             Self::Multicast => sockets.fabric.send(&mut [packet.to([0x33, 0x33, 0, 0, 0, 1]).bytes()]),
             Self::MarkOfMember => {
-                let marked = Packet { mark: Some(DELIVER), ..packet.from(Role::Node(2).mac_bytes()) };
+                let marked = Packet { mark: Some(Mark::DELIVER), ..packet.from(Role::Node(2).mac_bytes()) };
                 sockets.fabric.send(&mut [marked.bytes()])
             }
             Self::InterfaceWithoutXdp => sockets.side.send(&mut [packet.bytes()]),

@@ -108,7 +108,7 @@ fn writers(cluster: &Cluster, connections: usize) -> Result<BTreeSet<String>> {
 /// Waits until new connections have this result of [`writers`], and checks it with 90 more.
 fn wait_for_writer(cluster: &Cluster, expected: &str) -> Result<()> {
     let started = Instant::now();
-    // Nodes apply a switch some milliseconds apart, so the wait needs connections to the slots of each of them.
+    // Nodes apply a switch some milliseconds apart, so the wait needs connections through each of them.
     wait_until(&format!("new connections get {expected}"), || {
         Ok(writers(cluster, 2)?.iter().eq([expected]) && writers(cluster, 60)?.iter().eq([expected]))
     })?;

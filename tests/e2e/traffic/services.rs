@@ -51,7 +51,10 @@ fn forwarded_packets_survive_a_new_key(cluster: &Cluster) -> Result<()> {
     wait_for("only a new key is left", key_ids, |ids| ids[0] != old && ids[1] == 0)?;
     cluster.restart_agent("n2")?;
     cluster.lab.wait_until_healthy()?;
-    check_requests(cluster)?;
+    // New UDP flows go to their slots' owners.
+    let hops = cluster.count_hops()?;
+    check_datagrams(cluster, b"one datagram", 16)?;
+    ensure!(cluster.count_hops()? > hops, "no packet was forwarded with the new key");
     ensure_unbroken(&traffic.finish()?.1)?;
     for reason in [Reason::ForwardBadAuth, Reason::HeartbeatBadAuth] {
         ensure!(cluster.count_on_all(reason)? == 0, "nodes have counted {}", reason.name());

@@ -10,7 +10,7 @@ use lab::traffic::HTTP_PORT;
 use redirector_base::clock::now;
 use redirector_dataplane::flows::{FlowInsert, InsertResult};
 use redirector_ebpf::packet::{Address, Tuple, protocol};
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowState, Serial};
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::snat::Binding;
 use serde::de::IgnoredAny;
@@ -88,7 +88,7 @@ fn fill(cluster: &Cluster, service: &str, backend: &str, vip: Ipv4Addr) -> Resul
     for client in 0x0b00_0000_u32.. {
         let src = Address::v4(client.to_be());
         let tuple = Tuple { src, dst, sport: 40_000_u16.to_be(), dport: HTTP_PORT.to_be(), protocol: protocol::TCP };
-        let record = FlowRecord { tuple, service, since: now, version: 1, binding: Binding::NONE };
+        let record = FlowRecord { tuple, service, since: now, serial: Serial(1), binding: Binding::NONE };
         let copy = FlowInsert { record: &record, v6: false, idle: &node.idle, now, backend_by_hash: &|_, _| None };
         filled += usize::from(maps.flows.insert(&node.hash_key, &copy, entry, |_| false) == InsertResult::Inserted);
         if filled == FLOWS {

@@ -21,8 +21,8 @@ use crate::harness::{Cluster, all_service_kinds, dual_stack, raw_frames, wait_un
 
 const MAJORITY: [&str; 3] = ["n1", "n2", "n3"];
 const MINORITY: [&str; 2] = ["n4", "n5"];
-/// In a conflict, a flow that was used within this time wins over one that was not.
-const RECENT: Duration = Duration::from_secs(5);
+/// In a conflict, the connection wins that has begun later, by more than its copy needs to arrive.
+const LATER: Duration = Duration::from_millis(500);
 /// Flows that both sides record. The majority uses only one of three backends, so about two thirds are conflicts.
 const FLOWS: usize = 100;
 
@@ -52,13 +52,13 @@ fn flows_of_the_minority_survive_an_agent_that_reconnects_late() -> Result<()> {
 
     let flows: Vec<_> = dual_stack(2, HTTP_PORT).into_iter().cycle().take(FLOWS).map(new_flow).collect();
     let losers = open_on_side(cluster, &flows, &MAJORITY)?;
+    thread::sleep(LATER);
     let winners = open_on_side(cluster, &flows, &MINORITY)?;
     let conflicts = flows.iter().filter(|flow| losers[*flow] != winners[*flow]).count();
     ensure!(conflicts > FLOWS / 3, "only {conflicts} flows have different backends");
 
     // From here on, only the minority gets their packets.
     let _sender = cluster.lab.client().run(|| keep_using(flows.clone()))?;
-    thread::sleep(RECENT + Duration::from_secs(2));
     heal_with_a_late_agent(cluster)?;
     wait_until("all nodes have the same slot table and digest", || slot_tables_match(cluster))?;
     cluster.lab.wait_until_healthy()?;
@@ -90,7 +90,7 @@ fn open_on_side(cluster: &Cluster, flows: &[FlowKey], side: &[&str]) -> Result<B
 fn keep_using(flows: Vec<FlowKey>) -> Worker {
     Worker::start(move || {
         send(&flows, raw_frames::ACK).expect("the client has a route to the VIPs");
-        thread::sleep(RECENT / 10);
+        thread::sleep(Duration::from_millis(500));
     })
 }
 

@@ -24,7 +24,7 @@ const NAT_PORT: u16 = 8001;
 /// Two services with `hash = "client"`, as the control and data ports of passive FTP.
 const PAIRED_PORTS: [u16; 2] = [8021, 8022];
 
-/// With this many connections, each node almost certainly translates one.
+/// With this many connections, each node almost certainly owns the slot of one.
 const CONNECTIONS: usize = 16;
 
 /// Time limit for serving a new MAC address. The kernel trusts a confirmed entry for at least 15 s.
@@ -223,9 +223,12 @@ fn idle_clients_are_served_without_agents_and_neighbour_entries(cluster: &Cluste
     let learn = |client: &Client| format!("neighbour replace {} lladdr {} dev eth0", client.next_hop, mac(3));
     for node in lab.nodes() {
         lab.host(&node)?.ip(&clients.iter().map(|client| learn(client) + " nud stale").collect::<Vec<_>>())?;
+        // A node has used only the next hops of its own VIPs' clients.
+        let held = lab.held_vips(&node)?;
+        let used = clients.iter().filter(|client| held.contains(&client.target.ip())).count();
         wait_until("XDP has the new MAC address", || {
             let next_hops = cluster.run_ok(&node, &["maps", "dump", "NEXT_HOP_USE"])?;
-            Ok(next_hops.matches(&mac(3)).count() >= clients.len())
+            Ok(next_hops.matches(&mac(3)).count() >= used)
         })?;
         // Otherwise the kernel would resolve the next hops, and send the replies.
         shell(lab, &node, "nft 'table inet wall { chain forward { type filter hook forward priority 0; drop; }; }'")?;

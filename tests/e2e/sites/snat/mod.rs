@@ -5,6 +5,7 @@ mod nginx;
 mod packets;
 mod ports;
 mod postgres;
+mod reboot;
 mod site;
 
 use std::net::{IpAddr, SocketAddr};
@@ -44,6 +45,7 @@ struct Translated {
 }
 
 /// Opens connections until `count` of them have this source address, and closes the others. Waits for their copies.
+/// The address must be one of the VIP's holder.
 fn open_through(cluster: &Cluster, address: IpAddr, count: usize) -> Result<Vec<Translated>> {
     let open = cluster.lab.client().run(|| {
         let mut open = Vec::new();

@@ -68,7 +68,6 @@ fn connections_survive_their_node(cluster: &Cluster) -> Result<()> {
     thread::scope(|scope| {
         let returning = scope.spawn(|| {
             lab.boot(&victim)?;
-            // It translates new connections only when it has its slots again.
             lab.wait_for_voters()?;
             lab.wait_until_healthy()?;
             wait_until_all_is_well(lab)

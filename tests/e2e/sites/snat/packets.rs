@@ -21,7 +21,7 @@ const NODES: u8 = 2;
 const TCP_PORT: u16 = 81;
 const UDP_PORT: u16 = 82;
 
-/// With this many flows, each node almost certainly translates one.
+/// With this many UDP flows, each node almost certainly translates one.
 const FLOWS: usize = 10;
 
 fn vips() -> [IpAddr; 2] {

@@ -10,6 +10,7 @@ use lab::traffic::HTTP_PORT;
 
 use super::{ensure_unbroken, example, open_through};
 use crate::harness::examples::{start_nginx, wait_for_hosts, wait_until_all_is_well};
+use crate::harness::vips::wait_for_holder;
 use crate::harness::{Cluster, wait_until};
 use crate::monitoring::sample;
 
@@ -46,12 +47,13 @@ fn port_usage_is_shown_and_an_appended_address_keeps_connections() -> Result<()>
 }
 
 fn append_address(cluster: &Cluster) -> Result<()> {
-    let first = source_addresses(1)[0];
+    let holder = wait_for_holder(cluster, vip4(1).into())?;
+    let first = source_addresses(holder.trim_start_matches('n').parse()?)[0];
     let second = IpAddr::from(vip4(111));
     let mut open = open_through(cluster, first, 10)?;
 
-    cluster.run_ok("n1", &["set", "member", "n1", &format!("source=[\"{first}\", \"{second}\"]")])?;
-    wait_until("n1 holds the new address", || Ok(cluster.lab.holder(second).is_ok_and(|node| node == "n1")))?;
+    cluster.run_ok("n1", &["set", "member", &holder, &format!("source=[\"{first}\", \"{second}\"]")])?;
+    wait_until("it holds the new address", || Ok(cluster.lab.holder(second).is_ok_and(|node| node == holder)))?;
     for address in [second, first] {
         open.extend(open_through(cluster, address, 10)?);
     }

@@ -43,7 +43,7 @@ struct Duties {
     holders: Vec<String>,
     /// Number of slots of each node that owns any.
     slots: BTreeMap<String, u64>,
-    /// Owner of the stream's flow.
+    /// Owner of the stream's slot. It opens the slot's UDP flows.
     owner: Option<String>,
 }
 

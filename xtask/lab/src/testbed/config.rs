@@ -85,7 +85,7 @@ pub struct Service {
     pub ports: Ports,
     /// Priority class: `critical`, `high`, `normal` or `low`.
     pub priority: String,
-    /// Whether the owner of a flow's slot tracks it.
+    /// Whether the nodes track its flows.
     pub stateful: bool,
     pub pool: String,
 }

@@ -40,6 +40,9 @@ const GUE_PORT: u16 = 6080;
 /// UDP port of forward headers, and bytes from there to the inner packet.
 const FORWARD_PORT: u16 = 4199;
 const FORWARD_HEADER_BYTES: usize = 32;
+/// Ethertypes of packets between nodes that have a mark in place of their IP version.
+const MARKED_IPV4: u16 = 0x88b5;
+const MARKED_IPV6: u16 = 0x88b6;
 const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// MAC address and name of each host, by the index of the fabric's interface to it.
@@ -147,8 +150,13 @@ fn syn_flow(frame: &[u8]) -> Option<(Flow, bool)> {
         at += 4;
         ethertype = port(frame, at)?;
     }
-    let packet = frame.get(at + 2..)?;
-    if matches!(ethertype, 0x0800 | 0x86dd) { syn_in_packet(packet, false) } else { None }
+    let version = match ethertype {
+        0x0800 | MARKED_IPV4 => 4,
+        0x86dd | MARKED_IPV6 => 6,
+        _ => return None,
+    };
+    let (first, rest) = frame.get(at + 2..)?.split_first()?;
+    syn_in_packet(&[&[version << 4 | first & 0xf], rest].concat(), false)
 }
 
 /// As [`syn_flow`], for an IP packet.

@@ -40,26 +40,30 @@ impl Server {
 
     /// As [`Server::start`]. The UDP echo may get real-time priority, if the kernel permits it.
     pub(crate) fn start_with(name: &str, is_realtime: bool) -> Result<Self> {
-        let listener = Arc::new(listen(HTTP_PORT).with_context(|| format!("cannot listen on TCP port {HTTP_PORT}"))?);
+        let mut server = Self::start_http(name, HTTP_PORT)?;
         let echo = udp::Echo::bind(ECHO_PORT).with_context(|| format!("cannot listen on UDP port {ECHO_PORT}"))?;
+        let stop = server.stop.clone();
+        let name = name.to_owned();
+        server.threads.push(thread::spawn(move || {
+            if is_realtime {
+                set_realtime_priority();
+            }
+            echo.serve(&name, &stop);
+        }));
+        Ok(server)
+    }
+
+    /// As [`Server::start`], but only for TCP, and on this port.
+    pub fn start_http(name: &str, port: u16) -> Result<Self> {
+        let listener = Arc::new(listen(port).with_context(|| format!("cannot listen on TCP port {port}"))?);
         let stop = Arc::new(AtomicBool::new(false));
-        let name: Arc<str> = name.into();
         let accepting = {
             let listener = listener.clone();
             let stop = stop.clone();
-            let name = name.clone();
+            let name: Arc<str> = name.into();
             thread::spawn(move || accept(&listener, &name, &stop))
         };
-        let echoing = {
-            let stop = stop.clone();
-            thread::spawn(move || {
-                if is_realtime {
-                    set_realtime_priority();
-                }
-                echo.serve(&name, &stop);
-            })
-        };
-        Ok(Self { stop, listener, threads: vec![accepting, echoing] })
+        Ok(Self { stop, listener, threads: vec![accepting] })
     }
 }
 
