@@ -29,7 +29,6 @@ use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
 use lab::testbed::retry;
 use redirector_ebpf::bench::POLL_FRAMES;
-use redirector_tables::liveness::LivenessTables as _;
 use serde::Serialize;
 use serde_json::json;
 use site::{Site, TABLE_SIZE};

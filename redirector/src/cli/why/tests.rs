@@ -114,7 +114,7 @@ fn track(tables: &mut MemoryTables, binding: Binding) {
     let state = FlowState::Established;
     let entry = FlowEntry::first(tag, 1, state, false, now).refreshed(state, true, now - 5_000_000_000);
     tables.set_bucket(false, 0, [entry.0, 0, 0, 0, 0, 0, 0, 0]);
-    tables.set_tuple(false, 0, FlowRecord { tuple, service: 1, since: now, version: 9, binding });
+    tables.set_tuple(false, 0, FlowRecord { tuple, service: 1, since: now, serial: Default::default(), binding });
 }
 
 fn command(line: &str) -> Why {

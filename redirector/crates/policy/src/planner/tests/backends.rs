@@ -1,7 +1,7 @@
 //! Backends that fail, come back, start slowly and drain.
 
 use super::*;
-use crate::state::{DRAIN_PARTS, SLOW_START_STEPS, Slot};
+use crate::state::{DRAIN_PARTS, SLOW_START_STEPS};
 
 const ALL: &[u8] = &[1, 2, 3];
 
