@@ -18,7 +18,7 @@ use crate::harness::clients::{open_busy, wait_for_lines};
 use crate::harness::consensus::wait_until_redundant;
 use crate::harness::flows::send_new_flows_to;
 use crate::harness::traffic::ensure_unbroken;
-use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT};
+use crate::harness::{Cluster, REPLY_TIMEOUT, WAIT_TIMEOUT, output_text};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const BACKENDS: [&str; 2] = ["b1", "b2"];
@@ -103,7 +103,9 @@ fn change_pools(cluster: &Cluster, targets: &[SocketAddr]) -> Result<()> {
             send_new_flows_to(&mut config, only);
         }
         cluster.lab.configure(&config)?;
-        cluster.run_ok("n1", &["apply", &cluster.file("n1")])?;
+        // On a busy machine, the command may give up on a node that applies the change late.
+        let output = output_text(&cluster.run("n1", &["apply", &cluster.file("n1")])?);
+        ensure!(output.contains("committed: "), "{output}");
         wait_for_entries(cluster, next)?;
     }
     long.iter().try_for_each(wait_for_lines)?;
@@ -140,7 +142,7 @@ fn keep_connecting(targets: &[SocketAddr], first: usize, stop: &AtomicBool) -> R
         let response = connection.send().and_then(|()| connection.receive(WAIT_TIMEOUT));
         response.with_context(|| format!("the connection from {source} to {target} broke"))?;
 
-        // The server closes this one first.
+        // This one ends at once.
         fetch_large(target, Some(source.ip()), REPLY_TIMEOUT).with_context(|| format!("a request to {target}"))?;
     }
     Ok(())

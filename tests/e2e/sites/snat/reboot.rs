@@ -66,23 +66,29 @@ fn send_datagrams(clients: &[IpAddr], count: usize, bytes: usize) -> Result<()> 
 }
 
 fn send_requests(timeout: Duration) -> Result<()> {
-    let request = |client| fetch_large(vip(HTTP_PORT), Some(client), timeout).map(drop);
-    clients().into_iter().cycle().take(CONNECTIONS).try_for_each(request)
+    for (number, client) in clients().into_iter().cycle().take(CONNECTIONS).enumerate() {
+        connect((client, 0).into(), timeout).and_then(finish).with_context(|| format!("connection {number}"))?;
+    }
+    Ok(())
 }
 
-/// Connects from this port; 0: from any.
+/// Connects from this port of one client; 0: from any.
 fn connect_from(port: u16) -> io::Result<TcpStream> {
+    connect((clients()[0], port).into(), REPLY_TIMEOUT)
+}
+
+fn connect(source: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
-    socket.bind(&SocketAddr::new(clients()[0], port).into())?;
-    socket.connect_timeout(&vip(HTTP_PORT).into(), REPLY_TIMEOUT)?;
+    socket.bind(&source.into())?;
+    socket.connect_timeout(&vip(HTTP_PORT).into(), timeout)?;
     socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     Ok(socket.into())
 }
 
-/// Sends a request, and reads until the server closes the connection.
+/// Sends a request that the server refuses, and reads its response. The server closes first, and so has the TIME_WAIT.
 fn finish(mut connection: TcpStream) -> io::Result<usize> {
-    connection.write_all(b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n")?;
+    connection.write_all(b"DELETE / HTTP/1.1\r\n\r\n")?;
     connection.read_to_end(&mut Vec::new())
 }
 
