@@ -256,7 +256,7 @@ fn invalid_heartbeat_is_dropped_with_its_reason() {
     let good = next_request(&one, 2);
     // Label, offset of the changed byte, its new value, expected reason.
     for (label, at, value, reason) in [
-        ("unknown version", 2, 2, Reason::HeartbeatBadVersion),
+        ("unknown version", 2, 99, Reason::HeartbeatBadVersion),
         ("kind 0", 3, 0, Reason::HeartbeatMalformed),
         ("unknown kind", 3, 3, Reason::HeartbeatMalformed),
         ("from a node that gets no heartbeats", 4, 3, Reason::HeartbeatUnknownSender),

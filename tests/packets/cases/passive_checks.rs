@@ -75,7 +75,7 @@ fn one_client_takes_a_quarter_of_the_cells_of_a_backend() {
 
 #[test]
 fn forwarded_packets_are_not_sampled() {
-    let tables = node::with_ranks([2, 1, 0, 0]);
+    let tables = node::with_ranks([2, 0, 0, 0]);
     send_after(&tables, 0, &tcp("192.0.2.7:1", "198.51.100.1:443").syn());
     assert!(samples(&tables).is_empty());
 }

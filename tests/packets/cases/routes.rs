@@ -8,6 +8,7 @@ use redirector_ebpf::pipeline::route::ROUNDS_PER_S;
 use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::flow::Serial;
 use redirector_ebpf::tables::path::alive;
+use redirector_ebpf::tables::service::option;
 
 use super::*;
 
@@ -238,9 +239,14 @@ fn flood_of_acks_starts_a_limited_number_of_rounds() {
     let mut cluster = Cluster::new(2, ForwardMode::Mac);
     cluster.nodes.iter_mut().for_each(ranks([1, 2, 0, 0]));
     set_backends(&mut cluster, "b", "a");
+    let tables = cluster.node_mut(1);
+    let stateful = tables.desired.services.values_mut().filter(|service| service.is_stateful());
+    stateful.for_each(|service| service.options |= option::SCHEDULED);
+    tables.service_cache = tables.desired.service_cache();
     let reason = |cluster: &Cluster, id, packet: &Packet| {
         send(cluster.node(id), &packet.clone().to(node::mac(id, 0)).bytes()).verdict.reason
     };
+    // The hash does not find the backend of a scheduled connection.
     for (packet, beyond_the_limit) in [(https(1), Reason::ForwardLimit), (http(1), Reason::Served)] {
         let mut reasons = (0..=ROUNDS_PER_S).map(|_| reason(&cluster, 1, &packet));
         assert_eq!(reasons.next(), Some(Reason::ForwardedFinal), "each service has its own limit");
@@ -249,10 +255,8 @@ fn flood_of_acks_starts_a_limited_number_of_rounds() {
     assert!((0..=ROUNDS_PER_S).all(|_| reason(&cluster, 2, &https(1)) == Reason::Forwarded));
     assert_route(&cluster, https(2).syn(), &[1], "b");
 
-    set_backends(&mut cluster, "b", "b");
-    assert_route(&cluster, https(3), &[1], "b");
     cluster.advance_ms(1);
-    assert_route(&cluster, https(4), &[1, 2, 1], "b");
+    assert_route(&cluster, https(3), &[1, 2, 1], "a");
 }
 
 #[test]

@@ -361,7 +361,7 @@ fn flow_refreshed_during_sweep_stays() {
     }
 }
 
-/// The record of a reused port is as old as the first connection from that port.
+/// The handshake's timeout counts from its own SYN, and not from that of the port's first connection.
 #[test]
 fn sweep_spares_the_handshake_on_a_reused_port() {
     let tables = small();
@@ -382,7 +382,7 @@ fn sweep_spares_the_handshake_on_a_reused_port() {
         advance_ms(&tables, round_trip_ms);
         assert_eq!(sweep(), 0, "the sweep removed a connection during its handshake");
     }
-    advance_ms(&tables, 1_000);
+    advance_ms(&tables, 1_000 * u64::from(tables.desired.node.idle[FlowState::SynSent as usize]));
     assert_eq!(sweep(), 1, "a SYN that is never acknowledged stays");
 }
 

@@ -170,6 +170,8 @@ fn scheduled_connection_without_room_has_one_backend_despite_outdated_copies() {
     send(&cluster, OLD_CLIENTS, &[SYN, ACK, ACK, FIN]);
     cluster.nodes.iter_mut().for_each(|tables| node::set_ranks(tables, [1, 2, 0, 0]));
     send(&cluster, ATTACKERS, &[SYN, ACK, ACK]);
+    // The flood has used up the limit of rounds.
+    cluster.advance_ms(100);
 
     for segments in send(&cluster, OLD_CLIENTS, &[SYN, ACK, ACK]).chunks(3) {
         assert!(segments.iter().all(|segment| *segment == segments[0] && segment.1 == Reason::Served), "{segments:?}");
