@@ -33,7 +33,7 @@ pub(crate) fn add_services(site: &mut Site, parsed: &Parsed, vrrp: &BTreeSet<IpA
 
     let mut binds = Vec::new();
     let mut clients = BTreeMap::new();
-    for frontend in &frontends {
+    for frontend in frontends.iter().filter(|frontend| !frontend.binds.is_empty()) {
         let section = proxies.all[frontend.position].section;
         match targets.get(&frontend.backend) {
             Some(target) => binds.extend(frontend.binds.iter().map(|bind| (frontend, target, bind))),

@@ -103,7 +103,8 @@ fn wildcard_is_served_at_the_addresses_of_keepalived() {
 
 #[test]
 fn address_without_a_converted_section_keeps_floating_with_haproxy() {
-    let site = valid(&[KEEPALIVED, "listen a\nbind *:443 ssl crt a.pem\nserver s 192.0.2.21:80\n"]);
+    let haproxy = "frontend a\nbind *:443 ssl crt a.pem\ndefault_backend b\nbackend b\nserver s 192.0.2.21:80\n";
+    let site = valid(&[KEEPALIVED, haproxy]);
     assert_has(&site.cluster, &["advertise = \"floating\"", "\"haproxy\""]);
     assert_has(losses(&site), &["does not terminate TLS"]);
 }
