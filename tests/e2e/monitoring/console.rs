@@ -206,7 +206,7 @@ fn ensure_rates_are_shown(cluster: &Cluster, page: &mut Browser) -> Result<()> {
     })?;
     for list in ["services", "backends"] {
         wait_until(&format!("`get {list}` shows the 40 new connections a second of all nodes"), || {
-            let table = cluster.run_ok("n2", &["get", list])?;
+            let table = cluster.run_ok("n2", &["get", list, "-o", "wide"])?;
             let end = table.find("CONN/S").context("no such column")? + "CONN/S".len();
             let rate = |line: &str| line.get(..end)?.rsplit(' ').next()?.parse::<f32>().ok();
             Ok((36.0..=44.0).contains(&table.lines().filter_map(rate).sum::<f32>()))
