@@ -99,7 +99,7 @@ pub(super) const PROBE_CASES: &[(&str, &str, &str)] = &[
     ("kind = 'sip'\nstatus = [200, '4xx']", "status[1]", "neither a status nor a range"),
     ("kind = 'dns'\nname = 'a.b'\nquery_type = 'ANY'", "query_type", "write one of \"A\", \"NS\""),
     (
-        "kind = 'dns'\nname = 'a.b'\nresponse_codes = 'REFUSED'",
+        "kind = 'dns'\nname = 'a.b'\nresponse_codes = []",
         "response_codes",
         "response_codes = [\"NOERROR\", \"REFUSED\"]",
     ),

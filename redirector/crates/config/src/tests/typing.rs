@@ -15,7 +15,7 @@ fn case_of_a_choice_does_not_matter() {
 fn key_that_takes_a_list_also_takes_one_value() {
     let service = "ports = 80\n";
     for (line, after, one) in [
-        (service, "clients = ", "'10.9.0.0/16'"),
+        (service, "clients = ", "'2001:db8:9::/48'"),
         ("[node]\n", "http_names = ", "'lb1.example.com'"),
         ("[node]\n", "check_commands = ", "['/bin/check', '/etc/web']"),
         ("[node]\n", "check_commands = ", "'/bin/check'"),
