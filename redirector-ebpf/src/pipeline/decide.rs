@@ -146,6 +146,9 @@ pub(super) fn commit<T: Tables>(
     // Refreshed before admission, so that a flow does not time out while its packets are denied.
     if let Decision::Known(location, found) = *decision {
         flow::refresh_entry(tables, &location, found, node, packet);
+        if packet.is_syn() {
+            flow::renew(tables, &location, found, node, packet);
+        }
     }
     if node.limits_new_flows() {
         admit(tables, node, service, packet, decision, is_forwarded)?;

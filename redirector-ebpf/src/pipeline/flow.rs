@@ -234,6 +234,26 @@ pub(super) fn reopen<T: Tables>(
     }
 }
 
+/// Has an open connection copied again, as the next one of its port. Its SYN may come from a node that has seen the end of
+/// the last one, and has removed its copy.
+#[inline(always)]
+pub(super) fn renew<T: Tables>(
+    tables: &T,
+    location: &FlowLocation<'_>,
+    found: FoundFlow,
+    node: &LocalNode,
+    packet: &Packet,
+) {
+    if !found.entry.is_replicated() || node.emit_flow_events == 0 {
+        return;
+    }
+    let index = location.index_of(found);
+    if let Some(record) = tables.shared_record(packet.v6, index) {
+        record.renew(tables.timestamp().now);
+        tables.emit_flow_event(packet.v6, index, found.entry);
+    }
+}
+
 impl FoundFlow {
     /// Whether the packet reopens a closed flow. The flow may then get another backend.
     #[inline(always)]

@@ -75,10 +75,16 @@ impl NodeList {
         (before.wrapping_mul(ONES) >> 56) as u8
     }
 
+    /// Returns the number of its nodes.
+    #[inline(always)]
+    pub(super) const fn len(self) -> u8 {
+        self.position(0)
+    }
+
     /// Returns the number of its nodes besides this one.
     #[inline(always)]
     pub const fn others(self, node: u8) -> u8 {
-        self.position(0) - self.contains(node) as u8
+        self.len() - self.contains(node) as u8
     }
 
     /// Returns the node that follows this one. The owner follows the last one, and any node that is not on the list.
@@ -87,6 +93,21 @@ impl NodeList {
         let next =
             if self.contains(node) { self.0.wrapping_shr(8 * (self.position(node) as u32 + 1)) as u8 } else { 0 };
         if next == 0 { self.owner() } else { next }
+    }
+
+    /// Returns the node with the next greater id, or else the least one. All nodes agree on that order, even while a slot
+    /// moves.
+    #[inline(always)]
+    pub fn next_by_id(self, node: u8) -> u8 {
+        let mut nearest = 0xff_u64;
+        for at in 0..=RANKS {
+            let id = self.0 >> (8 * at) & 0xff;
+            // An empty place is farthest away.
+            let distance = (id.wrapping_sub(u64::from(node) + 1) | id.wrapping_sub(1) >> 8) & 0xff;
+            let gain = barrier_var(self.0, distance.wrapping_sub(nearest));
+            nearest = nearest.wrapping_add(gain & barrier_var(self.0, (gain as i64 >> 63) as u64));
+        }
+        node.wrapping_add(nearest as u8).wrapping_add(1)
     }
 }
 
@@ -121,6 +142,8 @@ mod tests {
             assert_eq!(list.after(9), list.owner());
             for (position, node) in expected.iter().enumerate() {
                 assert_eq!(list.after(*node), expected[(position + 1) % expected.len()]);
+                let greater = expected.iter().filter(|id| *id > node).min();
+                assert_eq!(Some(&list.next_by_id(*node)), greater.or(expected.iter().min()));
                 assert_eq!(list.others(*node), expected.len() as u8 - 1);
             }
         }

@@ -83,7 +83,11 @@ pub(super) fn first_hop<T: Subprograms>(tables: &T, context: &PacketContext) -> 
     let is_sendable = hop != Hop::OVER_LIMIT
         && tables.peer(hop.node()).is_some_and(|path| Link::of(tables, &context.packet, path).is_ok());
     let service = context.service.as_ref()?;
-    if !is_sendable && (!service.is_stateful() || context.lookup.is_stable(service, &context.packet)) {
+    let may_guess = match hop {
+        Hop::OVER_LIMIT => service.has_hash_fallback(context.packet.tuple.protocol),
+        _ => context.lookup.is_stable(service, &context.packet),
+    };
+    if !is_sendable && (!service.is_stateful() || may_guess) {
         return Some(Hop::NONE);
     }
     Some(hop)
@@ -262,8 +266,9 @@ pub fn hop_without_entry<T: Subprograms>(tables: &T, context: &PacketContext) ->
     }
     // Nodes that this one does not hear count too, since the next node may hear them.
     let slot = tables.slot(context.slot)?;
-    let listed = NodeList(u32::from_le_bytes(slot.ranks).into()).others(me) + u8::from(slot.previous != 0);
-    Some(limited(tables, context, Hop::to(list.after(me), Mark::ask(listed.saturating_sub(1)))))
+    let listed = NodeList(u32::from_le_bytes(slot.ranks).into()).len() + u8::from(slot.previous != 0);
+    let unheard = listed.saturating_sub(list.len());
+    Some(limited(tables, context, Hop::to(list.next_by_id(me), Mark::ask(list.others(me) - 1 + unheard))))
 }
 
 /// Only an owner opens flows of datagrams, so only a former one may have them without a copy.
@@ -307,7 +312,9 @@ fn to_owner(list: NodeList, me: u8) -> Hop {
 #[inline(always)]
 fn next_in_round(list: NodeList, context: &PacketContext, me: u8) -> u8 {
     let sender = context.forwarded_by.sender();
-    let next = if list.after(me) == sender { list.after(sender) } else { list.after(me) };
+    // An offer goes to fit nodes first. A question must miss no node, however each one orders the list.
+    let after = |node| if context.mark.allows_guess() { list.after(node) } else { list.next_by_id(node) };
+    let next = if after(me) == sender { after(sender) } else { after(me) };
     if next == me || next == sender { 0 } else { next }
 }
 
