@@ -159,12 +159,14 @@ impl CheckThread {
             if Time::now() < due {
                 sleep_until(due.as_nanos());
             }
-            self.take_plan();
             // A round uses its planned time. With the actual time, jitter would often postpone a request by a whole
             // round.
             let time = due.max(Time::now() - ROUND / 2);
             // Read first: if this thread woke late, responses that wait in the socket must not count as timeouts.
             self.read_responses(time);
+            // A removed host must get its RST before. Its half-open connection would otherwise swallow the SYNs to another
+            // address of the same machine, if both have the same source port.
+            self.take_plan();
             self.send_requests(time);
             due = self.skip_idle_rounds((time + ROUND).max(Time::now() + ROUND / 2));
         }
