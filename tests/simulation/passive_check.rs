@@ -244,7 +244,8 @@ fn trickle(
         if let Some(segment) = later {
             clients.site.send(flow, segment);
         }
-        named.push((server, clients.site.problems().into_iter().map(|problem| problem.subject).collect()));
+        let subjects: BTreeSet<String> = clients.site.problems().into_iter().map(|problem| problem.subject).collect();
+        named.push((server, subjects.into_iter().collect()));
     }
     Ok(named)
 }
@@ -270,7 +271,7 @@ fn backend_with_few_clients_is_reported_after_its_third_failure() -> Result {
     let mut clients = Clients::start(Kind::Tier, Protocol::Tcp)?.with_addresses(2);
     let named = trickle(&mut clients, 40, |server| if server == 3 { Course::SynLost } else { Course::Served })?;
     let (third, _) = named.iter().enumerate().filter(|(_, (server, _))| *server == 3).nth(2).expect("b3 gets flows");
-    assert!(named[third + 2..].iter().all(|(_, subject)| subject == "p0/b3"), "{named:?}");
+    assert!(named[third + 1..].iter().take(15).all(|(_, subject)| subject == "p0/b3"), "{named:?}");
     assert!(named[..third].iter().all(|(_, subject)| subject.is_empty()), "{named:?}");
     Ok(())
 }

@@ -62,7 +62,7 @@ fn own_address_is_refused_as_a_vip() -> Result<()> {
     fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
     let comment: String =
         random.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|half| char::from(b'a' + half)).collect();
-    let next = next_file(&cluster, &format!("{}# {comment}\n", site(vip4(1))))?;
+    let next = next_file(&cluster, &format!("{}weight = 2\n# {comment}\n", site(vip4(1))))?;
     for command in ["check", "apply"] {
         cluster.ensure_fails("n1", &[command, &next], "more than 8 MiB after compression")?;
     }
@@ -74,7 +74,7 @@ fn own_address_is_refused_as_a_vip() -> Result<()> {
 
 #[test]
 fn vip_that_the_node_cannot_check_is_named() -> Result<()> {
-    let (cluster, _) = node_with("no-source", &site(vip6(1)))?;
+    let (cluster, _) = node_with("nosource", &site(vip6(1)))?;
     let node = cluster.lab.host("n1")?;
     node.ip(&["address flush dev eth0 scope global to ::/0"])?;
     cluster.lab.start_agents()?;
@@ -84,7 +84,34 @@ fn vip_that_the_node_cannot_check_is_named() -> Result<()> {
 }
 
 mod long {
+    use std::ops::Range;
+    use std::thread;
+    use std::time::Duration;
+
     use super::*;
+    use crate::harness::views::blamed;
+
+    /// L4 checks have 16 source ports, so some of these backends share one at the same VIP.
+    #[test]
+    fn aliases_of_one_host_stay_healthy_while_their_pool_changes() -> Result<()> {
+        let alias = |n: u8| format!("10.77.200.{n}");
+        let backend = |n| format!("[[pool.backend]]\nname = 'x{n}'\naddress = '{}'\n", alias(n));
+        let with = |aliases: Range<u8>| site(vip4(1)) + &aliases.map(backend).collect::<String>();
+        let (cluster, _) = node_with("aliases", &site(vip4(1)))?;
+        let additions: Vec<_> = (1..41).map(|n| format!("address add {}/16 dev eth0", alias(n))).collect();
+        cluster.lab.host("b1")?.ip(&additions)?;
+        cluster.lab.start_agents()?;
+
+        for aliases in std::iter::repeat_n([1..41, 1..17], 5).flatten() {
+            cluster.run_ok("n1", &["apply", &next_file(&cluster, &with(aliases.clone()))?, "--force"])?;
+            for _ in 0..4 {
+                thread::sleep(Duration::from_millis(500));
+                let blamed = blamed(&cluster, "n1")?;
+                ensure!(blamed.is_empty(), "with the aliases {aliases:?}: {blamed:?}");
+            }
+        }
+        Ok(())
+    }
 
     #[test]
     fn large_site_that_passes_the_check_loads() -> Result<()> {
