@@ -35,7 +35,10 @@ fn assert_reason_after(change: impl Fn(&mut MemoryTables), reason: Reason) {
         let done = node::send(&slow, &packet.bytes());
         assert_eq!(done.verdict.reason, reason);
         assert!(reason != Reason::Served || done.context.backend == node::backend(&slow, "l2/a"));
-        assert_eq!(node::send_fast(&fast, &packet.bytes()), (reason, done.bytes));
+        // The first packet may stamp the entry.
+        for _ in 0..2 {
+            assert_eq!(node::send_fast(&fast, &packet.bytes()), (reason, done.bytes.clone()));
+        }
     }
 }
 

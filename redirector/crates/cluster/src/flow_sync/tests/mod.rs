@@ -274,6 +274,9 @@ fn late_copy_of_a_closed_connection_does_not_replace_one_whose_event_still_waits
     world.close(NodeId(1), 0);
     world.record_unheard(NodeId(2), 0, 2);
     world.run(SECOND);
+    assert_eq!(world.backend(NodeId(2), 0), Some("pool/b2"));
+    world.send_event(NodeId(2), 0);
+    world.run(100 * MILLISECOND);
     assert_eq!([1, 2].map(|node| world.backend(NodeId(node), 0)), [Some("pool/b2"); 2]);
 }
 

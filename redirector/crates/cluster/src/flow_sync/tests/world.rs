@@ -329,7 +329,7 @@ impl World {
         self.node(id).flows.set(key(port), flow.record, entry);
     }
 
-    fn send_event(&mut self, id: NodeId, port: u16) {
+    pub(super) fn send_event(&mut self, id: NodeId, port: u16) {
         let now = self.now;
         self.node_mut(id).machine.handle_event(key(port), Time::from_nanos(now), Time::from_nanos(now));
     }
