@@ -235,6 +235,18 @@ fn node_outside_the_list_passes_every_tracked_packet_on() {
 }
 
 #[test]
+fn segment_that_is_too_long_for_a_hop_is_not_guessed_before_its_owner() {
+    let mut cluster = Cluster::new(2, ForwardMode::Udp);
+    cluster.nodes.iter_mut().for_each(ranks([1, 2, 0, 0]));
+    set_backends(&mut cluster, "b", "a");
+    for flow in [http, https] {
+        connect(&cluster, &flow(1), 1, "b");
+        assert_eq!(cluster.send(2, &flow(1).sized(1_460).bytes()).done.verdict.reason, Reason::IcmpTooBigSent);
+        assert_route(&cluster, flow(2).sized(1_460), &[1], "a");
+    }
+}
+
+#[test]
 fn flood_of_acks_starts_a_limited_number_of_rounds() {
     let mut cluster = Cluster::new(2, ForwardMode::Mac);
     cluster.nodes.iter_mut().for_each(ranks([1, 2, 0, 0]));

@@ -64,6 +64,8 @@ fn compare_after(hardship: impl Fn(&mut Cluster)) {
             assert!(outcomes.iter().all(|(_, reason, _)| *reason == Reason::Served), "{mode:?}: {outcomes:?}");
             hardship(&mut cluster);
             for (new, other) in NEW_CLIENTS.zip(OTHER_CLIENTS.step_by(OVERLAPPING.into())) {
+                // A bucket evicts its oldest unassured entry.
+                cluster.advance_ms(1);
                 outcomes.extend(send(&cluster, new..new + 1, &[SYN]));
                 outcomes.extend(send(&cluster, other..other + OVERLAPPING, &[SYN, ACK]));
                 outcomes.extend(send(&cluster, new..new + 1, &[ACK, ACK]));
