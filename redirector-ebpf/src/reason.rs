@@ -138,6 +138,7 @@ reasons! {
     SnatSynRetried "snat-syn-retried" Pass "A backend refused a SYN, so the connection got another backend or source port.";
     BackendsFull "backends-full" Pass "A new flow had to wait or was rejected: all backends have their `max_connections`.";
     FlowRedispatched "flow-redispatched" Pass "A new flow got another backend, since its own is suspect or closed.";
+    MergedPacket "merged-packet" Pass "A packet that was too big had arrived longer than its interface's MTU, merged by an offload.";
 }
 
 impl Reason {

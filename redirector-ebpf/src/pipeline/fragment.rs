@@ -1,5 +1,5 @@
-//! IP fragments. Only the first has ports, so all fragments of a packet go to one node: the owner of their *fragment
-//! slot*, by a hash of source, destination and protocol. It applies its decision for the first one to the later ones.
+//! IP fragments. Only the first has ports, so all fragments of a packet go to one node: the first live node of their
+//! *fragment slot*, by a hash of source, destination and protocol. It applies its decision for the first one to the later ones.
 //!
 //! If that node [passes the first fragment on](super::route), each node on its way stores where it went, and the later
 //! fragments follow it.
@@ -9,6 +9,7 @@
 use super::context::PacketContext;
 use super::destination::{Destination, DestinationKind, select_path};
 use super::mark::Mark;
+use super::owner::first_alive;
 use super::reply::Reply;
 use super::route::Hop;
 use super::service::{self, DefaultAction};
@@ -47,9 +48,11 @@ pub(super) fn choose_destination<T: Subprograms>(
 
     // Only now is a stored decision used. On any other node, it may be that of an older packet with this identification.
     let mark = context.forwarded_by(tables).mark();
-    let list = tables.node_list(context.hash.slot(node.slot_mask));
-    if mark == Mark::NONE && !list.is_owner(node.id) {
-        return Ok(Some(Destination::node(context, Hop::to(list.owner(), Mark::FIRST))));
+    // It need not be fit, since it passes on what it cannot serve.
+    let slot = tables.slot(context.hash.slot(node.slot_mask)).ok_or(Reason::TablesMissing)?;
+    let owner = first_alive(slot, tables.alive().ok_or(Reason::TablesMissing)?);
+    if mark == Mark::NONE && owner != 0 && owner != node.id {
+        return Ok(Some(Destination::node(context, Hop::to(owner, Mark::FIRST))));
     }
     if matches!(context.packet.kind, PacketKind::FirstFragment) {
         return Ok(None);

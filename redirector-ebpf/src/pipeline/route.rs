@@ -19,6 +19,7 @@
 //! serves only the TCP segments that it knows.
 
 use super::context::PacketContext;
+use super::destination::Destination;
 use super::flow::{self, FlowLocation, FoundFlow};
 use super::maglev::MaglevLookup;
 use super::mark::Mark;
@@ -83,11 +84,11 @@ pub(super) fn first_hop<T: Subprograms>(tables: &T, context: &PacketContext) -> 
     let is_sendable = hop != Hop::OVER_LIMIT
         && tables.peer(hop.node()).is_some_and(|path| Link::of(tables, &context.packet, path).is_ok());
     let service = context.service.as_ref()?;
-    let may_guess = match hop {
-        Hop::OVER_LIMIT => service.has_hash_fallback(context.packet.tuple.protocol),
-        _ => context.lookup.is_stable(service, &context.packet),
-    };
-    if !is_sendable && (!service.is_stateful() || may_guess) {
+    let follows_hash = !service.is_stateful() || service.has_hash_fallback(context.packet.tuple.protocol);
+    // Only the owner opens the flows of an entry that is not settled, and a round begins after it.
+    let is_settled = !context.lookup.maglev_entry.is_migrating() && !service.has_override();
+    let is_round = hop == Hop::OVER_LIMIT || hop.mark() > Mark::FIRST;
+    if !is_sendable && follows_hash && (is_settled || is_round) {
         return Some(Hop::NONE);
     }
     Some(hop)
@@ -312,9 +313,12 @@ fn to_owner(list: NodeList, me: u8) -> Hop {
 #[inline(always)]
 fn next_in_round(list: NodeList, context: &PacketContext, me: u8) -> u8 {
     let sender = context.forwarded_by.sender();
-    // An offer goes to fit nodes first. A question must miss no node, however each one orders the list.
-    let after = |node| if context.mark.allows_guess() { list.after(node) } else { list.next_by_id(node) };
-    let next = if after(me) == sender { after(sender) } else { after(me) };
+    let next = if context.mark.allows_guess() {
+        if list.after(me) == sender { list.after(sender) } else { list.after(me) }
+    } else {
+        // A question must miss no node, however each one orders the list, and even if the sender does not hear it.
+        if list.next_by_id(sender) == me { list.next_by_id(me) } else { list.next_by_id(sender) }
+    };
     if next == me || next == sender { 0 } else { next }
 }
 
@@ -343,6 +347,13 @@ pub fn next_opener<T: Subprograms>(tables: &T, context: &PacketContext) -> Optio
     } else {
         to_owner(list, me)
     })
+}
+
+/// Passes a new flow on, since a peer may have a port and room for it. `None`: this node is the last one.
+#[inline(always)]
+pub(super) fn leave_to_next_opener<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option<Destination> {
+    let hop = tables.next_opener(context);
+    (hop != Hop::NONE).then(|| Destination::node(context, hop))
 }
 
 /// Returns the node that gets a packet because this one cannot reach its backend, or has [paused](BackendState::Paused)
@@ -377,7 +388,7 @@ pub fn detour<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<Hop
 
 /// Updates this node's entry of a packet that goes to another node, so that it cannot misdirect the next packets.
 #[inline(always)]
-pub fn leave_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
+pub fn leave_flow<T: Subprograms>(tables: &T, context: &PacketContext) -> Option<()> {
     let packet = &context.packet;
     let location = flow::locate(tables, packet, context.hash).ok()?;
     let found = flow::find(tables, &location, packet)?;
@@ -385,7 +396,10 @@ pub fn leave_flow<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> 
     let is_bound = tables.shared_record(packet.v6, index)?.binding().is_bound();
     if is_obsolete(tables, context, found, is_bound)? {
         flow::remove(&location, found);
-    } else if !is_bound && context.mark == Mark::NONE {
+    } else if !is_bound
+        && context.mark == Mark::NONE
+        && gets_updates(tables.node_list(context.slot), tables.node()?.id, found.entry)
+    {
         refresh(tables, &location, found, packet)?;
     }
     Some(())

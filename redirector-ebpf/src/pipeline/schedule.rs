@@ -15,7 +15,7 @@ use super::context::PacketContext;
 use super::destination::{Destination, reject};
 use super::old_flow::MIN_IDLE_S;
 use super::subprograms::Subprograms;
-use super::{backend_search, flow, path, snat, syn_data, verdict};
+use super::{backend_search, flow, path, route, snat, syn_data, verdict};
 use crate::packet::{Frame, Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::Tables;
@@ -49,9 +49,19 @@ pub fn run<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Pa
         context.verdict = Verdict { reason: Reason::ResizeFailed, interface: 0 };
         return verdict::finish(tables, context);
     }
-    if schedule(tables, barrier_ref(context)) == Err(Reason::BackendsFull) {
-        tables.count(Reason::BackendsFull);
-        context.backend = 0;
+    match schedule(tables, barrier_ref(context)) {
+        Err(Reason::BackendsFull) => {
+            tables.count(Reason::BackendsFull);
+            context.backend = 0;
+        }
+        // A peer may have an entry of the port's last connection, and would send the next segments to its backend.
+        Err(Reason::FlowBucketFull) if context.packet.is_syn() && !snat::is_needed(tables, context) => {
+            if let Some(peer) = route::leave_to_next_opener(tables, barrier_ref(context)) {
+                context.destination = peer.word();
+                return tables.transmit(frame, context);
+            }
+        }
+        _ => {}
     }
     let context = barrier_ref(context);
     if context.backend == 0 {
@@ -101,7 +111,11 @@ fn schedule<T: Subprograms>(tables: &T, context: &mut PacketContext) -> StageRes
     let Some(index) = flow::find_exactly(tables, &location, &context.packet) else {
         // Without an entry, its later packets will follow the hash.
         note_unrecorded_flow(tables, barrier_ref(context));
-        return if context.is_new_flow { check_limit(tables, context.backend) } else { Ok(()) };
+        if !context.is_new_flow {
+            return Ok(());
+        }
+        check_limit(tables, context.backend)?;
+        return Err(Reason::FlowBucketFull);
     };
     context.schedule.flow_index = index;
     if opens_flow(tables, barrier_ref(context)) {

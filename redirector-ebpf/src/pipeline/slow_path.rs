@@ -357,7 +357,12 @@ fn send<F: Frame, T: Subprograms>(frame: &mut F, tables: &T, context: &mut Packe
         // No errors about error messages and later fragments (RFC 1812, section 4.3.2.7).
         let may_report = !matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment);
         match send_on_path(frame, tables, node, context, path, mark) {
-            Err(Reason::MtuExceeded) if may_report => Reply::TooBig(transmit::max_packet_len(path)),
+            Err(Reason::MtuExceeded) if may_report => {
+                if tables.ingress().is_some_and(|(_, interface)| u32::from(context.packet.l3_len) > interface.mtu) {
+                    tables.count(Reason::MergedPacket);
+                }
+                Reply::TooBig(transmit::max_packet_len(path))
+            }
             Err(Reason::TtlExceeded) if may_report => Reply::TimeExceeded,
             result => return result,
         }

@@ -8,7 +8,7 @@ use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet, PacketKind, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::{Destination, reject};
-use crate::pipeline::route::Hop;
+use crate::pipeline::route::{self, Hop};
 use crate::pipeline::snat_context::Action;
 use crate::pipeline::subprograms::Subprograms;
 use crate::pipeline::{flow, maglev};
@@ -102,7 +102,7 @@ fn find_flow<T: Subprograms>(
     if flow::has_room(tables, node, context.service_id(), &location) {
         return Err(Reason::SnatContention);
     }
-    if let Some(peer) = leave_to_next_opener(tables, barrier_ref(context)) {
+    if let Some(peer) = route::leave_to_next_opener(tables, barrier_ref(context)) {
         return Ok(Some(peer));
     }
     tables.count(Reason::SnatNoFlowEntry);
@@ -176,7 +176,7 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
     }
     let addresses = node.snat_sources.of(node.id).map_or(0, |source| source.count(context.packet.v6));
     let Some(address) = choose_address(tables, node, context, addresses) else {
-        return leave_to_next_opener(tables, barrier_ref(context)).map(Some).ok_or(Reason::SnatNotReady);
+        return route::leave_to_next_opener(tables, barrier_ref(context)).map(Some).ok_or(Reason::SnatNotReady);
     };
     context.binding = Binding::new(node.id, address, 0);
     set_addresses(tables, node, barrier_ref(context)).ok_or(Reason::SnatNotReady)?;
@@ -188,7 +188,7 @@ fn bind<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContex
     let flow = BoundFlow::read(tables, context)?;
     let Some(port) = port else {
         flow.remove();
-        if let Some(peer) = leave_to_next_opener(tables, context) {
+        if let Some(peer) = route::leave_to_next_opener(tables, context) {
             return Ok(Some(peer));
         }
         tables.count(Reason::SnatPortsExhausted);
@@ -224,13 +224,6 @@ fn choose_address<T: Tables>(tables: &T, node: &LocalNode, context: &PacketConte
     }
     // The chosen address is in quarantine for the same reason. The first one stands in, unless it is in quarantine too.
     (quarantine_until_s[address_index(0, *v6)].load() <= now_s).then_some(0)
-}
-
-/// Passes a new flow on, since a peer may have a port and room for it. `None`: this node is the last one.
-#[inline(always)]
-fn leave_to_next_opener<T: Subprograms>(tables: &T, context: &mut PacketContext) -> Option<Destination> {
-    let hop = tables.next_opener(context);
-    (hop != Hop::NONE).then(|| Destination::node(context, hop))
 }
 
 /// Passes on a packet that opens no flow, and has no source port here. If no node knows its connection, that is lost, and

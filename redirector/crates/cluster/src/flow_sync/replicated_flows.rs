@@ -16,8 +16,8 @@ use redirector_types::time::Time;
 
 use super::key::FlowKey;
 
-/// Nodes per flow whose copies are recorded: the others on its slot's list.
-const MAX_COPIES: usize = 4;
+/// Nodes per flow whose copies are recorded: the other ranks of its slot.
+const MAX_COPIES: usize = 3;
 
 /// Shards of each of [`ReplicatedFlows::PARTS`]. A shard is locked while it grows, so it must stay small. With the
 /// default number of shards and a million flows, this lock delayed flows.

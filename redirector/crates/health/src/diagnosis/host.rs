@@ -67,7 +67,7 @@ impl HostDiagnosis<'_> {
         self.watch.replies.add_to(snapshot, self.desired);
 
         let problems = &mut snapshot.problems;
-        problems.extend(self.watch.own_drops.problems(&self.config.node.name, self.desired));
+        problems.extend(self.watch.own_drops.problems(&self.config.node.name));
         problems.extend(self.watch.veths.problem(&self.config.node.name));
         problems.extend(self.host_policy_problems());
         problems.extend(self.watch.drops.problems(&self.config.node.name));

@@ -8,11 +8,8 @@ use std::time::Duration;
 
 use redirector_base::clock::TimeExt as _;
 use redirector_dataplane::maps::{Maps, ReasonCounts};
-use redirector_ebpf::pipeline::transmit::max_packet_len;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::path::kind;
 use redirector_status::problem::{ClusterProblem, ProblemKind};
-use redirector_tables::desired::DesiredTables;
 use redirector_types::time::Time;
 
 use super::rejections::Rejections;
@@ -47,7 +44,7 @@ fn fault(reason: Reason) -> Option<Fault> {
     match reason {
         NotLinear => Some(Fault::UnreadableFrames),
         ResizeFailed => Some(Fault::NoHeadroom),
-        IcmpTooBigSent | MtuExceeded => Some(Fault::MergedPackets),
+        MergedPacket => Some(Fault::MergedPackets),
         TablesMissing => Some(Fault::MissingTable),
         NoInterface => Some(Fault::MissingInterface),
         NoPath => Some(Fault::MissingPath),
@@ -62,6 +59,8 @@ fn fault(reason: Reason) -> Option<Fault> {
         | TooManyExtHeaders
         | RoutingHeader
         | IcmpUnsupported
+        | IcmpTooBigSent
+        | MtuExceeded
         | IcmpBadQuote
         | FragmentWithoutFirst
         | TtlExceeded
@@ -127,15 +126,6 @@ impl Fault {
     }
 }
 
-/// Returns whether a packet that fits one of the interfaces can be too big for a path, as for a tunnel. Such drops are
-/// then the normal discovery of the path's MTU.
-fn has_narrow_path(desired: &DesiredTables) -> bool {
-    let of_interfaces = desired.host_interfaces.values().map(|interface| interface.mtu.min(u16::MAX.into()));
-    let paths = desired.paths.values().chain(desired.peer_paths.values()).filter(|path| path.kind != kind::LOCAL);
-    let of_paths = paths.map(|path| u32::from(max_packet_len(path)));
-    of_paths.chain(of_interfaces.clone()).min() < of_interfaces.max()
-}
-
 /// The recent drops of each fault.
 #[derive(Debug, Default)]
 pub(super) struct OwnDropWatch {
@@ -167,12 +157,9 @@ impl OwnDropWatch {
     }
 
     /// Returns the lasting drops as problems of the node with this name.
-    pub(super) fn problems(&self, node: &str, desired: &DesiredTables) -> Vec<ClusterProblem> {
+    pub(super) fn problems(&self, node: &str) -> Vec<ClusterProblem> {
         let mut problems = Vec::new();
         for (&fault, drops) in self.drops.iter().filter(|(_, drops)| drops.have_lasted(LASTING_TIME)) {
-            if fault == Fault::MergedPackets && has_narrow_path(desired) {
-                continue;
-            }
             let cause = format!("it keeps losing packets, {} so far, because {}", drops.recent, fault.cause());
             problems.push(if fault.is_of_driver() {
                 ClusterProblem::on_node(ProblemKind::DriverDrops, node, cause, "redirector doctor")
@@ -186,40 +173,17 @@ impl OwnDropWatch {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use redirector_ebpf::tables::Path;
-    use redirector_tables::desired::HostInterface;
-
     use super::*;
 
-    /// Returns a node with an MTU of 1500, and one path.
-    fn node(kind: u8, mtu: u16) -> DesiredTables {
-        let interface = HostInterface {
-            index: 2,
-            mac: [2; 6],
-            mtu: 1500,
-            addresses: Vec::new(),
-            is_reachable: true,
-            vlan: None,
-            kernel_tag: None,
-        };
-        DesiredTables {
-            host_interfaces: [("eth0".to_owned(), interface)].into(),
-            paths: Arc::new([(1, Path { kind, mtu, ..Path::default() })].into()),
-            ..DesiredTables::default()
-        }
-    }
-
     /// Takes a sample for each character of `drops`, where `x` is a drop. Returns `!` for each sample with a problem.
-    fn problems(reason: Reason, drops: &str, desired: &DesiredTables) -> String {
+    fn problems(reason: Reason, drops: &str) -> String {
         let mut watch = OwnDropWatch::default();
         // Drops from before the agent's start.
         let mut total = 1000;
         let sample = |(second, drop): (u64, char)| {
             total += u64::from(drop == 'x');
             watch.observe(|other| if other == reason { total } else { 0 }, Time::from_secs(second));
-            if watch.problems("n1", desired).is_empty() { '.' } else { '!' }
+            if watch.problems("n1").is_empty() { '.' } else { '!' }
         };
         (100..).zip(drops.chars()).map(sample).collect()
     }
@@ -232,16 +196,13 @@ mod tests {
             ("a fault, and its repair", ".xxxxxx.....", ".....!!!!!!."),
             ("the SYNs of one client", ".xx.x...x...", "........!!!!"),
         ] {
-            assert_eq!(problems(Reason::NextHopUnresolved, drops, &node(kind::L2, 1500)), expected, "{label}");
+            assert_eq!(problems(Reason::NextHopUnresolved, drops), expected, "{label}");
         }
     }
 
     #[test]
     fn senders_cannot_raise_a_problem() {
-        let raised = |desired: DesiredTables| -> Vec<&str> {
-            let reasons = Reason::ALL.iter().filter(|reason| problems(**reason, ".xxxxx", &desired).ends_with('!'));
-            reasons.map(|reason| reason.name()).collect()
-        };
+        let raised = Reason::ALL.iter().filter(|reason| problems(**reason, ".xxxxx").ends_with('!'));
         let own = [
             "not-linear",
             "snat-not-ready",
@@ -250,15 +211,8 @@ mod tests {
             "no-interface",
             "tables-missing",
             "resize-failed",
+            "merged-packet",
         ];
-        assert_eq!(raised(node(kind::GUE, 1500)), own);
-        assert_eq!(raised(node(kind::L2, 1400)), own);
-
-        // Here no packet on the wire is too big.
-        for desired in [node(kind::L2, 1500), node(kind::LOCAL, 0)] {
-            let mut raised = raised(desired);
-            raised.retain(|name| !own.contains(name));
-            assert_eq!(raised, ["icmp-too-big-sent", "mtu-exceeded"]);
-        }
+        assert_eq!(raised.map(|reason| reason.name()).collect::<Vec<_>>(), own);
     }
 }
