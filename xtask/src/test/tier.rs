@@ -11,7 +11,7 @@ pub(super) const PROMISES: &[&str] = &[
     // Connections survive the death of a node.
     "nodes::failures::failure_of_a_vip_holder_breaks_no_connection",
     // Flows that need state are copied.
-    "connections::replicated::replicated_flows_survive_their_owner",
+    "connections::replicated::replicated_flows_survive_their_node",
     // Each kind of site.
     "sites::two_servers::two_servers_share_the_load_and_survive_each_other",
     "sites::floating::floating_addresses_follow_the_application_and_do_not_move_back",
