@@ -156,7 +156,8 @@ fn run_both(
         return Err(format!("{reason:?} is {expected} on the host, {verdict} in the kernel\n{:?}", done.context));
     }
     if kernel.counted(reason) != counted[reason as usize] {
-        return Err(format!("`{}` is not the kernel's reason\n{:?}", reason.name(), done.context));
+        let own: Vec<_> = Reason::ALL.iter().filter(|own| kernel.counted(**own) > counted[**own as usize]).collect();
+        return Err(format!("{reason:?} on the host, but {own:?} in the kernel\n{:?}", done.context));
     }
     Ok((done, bytes))
 }
