@@ -137,11 +137,14 @@ pub fn hop_by_entry<T: Subprograms>(tables: &T, context: &PacketContext) -> Opti
     if !entry.is_closed() {
         return Some(Hop::NONE);
     }
-    // The member has the sequence numbers, by which source NAT tells the flow from its successor.
     let is_current = if binding.is_bound() {
+        // The member has the sequence numbers, by which source NAT tells the flow from its successor.
         binding.member() == node.id
     } else {
-        is_current(tables, service, lookup, packet, entry)
+        // The round would end with the same guess. But a drain may be asking by this entry, which is the only one.
+        let is_guess = entry.is_deferred() && lookup.maglev_entry.previous_backend() == entry.backend();
+        is_guess && context.mark > Mark::FIRST && node.is_stale == 0
+            || is_current(tables, service, lookup, packet, entry)
     };
     is_current.then_some(Hop::NONE)
 }
@@ -393,10 +396,10 @@ pub fn leave_flow<T: Subprograms>(tables: &T, context: &PacketContext) -> Option
     let location = flow::locate(tables, packet, context.hash).ok()?;
     let found = flow::find(tables, &location, packet)?;
     let index = location.index_of(found);
-    let is_bound = tables.shared_record(packet.v6, index)?.binding().is_bound();
-    if is_obsolete(tables, context, found, is_bound)? {
+    let binding = tables.shared_record(packet.v6, index)?.binding();
+    if is_obsolete(tables, context, found, binding)? {
         flow::remove(&location, found);
-    } else if !is_bound
+    } else if !binding.is_bound()
         && context.mark == Mark::NONE
         && gets_updates(tables.node_list(context.slot), tables.node()?.id, found.entry)
     {
@@ -407,16 +410,20 @@ pub fn leave_flow<T: Subprograms>(tables: &T, context: &PacketContext) -> Option
 
 /// Whether the node that gets a packet will open its flow anew.
 #[inline(always)]
-fn is_obsolete<T: Tables>(tables: &T, context: &PacketContext, found: FoundFlow, is_bound: bool) -> Option<bool> {
+fn is_obsolete<T: Tables>(tables: &T, context: &PacketContext, found: FoundFlow, binding: Binding) -> Option<bool> {
     let packet = &context.packet;
     if context.has_new_entry {
         return Some(!found.entry.is_assured());
     }
     // A forged SYN must not end a half-closed connection with source NAT. Its sequence numbers tell it from a successor.
     if found.is_reopened_by(packet) || packet.is_syn() && !found.entry.is_assured() {
-        return Some(!is_bound);
+        return Some(!binding.is_bound());
     }
-    Some(packet.is_syn() && tables.node()?.is_stale != 0 && found.entry.idle_s(tables.timestamp()) >= MIN_IDLE_S)
+    // A connection keeps the backend of a recent one, but not the source port of another node.
+    let node = tables.node()?;
+    let may_differ =
+        found.entry.idle_s(tables.timestamp()) >= MIN_IDLE_S || binding.is_bound() && binding.member() != node.id;
+    Some(packet.is_syn() && node.is_stale != 0 && may_differ)
 }
 
 #[inline(always)]

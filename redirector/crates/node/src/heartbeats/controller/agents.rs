@@ -23,20 +23,13 @@ const FIRST_CHECKS: Duration = Duration::from_secs(2);
 /// What this node knows about its own agent and those of its peers.
 #[derive(Default)]
 pub(super) struct Agents {
-    /// This agent's return, until it has caught up.
-    returned: Option<Return>,
+    /// When this agent has returned, until it has caught up.
+    returned_at: Option<Time>,
     frontend: Frontend,
     /// Log index from which the maps have had this frontend. `None` until its state is applied.
     frontend_since: Option<LogIndex>,
     /// The peers whose maps have this frontend too.
     with_frontend: NodeSet,
-}
-
-#[derive(Clone, Copy)]
-struct Return {
-    at: Time,
-    /// When its checks will have found what has changed meanwhile.
-    checked_at: Time,
 }
 
 /// The part of the configuration without which a node drops the packets of new services, and cannot reach new members.
@@ -59,7 +52,7 @@ impl Agents {
     }
 
     pub(super) fn is_catching_up(&self) -> bool {
-        self.returned.is_some()
+        self.returned_at.is_some()
     }
 }
 
@@ -93,8 +86,7 @@ impl LivenessController {
         // An agent that has ended before it had caught up leaves that to the next one.
         let has_inherited = reported.is_behind && self.agents.frontend_since.is_none();
         if reported.agent_age >= SILENT_AGENT_MS && status.agent.load() != 0 || has_inherited {
-            let away = Duration::from_millis(reported.agent_age.into());
-            self.agents.returned = Some(Return { at: time, checked_at: time + away.min(FIRST_CHECKS) });
+            self.agents.returned_at = Some(time);
             status.node_status.store(NodeStatus { is_behind: true, agent_age: 0, ..reported }.word());
         }
         status.agent.store(time.as_nanos());
@@ -106,13 +98,13 @@ impl LivenessController {
         let frontend_since = *self.agents.frontend_since.get_or_insert(applied);
         self.agents.with_frontend = self.peers_that_applied(frontend_since, maps, time);
 
-        let Some(Return { at, checked_at }) = self.agents.returned else { return };
+        let Some(at) = self.agents.returned_at else { return };
         let ahead = self.peers_ahead(maps, Some(applied));
         let has_all_of =
             |peer| !ahead.contains(&peer) && delivered.is_none_or(|delivered| delivered.from.contains(&peer));
         let has_all = self.serving(maps).all(|(peer, _)| !self.has_active_agent(peer) || has_all_of(peer));
-        if time >= checked_at && has_all || time - at >= FLOW_SYNC_TIMEOUT {
-            self.agents.returned = None;
+        if time - at >= FIRST_CHECKS && has_all || time - at >= FLOW_SYNC_TIMEOUT {
+            self.agents.returned_at = None;
         }
     }
 }
