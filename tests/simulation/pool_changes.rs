@@ -149,7 +149,7 @@ fn planned_reboot_does_not_delay_a_drain() -> Result {
 
     site.change(|layout| layout.pools[0].draining = [1].into())?;
     site.run_for(20)?;
-    assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained), "{:?}", site.drains(0, 1));
     Ok(())
 }
 
@@ -192,7 +192,7 @@ fn drain_does_not_inherit_the_result_of_the_previous_state() -> Result {
             })?;
             site.change(|layout| layout.pools[0].draining = [1].into())?;
             site.run_for(20)?;
-            assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+            assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained), "{:?}", site.drains(0, 1));
 
             site.begin_change(|layout| interrupt(&mut layout.pools[0]))?;
             site.run_for(pause_s)?;
@@ -209,7 +209,7 @@ fn drain_does_not_inherit_the_result_of_the_previous_state() -> Result {
             }
             site.connections.clear();
             site.run_for(70)?;
-            assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+            assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained), "{:?}", site.drains(0, 1));
         }
     }
     Ok(())

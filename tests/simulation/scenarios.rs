@@ -103,7 +103,8 @@ fn forged_handshakes_make_room_for_real_connections() -> Result {
     assert!((3700..3710).contains(&site.tracked_flows()), "{} flows", site.tracked_flows());
     site.forge_handshakes(0, 10_000);
     site.run_for(70)?;
-    assert!((3700..3710).contains(&site.tracked_flows()), "{} flows", site.tracked_flows());
+    // An ACK whose SYN has found no room may leave a guess at the owner.
+    assert!((3700..3710).contains(&site.assured_flows()), "{} flows", site.assured_flows());
     finish(site)
 }
 
@@ -244,8 +245,8 @@ fn backend_is_not_drained_while_idle_connections_may_be_open() -> Result {
     }
     site.wait(3 * HOUR)?;
     // The peers' flow counts have expired in the leap. They must be zero for some seconds.
-    site.settle()?;
-    assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained));
+    site.run_for(6)?;
+    assert_eq!(site.phase(0, 1), Some(BackendPhase::Drained), "{:?}", site.drains(0, 1));
     Ok(())
 }
 

@@ -213,6 +213,16 @@ impl World {
         Ok(())
     }
 
+    /// Lets all clocks jump ahead. The agents count as active meanwhile.
+    pub(crate) fn leap(&mut self, time: u64) {
+        self.now += time;
+        self.last_disturbance = self.now;
+        for plane in self.hosts.iter().filter(|host| host.is_agent_running()).filter_map(|host| host.plane.as_ref()) {
+            let active_at = &plane.tables.memory.local_status.agent;
+            active_at.store(active_at.load() + time);
+        }
+    }
+
     pub(super) fn failure(&mut self, what: String) -> Failure {
         Failure { at: self.now, what, events: std::mem::take(&mut self.checks.events) }
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use promises::Exemption;
 use redirector_config::Protocol;
 use redirector_ebpf::tables::BackendState;
+use redirector_policy::backend::BackendId;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::time::Time;
 
@@ -204,10 +205,25 @@ impl Site {
         self.phase_on(self.running_hosts().next()?, pool, server)
     }
 
+    /// Describes the drain of a backend, as each running agent sees it.
+    pub fn drains(&self, pool: usize, server: ServerId) -> Vec<String> {
+        let describe = |host: &Host| {
+            let drains = &host.agent.as_ref()?.node.backends().drains;
+            let status =
+                drains.status(self.backend_on(host, pool, server)?, Time::from_nanos(host.time(self.world.now)));
+            Some(format!("n{}: {status:?}", host.id))
+        };
+        self.running_hosts().filter_map(describe).collect()
+    }
+
+    fn backend_on(&self, host: &Host, pool: usize, server: ServerId) -> Option<BackendId> {
+        let catalog = host.agent.as_ref()?.catalog();
+        let mut backends = catalog.backends_of(catalog.pool_id(&self.layout.pools[pool].name)?);
+        backends.find(|(_, backend)| server_of(&backend.name.backend) == server).map(|(id, _)| id)
+    }
+
     fn phase_on(&self, host: &Host, pool: usize, server: ServerId) -> Option<BackendPhase> {
-        let agent = host.agent.as_ref()?;
-        let mut backends = agent.catalog().backends_of(agent.catalog().pool_id(&self.layout.pools[pool].name)?);
-        let (id, _) = backends.find(|(_, backend)| server_of(&backend.name.backend) == server)?;
-        agent.node.backends().phase(id, Time::from_nanos(host.time(self.world.now)))
+        let id = self.backend_on(host, pool, server)?;
+        host.agent.as_ref()?.node.backends().phase(id, Time::from_nanos(host.time(self.world.now)))
     }
 }

@@ -202,8 +202,7 @@ impl Site {
         while self.world.now < end {
             // Flow sync must not leap over the latest packets.
             self.advance_cluster(STEP)?;
-            self.world.now += end.saturating_sub(self.world.now).min(LEAP_MAX);
-            self.world.last_disturbance = self.world.now;
+            self.world.leap(end.saturating_sub(self.world.now).min(LEAP_MAX));
             // A leap looks like a stall of all peers, after which nodes announce their addresses again. In a partition,
             // replies then reach the wrong side until the member repeats its source address.
             if self.has_replies() && !self.world.network.cuts.is_empty() {
@@ -384,6 +383,14 @@ impl Site {
     pub fn tracked_flows(&self) -> usize {
         let planes = self.world.hosts.iter().filter_map(|host| host.plane.as_ref());
         planes.map(Plane::flow_count).max().unwrap_or(0)
+    }
+
+    /// The same for the assured flows. Any new flow may evict the others.
+    pub fn assured_flows(&self) -> usize {
+        let count = |plane: &Plane| {
+            plane.tables.memory.flows.iter(&plane.hash_key()).filter(|it| it.entry.is_assured()).count()
+        };
+        self.world.hosts.iter().filter_map(|host| host.plane.as_ref()).map(count).max().unwrap_or(0)
     }
 
     /// Returns the number of flows in the tables of all nodes together.

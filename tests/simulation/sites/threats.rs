@@ -32,7 +32,7 @@ pub struct Case {
 pub const CASES: &[Case] = &[
     Case { threat: "SlotsLackOwners", site: || start(Kind::Tier, 1), victim: 1 },
     Case { threat: "NoQuorum", site: drained_voters_are_dead, victim: 2 },
-    Case { threat: "Unreachable", site: agent_is_dead, victim: 3 },
+    Case { threat: "Unreachable", site: node_is_dead, victim: 2 },
     Case { threat: "ConfigNotApplied", site: full_disk_misses_a_service, victim: 1 },
     Case { threat: "FlowsNotInSync", site: firewall_separates_two_agents, victim: 2 },
     Case { threat: "BrokenPair", site: two_nodes_lose_each_other, victim: 1 },
@@ -101,9 +101,9 @@ fn drained_voters_are_dead() -> Result<Site, Failure> {
     Ok(site)
 }
 
-fn agent_is_dead() -> Result<Site, Failure> {
-    let mut site = start(Kind::Snat, 3)?;
-    site.kill_agent(3);
+fn node_is_dead() -> Result<Site, Failure> {
+    let mut site = start(Kind::Database, 3)?;
+    site.kill_node(3);
     Ok(site)
 }
 

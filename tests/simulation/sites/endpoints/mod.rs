@@ -94,8 +94,7 @@ impl Endpoints {
         // Flow sync must not leap over the latest packets.
         let world = &mut self.site.world;
         world.advance(STEP)?;
-        world.now += time;
-        world.last_disturbance = world.now;
+        world.leap(time);
         self.advance(3 * STEP)
     }
 
