@@ -11,7 +11,6 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Result, ensure};
 pub(super) use flows::Flows;
 use redirector_base::clock::{TimeExt as _, timespec};
-use redirector_ebpf::tables::liveness::AGENT_TIMEOUT;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
@@ -19,7 +18,6 @@ use rustix::event::{PollFd, PollFlags, poll};
 use serde::Serialize;
 pub(super) use services::Services;
 
-use super::decode::age_us;
 use crate::api::view::{LocalMaps, Source as _};
 use crate::cli::output::{Output, Reader};
 use crate::cli::target::Target;
@@ -131,7 +129,7 @@ impl Origin {
     fn read(LocalMaps { maps, names, node, .. }: &LocalMaps) -> Self {
         Self {
             node: names.node(NodeId(node.id)),
-            has_agent: age_us(&maps.liveness.local_status().agent).is_some_and(|age_us| age_us < AGENT_TIMEOUT / 1000),
+            has_agent: !maps.liveness.local_status().is_agent_late(Time::now().as_nanos()),
             is_stale: node.is_stale != 0,
         }
     }
