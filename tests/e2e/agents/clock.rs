@@ -20,6 +20,7 @@ fn no_decision_reads_the_wall_clock() -> Result<()> {
     let for_users = [
         "crates/transport/src/pki/",
         "src/cli/",
+        "src/api/trace/",
         "crates/base/src/wall_clock.rs",
         "crates/standby/src/files/calls.rs",
         "crates/cluster/src/raft/commands.rs",

@@ -39,7 +39,10 @@ fn rolling_deployment_by_ansible_fails_no_request() -> Result<()> {
     commands_say_whether_they_have_changed_anything(&cluster)?;
 
     let requests = Requests::start(&cluster)?;
-    let apply = cluster.lab.redirector("n2", &["apply", &cluster.file("n2"), "-o", "json"])?;
+    // A file that sets the states itself would end the drains.
+    let file = format!("{}.applied", cluster.file("n2"));
+    fs::write(&file, fs::read_to_string(cluster.file("n2"))?.replace("state = \"active\"\n", ""))?;
+    let apply = cluster.lab.redirector("n2", &["apply", &file, "-o", "json"])?;
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let applying = scope.spawn(|| apply_periodically(apply, &is_over));
@@ -111,10 +114,11 @@ fn deploy(cluster: &mut Cluster) -> Result<()> {
     for server in SERVERS {
         let request = directory.join(format!("{server}.restarts"));
         wait_at_most(2 * WAIT_TIMEOUT, &format!("{server} is drained"), || Ok(request.exists() || !ansible.alive()))?;
+        ensure!(request.exists(), "the playbook has ended too early:\n{}", cluster.log("c1-ansible")?);
         cluster.lab.stop_server(server);
         thread::sleep(RESTART_TIME);
         cluster.lab.serve()?;
-        fs::remove_file(request).context("the playbook has ended too early")?;
+        fs::remove_file(request)?;
     }
     wait_at_most(2 * WAIT_TIMEOUT, "the playbook ends", || Ok(!ansible.alive()))?;
     let log = cluster.log("c1-ansible")?;
