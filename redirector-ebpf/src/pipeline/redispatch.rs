@@ -86,7 +86,7 @@ fn find<T: Tables>(tables: &T, context: &PacketContext) -> Option<Redispatch> {
         let own = tables.backend(context.backend)?;
         let is_out = own.state > BackendState::Draining as u32 || own.is_closed_for(context.backend, &service, tables);
         let id = substitute(tables, &service, first).filter(|id| is_out && *id != 0)?;
-        let backend = tables.backend(id)?;
+        let backend = tables.backend(id).filter(|backend| backend.paths[0] != 0)?;
         let first_path = path::SelectedPath { path: backend.paths[0], rank: 0, alive: false };
         return Some(Redispatch::new(id, path::first_alive(tables, &backend).unwrap_or(first_path)));
     }

@@ -118,7 +118,8 @@ pub fn hop_by_entry<T: Subprograms>(tables: &T, context: &PacketContext) -> Opti
     let entry = found.entry;
     let node = tables.node()?;
     let list = tables.node_list(context.slot);
-    if !gets_updates(list, node.id, entry) || found.is_reopened_by(packet) {
+    let is_in_use = entry.is_established() && entry.has_stamp_of(tables.timestamp());
+    if !is_in_use && !gets_updates(list, node.id, entry) || found.is_reopened_by(packet) {
         return None;
     }
     // Without an agent, entries do not expire. A UDP flow or a port's next connection would stay on a failed backend.

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::flow_hash::{DestinationHash, FlowHash};
 use crate::forward_header;
-use crate::packet::{Frame, Packet, PacketKind};
+use crate::packet::{Frame, Packet, PacketKind, Tuple};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::{alive, kind};
 use crate::tables::service::{option, unmatched};
@@ -86,7 +86,11 @@ fn choose_destination<F: Frame, T: Subprograms>(
     let node = tables.node().ok_or(Reason::TablesMissing)?;
     let (_, interface) = tables.ingress().ok_or(Reason::TablesMissing)?;
     context.forwarded_by = tables.remove_mark(frame);
-    context.packet = parse::network(frame, interface).map_err(|reason| parse::unless_fragmented(frame, reason))?;
+    context.packet = parse::network(frame, interface).map_err(|reason| {
+        // A trace must not show the addresses of the last packet.
+        context.packet.tuple = Tuple::default();
+        parse::unless_fragmented(frame, reason)
+    })?;
     let vip = find_vip(frame, tables, node, interface, context)?;
     parse::transport(frame, &mut context.packet)?;
     let context = barrier_ref(context);
