@@ -50,6 +50,8 @@ fn rolling_deployment_by_ansible_fails_no_request() -> Result<()> {
         is_over.store(true, Ordering::Relaxed);
         deployed.and(applying.join().ok().context("the thread of `apply` panicked")?)
     })?;
+    let incidents = output_text(&cluster.run("n1", &["get", "incidents"])?);
+    ensure!(!incidents.contains("backend"), "a drained server may stop: {incidents}");
     requests.ensure_served_by(&SERVERS)
 }
 

@@ -74,7 +74,7 @@ fn own_address_is_refused_as_a_vip() -> Result<()> {
 
 #[test]
 fn vip_that_the_node_cannot_check_is_named() -> Result<()> {
-    let (cluster, _) = node_with("nosource", &site(vip6(1)))?;
+    let (cluster, _) = node_with("nosource", &site(vip6(1)).replace("[[service]]", "advertise = 'none'\n[[service]]"))?;
     let node = cluster.lab.host("n1")?;
     node.ip(&["address flush dev eth0 scope global to ::/0"])?;
     cluster.lab.start_agents()?;

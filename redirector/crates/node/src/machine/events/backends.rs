@@ -9,6 +9,7 @@ use std::time::Duration;
 use redirector_config::Config;
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::backend::BackendId;
+use redirector_policy::backend::record::BackendPhase;
 use redirector_policy::backend::summary::{BackendSummary, Trouble};
 use redirector_policy::event::{Detection, Event};
 use redirector_tables::desired::DesiredTables;
@@ -115,7 +116,7 @@ impl Node {
         now: Time,
     ) {
         let mut backends = keys_not_in(&summary.backends, &before.backends);
-        backends.retain(|backend| !is_on_draining_node(context, backend));
+        backends.retain(|backend| !self.may_stop(context, backend, now));
         let last_seen = backends.iter().filter_map(|backend| self.backend_last_seen(context, backend, now)).min();
         if let Some(last_seen) = last_seen {
             let services = services_of_backends(context.config, &backends);
@@ -129,7 +130,7 @@ impl Node {
         );
         for event in events {
             match &event {
-                Event::BackendEjected { backend, .. } if is_on_draining_node(context, backend) => {}
+                Event::BackendEjected { backend, .. } if self.may_stop(context, backend, now) => {}
                 _ => self.emit(event),
             }
         }
@@ -137,6 +138,12 @@ impl Node {
         if !recovered.is_empty() {
             self.emit(Event::BackendsRecovered(recovered));
         }
+    }
+
+    /// Returns whether a backend such as `web/b1` may stop without an incident: it is drained, or its node drains.
+    fn may_stop(&self, context: &Context<'_, impl MapTypes>, name: &str, now: Time) -> bool {
+        let drain = configured_backend(context.desired, name).and_then(|id| self.backends.drains.status(id, now));
+        drain.is_some_and(|drain| drain.phase() != BackendPhase::Draining) || is_on_draining_node(context, name)
     }
 
     /// Returns this node's verdict on a backend such as `web/b1`, and the check that has failed. `None` if none has.
@@ -200,7 +207,6 @@ impl Node {
     }
 }
 
-/// Returns whether a backend such as `web/n1` may stop without an incident, since it gets no new flows.
 fn is_on_draining_node(context: &Context<'_, impl MapTypes>, name: &str) -> bool {
     let Some((pool, backend)) = name.split_once('/') else { return false };
     let Some(state) = context.committed() else { return false };
