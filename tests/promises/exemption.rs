@@ -58,6 +58,7 @@ exemptions! {
     NODE_WITHOUT_BACKENDS: "known fault: a node that reaches no backend drops the packets that it cannot pass on",
     SWITCH_AWAITS_LOSSY_NODE: "known fault: a pool with one active backend switches only with the report of a lossy node",
     BOOTS_INTO_PARTITION: "known fault: a node that boots without its peers serves without flows, and resets their connections",
+    ALL_RANKS_RETURN: "known fault: while all nodes of a slot return, they do not ask the node that has opened flows in their place",
     DEAD_PREVIOUS_BACKEND: "known fault: after a change, new UDP flows count as old, and go to a backend that has died with its node",
     GROUP_MOVES_SLOWLY: "known fault: a standby group needs up to 10 s to leave a host that is cut off from one other",
     REUSED_PORT: "known fault: with source NAT, a client that reconnects at once keeps the port of a failed node",

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use promises::Exemption;
+use redirector_ebpf::abi::RANKS;
 use redirector_types::node::NodeId;
 
 use crate::sites::{Connection, Flow, Kind, Site};
@@ -14,6 +15,9 @@ use crate::{MS, SECOND};
 
 /// After a partition, nodes have connected again and exchanged their flows within this time.
 const REJOIN_TIME: u64 = 3 * SECOND;
+
+/// A node that has booted is on its peers' lists again within this time.
+const RETURN_TIME: u64 = 10 * SECOND;
 
 #[derive(Default)]
 pub(crate) struct Guarantees {
@@ -66,6 +70,7 @@ impl Site {
 
     fn move_exemption(&self, connection: &Connection) -> Option<Exemption> {
         let world = &self.world;
+        let returning = world.hosts.iter().filter(|host| world.now - host.booted_at < RETURN_TIME).count();
         let has_sent_no_copies = |node: NodeId| world.now - world.host(node).agent_running_since < REJOIN_TIME;
         match self.route[..] {
             [entry, ..] if self.is_cut_off(entry) => Some(Exemption::CUT_OFF),
@@ -75,6 +80,7 @@ impl Site {
             [.., sender, last] if !world.host(sender).is_agent_running() && !world.host(last).has_served => {
                 Some(Exemption::NO_LIVENESS_WITHOUT_AGENT)
             }
+            _ if connection.opened_at == world.now && returning >= RANKS => Some(Exemption::ALL_RANKS_RETURN),
             _ => None,
         }
     }

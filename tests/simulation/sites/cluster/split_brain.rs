@@ -1,5 +1,6 @@
 //! Split brain: both sides of a partition choose backends for the same flows. After healing, one choice must win on all
-//! nodes. If only the minority used the flow, its choice wins. If both sides used it, the majority's choice wins.
+//! nodes. Of two connections from one port the later one wins, and a side that has seen the handshake beats one that
+//! has guessed.
 
 use promises::{RECOVERY_TIME, outage};
 use redirector_policy::state::ServingState;
@@ -18,7 +19,7 @@ const USE_INTERVAL: u64 = 400 * MS;
 /// Time after recovery until all nodes have the same choice.
 const SETTLE_TIME: u64 = 3 * SECOND;
 
-/// A flow that was opened on both sides.
+/// A flow for which both sides have chosen a backend.
 #[derive(Debug)]
 struct ContestedFlow {
     flow: Flow,
@@ -34,11 +35,19 @@ impl Cluster {
         let first = self.site.world.script.below(HOSTS.into()) as u8;
         let [minority, majority, other] = [0, 1, 2].map(|offset| NodeId((first + offset) % HOSTS + 1));
         self.split([minority, other], majority)?;
-        let flows: Vec<_> = [&[minority][..], &[minority, majority]]
-            .repeat(FLOWS / 2)
-            .into_iter()
-            .map(|entries| self.open_contested([minority, majority], entries))
-            .collect();
+        let mut flows = Vec::new();
+        for (winner, loser) in [(minority, majority), (majority, minority)].repeat(FLOWS / 4) {
+            let [reused, guessed] = [(); 2].map(|()| self.site.new_flow(STATEFUL));
+            self.open_at(loser, reused);
+            flows.extend([(reused, vec![winner]), (guessed, vec![winner, loser])]);
+        }
+        self.advance(USE_INTERVAL)?;
+        let open = |(flow, entries): (Flow, Vec<NodeId>)| ContestedFlow {
+            flow,
+            winner: self.open_at(entries[0], flow),
+            entries,
+        };
+        let flows: Vec<_> = flows.into_iter().map(open).collect();
         self.use_contested(&flows, CONTEST_TIME)?;
 
         self.site.world.heal();
@@ -69,16 +78,11 @@ impl Cluster {
         self.advance(2 * SECOND)
     }
 
-    /// Opens a flow at a node of each side. The choice of the last of `entries` must win.
-    fn open_contested(&mut self, sides: [NodeId; 2], entries: &[NodeId]) -> ContestedFlow {
-        let flow = self.site.new_flow(STATEFUL);
-        for node in sides {
-            for segment in [Segment::Syn, Segment::Ack, Segment::Ack] {
-                self.site.send_by(node.0, flow, segment);
-            }
-        }
-        let winner = self.site.send_by(entries[entries.len() - 1].0, flow, Segment::Ack);
-        ContestedFlow { flow, entries: entries.to_vec(), winner }
+    /// Opens a connection at a node, and returns where its request has gone.
+    fn open_at(&mut self, node: NodeId, flow: Flow) -> Outcome {
+        self.site.send_by(node.0, flow, Segment::Syn);
+        self.site.send_by(node.0, flow, Segment::Ack);
+        self.site.send_by(node.0, flow, Segment::Ack)
     }
 
     fn use_contested(&mut self, flows: &[ContestedFlow], time: u64) -> Result<(), Failure> {
