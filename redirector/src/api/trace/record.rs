@@ -87,7 +87,10 @@ impl Display for TraceRecord {
             write!(f, ", service {service}")?;
         }
         if let (Some(slot), Some(owner)) = (self.slot, &self.owner) {
-            write!(f, ", slot {slot} of {owner}{}", if self.has_flow_entry { ", tracked" } else { "" })?;
+            write!(f, ", slot {slot}{}", if self.has_flow_entry { ", tracked" } else { "" })?;
+            if owner != node {
+                write!(f, ", to {owner}")?;
+            }
         }
         if let (Some(pool), Some(backend), Some(path)) = (&self.pool, &self.backend, self.path) {
             write!(f, ", backend {pool}/{backend} on path {path}")?;
@@ -146,7 +149,7 @@ mod tests {
         assert_eq!(
             record.to_string(),
             "1970-01-01T00:00:00.000Z n1 tcp 10.0.0.1:1234 → 10.77.0.1:80 60 B: served, from n3, service web, \
-             slot 777 of n1, tracked, backend ipip4/b1 on path 2, egress eth0"
+             slot 777, tracked, backend ipip4/b1 on path 2, egress eth0"
         );
     }
 

@@ -50,7 +50,7 @@ pub struct ClientReport {
     pub services: Vec<Explanation>,
     /// Number of further services. Those to which the client has flows are explained first.
     pub omitted_services: usize,
-    /// The client's flows, from all nodes.
+    /// The client's flows, from all nodes. The open ones come first.
     pub flows: Vec<Flow>,
     /// Whether the client has more than the 1,000 flows that were read.
     pub has_more_flows: bool,
@@ -67,6 +67,7 @@ pub(crate) fn explain_client(source: &dyn Source, request: ClientRequest) -> Res
     let filter = FlowFilter { source: Some(client.into()), ..FlowFilter::default() };
     let FlowPage { mut flows, next, mut missing_nodes, .. } = view::flow_page(source, &filter)?;
     flows.retain(|flow| request.includes(flow));
+    flows.sort_by_key(|flow| matches!(flow.state.as_str(), "closing" | "closed"));
 
     new_flows.sort_by_key(|new| !flows.iter().any(|flow| new.vip.includes(flow.destination)));
     let omitted_services = new_flows.len().saturating_sub(SERVICES_MAX);
