@@ -44,24 +44,6 @@ fn flood_keeps_the_connections_of_another_scheduled_service() -> Result {
 }
 
 #[test]
-#[ignore = "known fault: a node without an agent copies no UDP flows"]
-fn udp_flow_of_a_node_without_agent_stays_when_its_backend_fails_a_probe() -> Result {
-    run(20_050_605)
-}
-
-#[test]
-#[ignore = "known fault: a node with an outdated view of a slot's owner guesses the backend of a peer's new connection"]
-fn new_connection_keeps_its_backend_at_a_node_that_returns_or_has_no_agent() -> Result {
-    run_clusters(&[31_000_008, 31_000_108, 31_000_125, 31_000_177])
-}
-
-#[test]
-#[ignore = "known fault: a node that is cut off from a slot's owner guesses the backend, although its peers have copies"]
-fn connection_keeps_its_backend_at_a_node_that_cannot_reach_its_owner() -> Result {
-    run_clusters(&[31_000_166, 31_000_186])
-}
-
-#[test]
 #[ignore = "known fault: after overlapping faults, a peer can count as alive before it has all its copies"]
 fn peer_has_its_copies_when_it_is_marked_alive() -> Result {
     run_clusters(&[31_000_010, 31_000_061, 31_000_072])

@@ -3,8 +3,9 @@
 use redirector_config::{Protocol, Scheduler};
 use redirector_policy::backend::record::BackendPhase;
 use redirector_types::node::NodeId;
+use simulation::injected_bugs::InjectedBug;
 use simulation::network::LinkLoss;
-use simulation::sites::{Fault, Flow, Habit, Health, Kind, Outcome, Segment, ServerId, Site};
+use simulation::sites::{self, Fault, Flow, Habit, Health, Kind, Outcome, Segment, ServerId, Site};
 
 use crate::scenarios::{Result, finish, start, stateful_tier, tier};
 
@@ -346,4 +347,23 @@ fn suspected_peer_gets_the_flows_of_a_node_that_is_cut_off_from_it() -> Result {
     site.run_for(1)?;
     assert_eq!(site.flows_with_replicas() - before, 3 * 50);
     Ok(())
+}
+
+fn run_clusters(seeds: &[u64]) -> Result {
+    seeds.iter().try_for_each(|seed| sites::run(*seed, Some(Kind::Cluster), InjectedBug::None).map(drop))
+}
+
+#[test]
+fn new_connection_keeps_its_backend_at_a_node_that_returns_or_has_no_agent() -> Result {
+    run_clusters(&[31_000_008, 31_000_108, 31_000_125, 31_000_177])
+}
+
+#[test]
+fn connection_keeps_its_backend_at_a_node_that_cannot_reach_its_owner() -> Result {
+    run_clusters(&[31_000_166, 31_000_186])
+}
+
+#[test]
+fn udp_flow_of_a_node_without_agent_stays_when_its_backend_fails_a_probe() -> Result {
+    sites::run(20_050_605, None, InjectedBug::None).map(drop)
 }

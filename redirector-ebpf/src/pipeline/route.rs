@@ -416,15 +416,14 @@ fn is_obsolete<T: Tables>(tables: &T, context: &PacketContext, found: FoundFlow,
     if context.has_new_entry {
         return Some(!found.entry.is_assured());
     }
-    // A forged SYN must not end a half-closed connection with source NAT. Its sequence numbers tell it from a successor.
-    if found.is_reopened_by(packet) || packet.is_syn() && !found.entry.is_assured() {
-        return Some(!binding.is_bound());
+    if !packet.is_syn() {
+        return Some(false);
     }
-    // A connection keeps the backend of a recent one, but not the source port of another node.
-    let node = tables.node()?;
-    let may_differ =
-        found.entry.idle_s(tables.timestamp()) >= MIN_IDLE_S || binding.is_bound() && binding.member() != node.id;
-    Some(packet.is_syn() && node.is_stale != 0 && may_differ)
+    if tables.node()?.is_stale != 0 {
+        return Some(true);
+    }
+    // A forged SYN must not end a half-closed connection with source NAT. Its sequence numbers tell it from a successor.
+    Some((found.is_reopened_by(packet) || !found.entry.is_assured()) && !binding.is_bound())
 }
 
 #[inline(always)]

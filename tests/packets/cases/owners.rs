@@ -448,14 +448,13 @@ fn make_stale(tables: &mut MemoryTables) {
 #[test]
 fn stale_node_leaves_a_new_connection_from_a_used_port_to_its_peer() {
     let [syn, ack, fin] = [https(1).syn(), https(1), https(1).fin()];
-    // The last value: whether the packet is forwarded, and whether the next ACK is.
-    for (label, earlier, idle_ms, packet, expected) in [
-        ("a retransmission", &[&syn][..], 1000, &syn, [true, true]),
-        ("an open connection in use", &[&syn, &ack, &ack], 1000, &syn, [true, false]),
-        ("a connection that has closed through a peer", &[&syn, &ack, &ack], 5000, &syn, [true, true]),
-        ("a connection that has just closed", &[&syn, &ack, &fin], 1000, &syn, [true, true]),
-        ("a closed connection", &[&syn, &ack, &fin], 5000, &syn, [true, true]),
-        ("a SYN that has passed another node", &[&syn, &ack, &fin], 5000, &ack, [true, true]),
+    for (label, earlier, idle_ms, packet) in [
+        ("a retransmission", &[&syn][..], 1000, &syn),
+        ("an open connection in use", &[&syn, &ack, &ack], 1000, &syn),
+        ("a connection that has closed through a peer", &[&syn, &ack, &ack], 5000, &syn),
+        ("a connection that has just closed", &[&syn, &ack, &fin], 1000, &syn),
+        ("a closed connection", &[&syn, &ack, &fin], 5000, &syn),
+        ("a SYN that has passed another node", &[&syn, &ack, &fin], 5000, &ack),
     ] {
         for previous in ["l2/a", "l2/b"] {
             let mut tables = owner("l2/a", previous);
@@ -464,7 +463,7 @@ fn stale_node_leaves_a_new_connection_from_a_used_port_to_its_peer() {
             advance_ms(&tables, idle_ms);
             let are_forwarded =
                 [packet, &ack].map(|packet| send(&tables, &packet.bytes()).verdict.reason == Reason::Forwarded);
-            assert_eq!(are_forwarded, expected, "{label}, previous backend {previous}");
+            assert_eq!(are_forwarded, [true, true], "{label}, previous backend {previous}");
         }
     }
 }

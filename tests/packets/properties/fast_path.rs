@@ -168,7 +168,6 @@ fn fast_path_gives_same_result_as_slow_path() {
         Reason::Forwarded,
         Reason::NotVip,
         Reason::ShedNewFlow,
-        Reason::ShedEstablished,
         Reason::NewFlowLimit,
         Reason::SourceLimit,
         Reason::FlowInserted,
