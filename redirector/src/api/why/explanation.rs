@@ -59,9 +59,11 @@ impl Explanation {
 
         let is_owned_by_peer = context.owner != 0 && context.owner != node.id;
         let is_forwarded = is_owned_by_peer && is_sent_to_peer(verdict.reason);
+        // The node that gets the packet has a copy of an open flow.
+        let is_by_entry = is_scheduled || is_forwarded && tracked.is_some_and(|flow| flow.entry.is_open());
         let backend = match (context.backend, lookup) {
             // A scheduler chooses by the load when the packet arrives, so only a tracked flow has a known backend.
-            _ if is_scheduled => tracked.map_or(0, |flow| flow.entry.backend()),
+            _ if is_by_entry => tracked.map_or(0, |flow| flow.entry.backend()),
             (0, Some(lookup)) if is_forwarded => lookup.maglev_entry.backend(),
             (backend, _) => backend,
         };
@@ -102,7 +104,7 @@ impl Explanation {
             owner_reason: lookup.map(|_| owner_reason(tables, &slot, list, &context)),
             flow: tracked.map(|flow| known_flow(tables, names, &flow)),
             backend: row.map(|_| names.backend(backend).1),
-            backend_from: row.map(|_| backend_origin(&context, is_scheduled).to_owned()),
+            backend_from: row.map(|_| backend_origin(&context, is_by_entry).to_owned()),
             redispatched_from: names.backend_if(context.redispatched_from),
             path: selected.map(|selected| selected.rank + 1),
             path_reason: row.map(|row| path_reason(tables, &row)),
@@ -208,10 +210,10 @@ fn known_flow(tables: &MemoryTables, names: &Names, flow: &Flow) -> KnownFlow {
 }
 
 /// Returns the value of [`Explanation::backend_from`].
-fn backend_origin(context: &PacketContext, is_scheduled: bool) -> &'static str {
+fn backend_origin(context: &PacketContext, is_by_entry: bool) -> &'static str {
     if context.redispatched_from != 0 {
         "other"
-    } else if context.has_flow_entry || is_scheduled {
+    } else if context.has_flow_entry || is_by_entry {
         "flow"
     } else {
         "maglev"

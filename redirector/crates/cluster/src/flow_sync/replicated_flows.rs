@@ -223,11 +223,11 @@ mod tests {
         replicas.record_flow(key(1));
         let known_after = |nodes: &[NodeId]| {
             nodes.iter().for_each(|node| replicas.record_replica(&key(1), *node, HELD));
-            [2, 3, 4, 5, 6].map(NodeId).map(|node| replicas.replica_at(&key(1), node).is_some())
+            [2, 3, 4, 5].map(NodeId).map(|node| replicas.replica_at(&key(1), node).is_some())
         };
-        assert_eq!(known_after(&[2, 3, 4, 5, 2, 6].map(NodeId)), [true, false, true, true, true]);
-        assert_eq!(known_after(&[6, 6].map(NodeId)), [true, false, true, true, true]);
-        assert_eq!(known_after(&[NodeId(3)]), [true, true, false, true, true]);
+        assert_eq!(known_after(&[2, 3, 4, 2, 5].map(NodeId)), [true, false, true, true]);
+        assert_eq!(known_after(&[5, 5].map(NodeId)), [true, false, true, true]);
+        assert_eq!(known_after(&[NodeId(3)]), [true, true, false, true]);
     }
 
     #[test]

@@ -219,6 +219,10 @@ async fn too_many_bad_frames_close_the_connection() {
     rogue.dial(&node).await;
 }
 
+fn names_both_versions(reason: &str) -> bool {
+    [VERSION, VERSION + 1].iter().all(|version| reason.contains(&format!("version {version}")))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_version_closes_the_connection_and_names_both_versions() {
     let (node, _rogue, connection) = connected_rogue().await;
@@ -227,7 +231,7 @@ async fn unknown_version_closes_the_connection_and_names_both_versions() {
     send(&connection, &bytes).await;
     let (error_code, reason) = close_reason(&connection).await;
     assert_eq!(error_code, code::VERSION);
-    assert!(reason.contains("version 2") && reason.contains("version 1"), "{reason}");
+    assert!(names_both_versions(&reason), "{reason}");
     assert_eq!(node.counts(NodeId(2)).damaged_frames, 1);
     until("the end of the connection", || node.transport.connected().is_empty()).await;
 }
@@ -264,7 +268,7 @@ async fn dialled_node_of_unknown_version_is_rejected() {
     welcome[4] = VERSION + 1;
     send(&connection, &welcome).await;
     let reason = timeout(TIMEOUT, connection.closed()).await.unwrap();
-    assert!(reason.to_string().contains("version 2") && reason.to_string().contains("version 1"), "{reason}");
+    assert!(names_both_versions(&reason.to_string()), "{reason}");
     until("the count", || node.counts(NodeId(2)).damaged_frames > 0).await;
     assert_eq!(node.counts(NodeId(2)).connections, 0);
 }
