@@ -224,10 +224,10 @@ fn reject_unknown_reply<T: Subprograms>(
     }
 
     if may_peer_have_flow(tables, barrier_ref(context)) != Some(false) {
-        // The peers serve the UDP flows of a stale node by their copies. These still have the old port if a flow has moved
-        // or expired here without an agent. That port is reserved, so it has no other client.
+        // The peers serve by their copies what a stale node passes on. These still have the port of a flow that has moved or
+        // ended here without an agent. That port is reserved, so it has no other client.
         let context = barrier_ref(context);
-        if node.is_stale == 0 || context.packet.tuple.protocol != protocol::UDP {
+        if node.is_stale == 0 {
             return Err(Reason::SnatUnknownReply);
         }
         return leave_to_peer(tables, node, context).ok_or(Reason::SnatUnknownReply);
