@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lab::testbed::{Container, Role, Topology, vip4};
-use lab::traffic::{HTTP_PORT, fetch};
+use lab::traffic::{HTTP_PORT, fetch_large};
 use xtask::step;
 
 use super::{Site, in_lab, wait_until_well, with_journals};
@@ -75,7 +75,7 @@ fn playbook_can_be_repeated_and_returns_reinstalled_hosts() -> Result<()> {
         add_source_nat_and_metrics(&site)?;
         ensure!(play(&site)? == ["n1", "n2", "n3"]);
         wait_until_well(&nodes[0], 3)?;
-        let responds = || fetch((vip4(2), HTTP_PORT).into(), "/", None, Duration::from_secs(1)).is_ok();
+        let responds = || fetch_large((vip4(2), HTTP_PORT).into(), None, Duration::from_secs(1)).is_ok();
         wait_until("source NAT serves", || site.lab.client().run(responds))?;
         site.lab.client().run(|| TcpStream::connect((Role::Node(2).v4(), 4202)))??;
         let configuration = nodes[0].run("redirector get config")?;
