@@ -219,16 +219,18 @@ impl Cell {
         let payload = vec![0; TEMPLATE - headers];
         // Source NAT assures a flow only if its client acknowledges the reply.
         let next_sequence = 1 + payload.len() as u32;
-        let tcp = builder.tcp(from, to, u32::from(self.segments[0] != SynAck), 1000);
+        let tcp = builder.tcp(from, to, u32::from(!matches!(self.segments[0], Syn | SynAck)), 1000);
         let tcp = match self.segments[0] {
             Syn => tcp.syn(),
-            SynAck => tcp.syn().ack(next_sequence),
+            SynAck => tcp.syn().ack(1),
             Ack => tcp.ack(next_sequence),
             Fin => tcp.ack(next_sequence).fin(),
         };
         let mut packet = Vec::new();
         // Writing to a vector never fails.
-        let _ = tcp.write(&mut packet, &payload);
+        let _ = tcp.write(&mut packet, if self.segments[0] == Syn { &[] } else { &payload });
+        // A SYN is padded instead, since source NAT and schedulers would remove its data.
+        packet.resize(TEMPLATE, 0);
         packet
     }
 
