@@ -99,15 +99,18 @@ impl Hosts {
             "redirector" => "exec redirector run",
             "redirector-supervise@notes" => {
                 self.wait_for(host, "api version")?;
-                "mkdir -p /run/notes; exec redirector supervise --group notes --directory /run/notes -- sleep infinity"
+                "exec redirector supervise --group notes --directory /run/notes -- sleep infinity"
             }
             _ => bail!("there is no unit {unit}"),
         };
         self.lab.spawn(guide_host(host)?.lab_host, label(unit), self.shell(host, script)?).map(drop)
     }
 
+    /// Does what `systemctl stop` would. A supervisor may take seconds to hand over and to sync its files.
     pub(super) fn stop(&self, host: &str, unit: &str) -> Result<()> {
-        self.lab.process(&format!("{}-{}", guide_host(host)?.lab_host, label(unit)))?.stop()
+        let process = self.lab.process(&format!("{}-{}", guide_host(host)?.lab_host, label(unit)))?;
+        process.signal(libc::SIGTERM);
+        wait_at_most(4 * WAIT_TIMEOUT, &format!("{unit} ends on {host}"), || Ok(!process.alive()))
     }
 }
 
