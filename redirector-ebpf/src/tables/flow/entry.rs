@@ -1,21 +1,6 @@
-//! The flow table: buckets of eight one-word entries, one cache line each, and a parallel array of records with the
-//! full tuples.
-//!
-//! The kernel's LRU hash table costs two or three cache misses per packet and writes to its lists. This table costs one
-//! cache miss, and one write per second and flow. Bucket and tag identify an entry. The record is read only when a flow
-//! is opened, listed or replicated, not for packets of a known flow.
-//!
-//! Each flow has a main bucket, and a spare one for when the main one [overflows](Bucket::overflows). There are half as
-//! many spare buckets as main ones. Without them, a table that is 80 % full has no room for 7 % of its flows.
+//! The entry of a flow: its backend, its state and the time of its last packet, in one word.
 
-use super::no_padding;
-use super::snat::Binding;
-use crate::atomic::SharedU64;
-use crate::packet::{Address, Tuple};
-use crate::verifier::barrier_var;
-
-/// Entries per bucket. As in a set-associative cache, a position in a bucket is a *way*.
-pub const WAYS: usize = 8;
+use crate::tables::snat::Binding;
 
 /// A real client sends its request within this time after its handshake, in seconds.
 pub const REQUEST_DELAY_S: u64 = 3;
@@ -29,81 +14,6 @@ pub const TIMEOUT_MAX_S: u64 = 24 * 3600;
 pub const FINE_TIMEOUT_MAX_S: u64 = 130 * 60;
 /// A coarse stamp wraps after this many seconds.
 pub const COARSE_RANGE_S: u64 = (STAMP_MASK + 1) << COARSE_SHIFT;
-
-/// Up to this many unassured entries in a bucket are no sign of a flood. They may be real clients that wait for a
-/// reply, while another service's forged flows have taken the other ways.
-pub(super) const FEW_UNASSURED: u64 = 2;
-
-/// One bucket: eight entries in one cache line.
-#[repr(C, align(64))]
-pub struct Bucket {
-    /// The entries; 0 is empty.
-    pub entries: [SharedU64; WAYS],
-}
-
-impl Bucket {
-    /// The word of an entry. `way` counts modulo [`WAYS`], which avoids a bounds check.
-    #[inline(always)]
-    pub fn word(&self, way: usize) -> &SharedU64 {
-        &self.entries[way & (WAYS - 1)]
-    }
-
-    /// Whether an entry has this tag. Without a branch, since the CPU cannot predict which ways are in use.
-    #[inline(always)]
-    pub fn has_tag(&self, tag: u32) -> bool {
-        let mut borrows = 0;
-        let mut way = 0;
-        while way < WAYS {
-            // Only 0 minus 1 sets the highest bit, and the difference is 0 only for an equal tag.
-            borrows |= ((self.word(way).load() ^ u64::from(tag)) & u64::from(TAG_MAX)).wrapping_sub(1);
-            way += 1;
-        }
-        barrier_var(u64::from(tag), borrows) >> 63 != 0
-    }
-
-    /// Whether all entries are assured.
-    #[inline(always)]
-    pub fn is_full(&self) -> bool {
-        let mut common = u64::MAX;
-        let mut way = 0;
-        while way < WAYS {
-            common &= self.word(way).load();
-            way += 1;
-        }
-        FlowEntry(common).is_assured()
-    }
-
-    /// Whether a way is empty.
-    #[inline(always)]
-    pub fn has_empty_way(&self) -> bool {
-        self.entries.iter().any(|word| word.load() == 0)
-    }
-
-    /// Whether a new flow must use its spare bucket: no entry is empty, and only a [few](FEW_UNASSURED) are unassured.
-    #[inline(always)]
-    pub fn overflows(&self) -> bool {
-        !self.has_empty_way() && self.has_assured(WAYS as u64 - FEW_UNASSURED)
-    }
-
-    /// Whether at least half of the entries are assured.
-    #[inline(always)]
-    pub fn is_half_assured(&self) -> bool {
-        self.has_assured(WAYS as u64 / 2)
-    }
-
-    /// Whether at least `count` entries are assured. Without a branch, like [`FlowEntry::idle_wrapping`].
-    #[inline(always)]
-    fn has_assured(&self, count: u64) -> bool {
-        let mut assured = 0;
-        let mut way = 0;
-        while way < WAYS {
-            // Adds the bits in place: the sum of eight needs three more bits.
-            assured += self.word(way).load() & 1 << FlowEntry::ASSURED;
-            way += 1;
-        }
-        assured >= count << FlowEntry::ASSURED
-    }
-}
 
 /// State of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -210,7 +120,7 @@ impl FlowEntry {
     const COARSE: u32 = 29;
     const BACKEND: u32 = 30;
     const AMBIGUOUS: u32 = 46;
-    const ASSURED: u32 = 47;
+    pub(super) const ASSURED: u32 = 47;
     const STATE: u32 = 48;
     const STAMP: u32 = 51;
 
@@ -263,7 +173,7 @@ impl FlowEntry {
         self.0 >> Self::ASSURED & 1 == 1
     }
 
-    /// Whether its copies are [deferred](super::deferred_flows), so that no other node has it.
+    /// Whether its copies are [deferred](crate::tables::deferred_flows), so that no other node has it.
     #[inline(always)]
     pub const fn is_deferred(self) -> bool {
         self.0 >> Self::DEFERRED & 1 == 1
@@ -488,7 +398,7 @@ impl FlowEntry {
         Self(self.0 | 1 << Self::AMBIGUOUS)
     }
 
-    /// Whether the flow was idle for longer than its state's timeout. `idle` is [`super::LocalNode::idle`].
+    /// Whether the flow was idle for longer than its state's timeout. `idle` is [`crate::tables::LocalNode::idle`].
     #[inline(always)]
     pub fn expired(self, idle: &[u32; 8], now: impl Into<Timestamp>) -> bool {
         self.idle_s(now) > u64::from(idle[usize::from(self.state_bits())])
@@ -512,234 +422,3 @@ impl Binding {
         self.with(if is_reset { Self::ABORTED } else { 0 })
     }
 }
-
-/// Tells a flow from earlier and later ones with the same tuple, on all nodes.
-///
-/// A node that replaces an entry counts on from its serial. Otherwise it takes its clock, in milliseconds. The highest bit
-/// is set if the node has not seen the connection's SYN, and has guessed its backend.
-#[repr(transparent)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Serial(pub u32);
-
-impl Serial {
-    const GUESS: u32 = 1 << 31;
-
-    /// Serials that are further apart than this come from the clocks.
-    const SUCCESSORS: u32 = 64;
-
-    /// Returns the serial of a flow that replaces no entry.
-    #[inline(always)]
-    pub const fn first(now: Timestamp, is_guess: bool) -> Self {
-        Self(now.milliseconds as u32 & !Self::GUESS | (is_guess as u32) << 31)
-    }
-
-    /// Returns the serial of the flow that replaces this one.
-    #[inline(always)]
-    pub const fn next(self) -> Self {
-        Self(self.0.wrapping_add(1) & !Self::GUESS)
-    }
-
-    /// Whether the flow's backend was guessed.
-    pub const fn is_guess(self) -> bool {
-        self.0 & Self::GUESS != 0
-    }
-
-    /// Whether its flow has replaced the other one, or a successor of that.
-    pub const fn succeeds(self, other: Self) -> bool {
-        matches!(self.0.wrapping_sub(other.0) & !Self::GUESS, 1..Self::SUCCESSORS) && !self.is_guess()
-    }
-}
-
-/// The record of a flow: what is needed to list it and to replicate it.
-#[derive(Clone, Copy, Debug)]
-pub struct FlowRecord {
-    /// The full tuple.
-    pub tuple: Tuple,
-    /// Id of its service.
-    pub service: u16,
-    /// Time of its first packet, monotonic nanoseconds.
-    pub since: u64,
-    /// Tells it from the other flows with this tuple.
-    pub serial: Serial,
-    /// Its source with source NAT.
-    pub binding: Binding,
-}
-
-/// A [`FlowRecord`] of an IPv4 flow.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FlowRecord4 {
-    /// The client.
-    pub src: u32,
-    /// The VIP.
-    pub dst: u32,
-    /// The client's port, network order.
-    pub sport: u16,
-    /// The service's port, network order.
-    pub dport: u16,
-    /// Id of its service.
-    pub service: u16,
-    /// IP protocol number.
-    pub protocol: u8,
-    /// Zero.
-    pub pad: u8,
-    /// Time of its first packet, monotonic nanoseconds.
-    pub since: u64,
-    /// Tells it from the other flows with this tuple.
-    pub serial: Serial,
-    /// Its source with source NAT.
-    pub binding: Binding,
-}
-
-/// A [`FlowRecord`] of an IPv6 flow.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FlowRecord6 {
-    /// The client.
-    pub src: Address,
-    /// The VIP.
-    pub dst: Address,
-    /// The client's port, network order.
-    pub sport: u16,
-    /// The service's port, network order.
-    pub dport: u16,
-    /// Id of its service.
-    pub service: u16,
-    /// IP protocol number.
-    pub protocol: u8,
-    /// Zero.
-    pub pad: u8,
-    /// Time of its first packet, monotonic nanoseconds.
-    pub since: u64,
-    /// Tells it from the other flows with this tuple.
-    pub serial: Serial,
-    /// Its source with source NAT.
-    pub binding: Binding,
-}
-
-/// The last two words of a [`FlowRecord4`] or [`FlowRecord6`], which change while its entry stays.
-#[repr(C)]
-pub struct SharedRecord {
-    /// Time of the flow's first packet, monotonic nanoseconds.
-    pub since: SharedU64,
-    serial_and_binding: SharedU64,
-}
-
-impl SharedRecord {
-    const BINDING: u32 = if cfg!(target_endian = "little") { 32 } else { 0 };
-
-    /// Returns its offset in a record of this type.
-    pub const fn offset_in<R>() -> usize {
-        size_of::<R>() - size_of::<Self>()
-    }
-
-    /// Returns the binding.
-    #[inline(always)]
-    pub fn binding(&self) -> Binding {
-        Binding((self.serial_and_binding.load() >> Self::BINDING) as u32)
-    }
-
-    /// Replaces the binding if it is still `old`. Returns whether it did.
-    #[inline(always)]
-    pub fn replace_binding(&self, old: Binding, new: Binding) -> bool {
-        let serial = self.serial_and_binding.load() & !(u64::from(u32::MAX) << Self::BINDING);
-        let word = |binding: Binding| serial | u64::from(binding.0) << Self::BINDING;
-        self.serial_and_binding.compare_exchange(word(old), word(new))
-    }
-
-    /// Makes it the record of the tuple's next flow, which begins at this time.
-    #[inline(always)]
-    pub fn renew(&self, now: u64) {
-        self.since.store(now);
-        let old = self.serial_and_binding.load();
-        let serial = Serial((old >> (32 - Self::BINDING)) as u32).next();
-        let binding = old & u64::from(u32::MAX) << Self::BINDING;
-        self.serial_and_binding.compare_exchange(old, binding | u64::from(serial.0) << (32 - Self::BINDING));
-    }
-}
-
-const _: () = assert!(core::mem::offset_of!(FlowRecord4, since) == SharedRecord::offset_in::<FlowRecord4>());
-const _: () = assert!(core::mem::offset_of!(FlowRecord6, since) == SharedRecord::offset_in::<FlowRecord6>());
-
-impl FlowRecord4 {
-    /// Converts a record to its IPv4 form.
-    #[inline(always)]
-    pub fn of(record: &FlowRecord) -> Self {
-        let FlowRecord { tuple, service, since, serial, binding } = record;
-        Self {
-            src: tuple.src.words[0],
-            dst: tuple.dst.words[0],
-            sport: tuple.sport,
-            dport: tuple.dport,
-            service: *service,
-            protocol: tuple.protocol,
-            pad: 0,
-            since: *since,
-            serial: *serial,
-            binding: *binding,
-        }
-    }
-
-    /// Whether the record has this tuple.
-    #[inline(always)]
-    pub fn is_of(&self, tuple: &Tuple) -> bool {
-        self.src == tuple.src.words[0]
-            && self.dst == tuple.dst.words[0]
-            && self.sport == tuple.sport
-            && self.dport == tuple.dport
-            && self.protocol == tuple.protocol
-    }
-
-    /// Converts it back.
-    #[inline(always)]
-    pub fn record(&self) -> FlowRecord {
-        let tuple = Tuple {
-            src: Address::v4(self.src),
-            dst: Address::v4(self.dst),
-            sport: self.sport,
-            dport: self.dport,
-            protocol: self.protocol,
-        };
-        FlowRecord { tuple, service: self.service, since: self.since, serial: self.serial, binding: self.binding }
-    }
-}
-
-impl FlowRecord6 {
-    /// Converts a record to its IPv6 form.
-    #[inline(always)]
-    pub fn of(record: &FlowRecord) -> Self {
-        let FlowRecord { tuple, service, since, serial, binding } = record;
-        Self {
-            src: tuple.src,
-            dst: tuple.dst,
-            sport: tuple.sport,
-            dport: tuple.dport,
-            service: *service,
-            protocol: tuple.protocol,
-            pad: 0,
-            since: *since,
-            serial: *serial,
-            binding: *binding,
-        }
-    }
-
-    /// Whether the record has this tuple.
-    #[inline(always)]
-    pub fn is_of(&self, tuple: &Tuple) -> bool {
-        self.src.same(&tuple.src)
-            && self.dst.same(&tuple.dst)
-            && self.sport == tuple.sport
-            && self.dport == tuple.dport
-            && self.protocol == tuple.protocol
-    }
-
-    /// Converts it back.
-    #[inline(always)]
-    pub fn record(&self) -> FlowRecord {
-        let Self { src, dst, sport, dport, protocol, .. } = *self;
-        let tuple = Tuple { src, dst, sport, dport, protocol };
-        FlowRecord { tuple, service: self.service, since: self.since, serial: self.serial, binding: self.binding }
-    }
-}
-
-no_padding! { FlowRecord4 = 32, FlowRecord6 = 56 }
