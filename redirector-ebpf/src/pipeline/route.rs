@@ -6,7 +6,7 @@
 //!
 //! | this node | the round | its end |
 //! |---|---|---|
-//! | does not know the flow | asks each node | the owner guesses the backend by the hash |
+//! | does not know the flow | asks each node | it returns, and the owner guesses the backend by the hash |
 //! | cannot open the flow, or lacks the path to a backend that the hash finds | offers it to each node | the last one serves it |
 //! | lacks the path to another backend | offers it to the nodes with a copy | it returns, and takes the fallback path |
 //!
@@ -135,7 +135,8 @@ pub fn hop_by_entry<T: Subprograms>(tables: &T, context: &PacketContext) -> Opti
             return Some(Hop::to(keeper, Mark::FIRST));
         }
     }
-    if !entry.is_closed() {
+    // A relay asks for a path. Its first node has already found out which connection the packet belongs to.
+    if !entry.is_closed() || context.mark.is_relay() {
         return Some(Hop::NONE);
     }
     let is_current = if binding.is_bound() {
@@ -250,7 +251,7 @@ pub fn hop_without_entry<T: Subprograms>(tables: &T, context: &PacketContext) ->
         return Some(next_in_relay(list, me, *mark));
     }
     if *mark > Mark::FIRST {
-        let next = if *mark < Mark::ask(0) { next_in_round(list, context, me) } else { 0 };
+        let next = if *mark < Mark::ask(0) { next_to_ask(list, context, me) } else { 0 };
         return Some(if next == 0 { to_owner(list, me) } else { Hop::to(next, mark.next()) });
     }
 
@@ -269,11 +270,11 @@ pub fn hop_without_entry<T: Subprograms>(tables: &T, context: &PacketContext) ->
     if list.others(me) == 0 {
         return Some(Hop::NONE);
     }
-    // Nodes that this one does not hear count too, since the next node may hear them.
+    // The round has a step to spare, for a node that only some hear. Otherwise that step brings the packet back.
     let slot = tables.slot(context.slot)?;
     let listed = NodeList(u32::from_le_bytes(slot.ranks).into()).len() + u8::from(slot.previous != 0);
-    let unheard = listed.saturating_sub(list.len());
-    Some(limited(tables, context, Hop::to(list.next_by_id(me), Mark::ask(list.others(me) - 1 + unheard))))
+    let spare = listed.saturating_sub(list.len()).max(1);
+    Some(limited(tables, context, Hop::to(list.next_by_id(me), Mark::ask(list.others(me) - 1 + spare))))
 }
 
 /// Only an owner opens flows of datagrams, so only a former one may have them without a copy.
@@ -313,17 +314,13 @@ fn to_owner(list: NodeList, me: u8) -> Hop {
     if list.is_owner(me) { Hop::NONE } else { Hop::to(list.owner(), Mark::open(list.others(list.owner()))) }
 }
 
-/// Returns the node after this one, but not the one that has just passed the packet on; 0: none.
+/// Returns the next node to ask; 0: none. A question must miss no node, however each one orders the list, and even if the
+/// sender does not hear it. So a node that hears no further one returns it.
 #[inline(always)]
-fn next_in_round(list: NodeList, context: &PacketContext, me: u8) -> u8 {
+fn next_to_ask(list: NodeList, context: &PacketContext, me: u8) -> u8 {
     let sender = context.forwarded_by.sender();
-    let next = if context.mark.allows_guess() {
-        if list.after(me) == sender { list.after(sender) } else { list.after(me) }
-    } else {
-        // A question must miss no node, however each one orders the list, and even if the sender does not hear it.
-        if list.next_by_id(sender) == me { list.next_by_id(me) } else { list.next_by_id(sender) }
-    };
-    if next == me || next == sender { 0 } else { next }
+    let next = if list.next_by_id(sender) == me { list.next_by_id(me) } else { list.next_by_id(sender) };
+    if next == me || next == sender && list.is_owner(me) { 0 } else { next }
 }
 
 /// The mark after a relay's last one is final, and the node after its last one has begun it.
@@ -345,7 +342,10 @@ pub fn next_opener<T: Subprograms>(tables: &T, context: &PacketContext) -> Optio
         return Some(Hop::NONE);
     }
     Some(if mark.allows_guess() {
-        Hop::to(next_in_round(list, context, me), mark.next())
+        // The sender may have failed already, or may only have been asked. So any other node comes first.
+        let next = list.after(me);
+        let is_put_off = next == context.forwarded_by.sender() && list.others(me) > 1;
+        Hop::to(if is_put_off { list.after(next) } else { next }, mark.next())
     } else if list.is_owner(me) {
         Hop::to(list.after(me), Mark::open(list.others(me) - 1))
     } else {

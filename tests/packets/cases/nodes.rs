@@ -126,7 +126,7 @@ fn unknown_flow_is_forwarded_to_previous_owner() {
     let third = forwarded(&https(), &at(2, [2, 0, 0, 0], 3));
     assert_eq!((third.verdict.reason, third.context.owner), (Reason::ForwardedFinal, 3));
     let asked = send(&at(3, [2, 0, 0, 0], 3), &routed_to_node_3(third.bytes));
-    assert_eq!((asked.context.forwarded_by.sender(), asked.context.forwarded_by.mark()), (2, Mark::ask(0)));
+    assert_eq!((asked.context.forwarded_by.sender(), asked.context.forwarded_by.mark()), (2, Mark::ask(1)));
     assert_eq!((asked.verdict.reason, asked.context.owner), (Reason::ForwardedFinal, 2));
 
     let opened = forwarded(&https().syn(), &at(2, [2, 0, 0, 0], 3));
@@ -141,7 +141,7 @@ fn unknown_flow_is_forwarded_to_previous_owner() {
 fn marked_packet_keeps_its_length_and_has_the_senders_own_mac() {
     for packet in [https(), tcp("[2001:db8:7::7]:1", "[2001:db8:100::1]:443").tos(0xb8)] {
         let done = send(&at(1, [1, 0, 0, 0], 2), &packet.bytes());
-        assert_eq!(done.bytes, packet.clone().ttl(62).marked(1, Mark::ask(0)).to(mac(2, 0)).bytes());
+        assert_eq!(done.bytes, packet.clone().ttl(62).marked(1, Mark::ask(1)).to(mac(2, 0)).bytes());
 
         let served = send(&at(1, [3, 0, 0, 0], 3), &packet.clone().final_from(2).bytes());
         assert_eq!(served.bytes, send(&at(1, [1, 0, 0, 0], 0), &packet.bytes()).bytes);

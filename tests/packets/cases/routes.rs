@@ -187,6 +187,45 @@ fn each_side_of_a_partition_asks_the_nodes_that_it_hears() {
 }
 
 #[test]
+fn round_misses_no_node_that_only_one_does_not_hear() {
+    for count in [3, 4] {
+        with_nodes(count, |cluster| {
+            (2..=count).for_each(|opener| assert_route(cluster, https(opener.into()).syn(), &[opener], "a"));
+            set_backends(cluster, "b", "c");
+            for (deaf, opener) in (1..=count).flat_map(|deaf| (2..=count).map(move |opener| (deaf, opener))) {
+                cluster.node_mut(deaf).desired.alive.set(opener, deaf == opener);
+                let route = cluster.send(1, &https(opener.into()).bytes());
+                assert_eq!(route.visited.last(), Some(&opener), "node {deaf} is deaf: {:?}", route.visited);
+                cluster.node_mut(deaf).desired.alive.set(opener, true);
+            }
+        });
+    }
+}
+
+#[test]
+fn node_that_was_only_asked_serves_if_the_owner_has_no_path() {
+    with_nodes(2, |cluster| {
+        cluster.node_mut(1).desired.slots.iter_mut().for_each(|slot| slot.previous = 2);
+        lose_paths(cluster, &[1]);
+        assert_route(cluster, https(1), &[1, 2, 1, 2], "a");
+        assert_route(cluster, sip(1), &[1, 2, 1, 2], "a");
+    });
+}
+
+#[test]
+fn copy_of_a_half_closed_connection_serves_for_a_node_without_a_path() {
+    with_nodes(2, |cluster| {
+        set_backends(cluster, "b", "a");
+        connect(cluster, &https(1), 1, "b");
+        assert_route(cluster, https(1).fin(), &[1], "b");
+        copy(cluster, 1, 2);
+        cluster.advance_ms(5_000);
+        lose_paths(cluster, &[1]);
+        assert_route(cluster, https(1), &[1, 2, 1, 2], "b");
+    });
+}
+
+#[test]
 fn third_node_serves_if_two_have_no_path() {
     with_nodes(3, |cluster| {
         connect(cluster, &https(1), 1, "a");
