@@ -287,34 +287,12 @@ fn connections_that_close_while_an_agent_is_stopped_do_not_return() -> Result {
             (1..=4).for_each(|server| close_all_on(&mut site, server));
             // The connections to that agent must time out before the closed flows do. A leap would end both at once.
             site.run_for(10)?;
-            if kind == Kind::Snat {
-                site.leap(90)?
-            } else {
-                site.wait(90)?
-            }
+            site.wait(90)?;
             site.repair_nodes()?;
             site.run_for(10)?;
         }
     }
     Ok(())
-}
-
-mod known_faults {
-    use super::*;
-
-    #[test]
-    #[ignore = "known fault: only a node without an agent sees the backends' FINs of its source NAT connections"]
-    fn connections_that_close_at_a_node_without_an_agent_free_their_backends() -> Result {
-        (1..=3).try_for_each(|node| {
-            let mut site = site(Kind::Snat, Scheduler::LeastConnections, Some(3))?;
-            site.connect(0, 12, Habit::Busy);
-            site.run_for(2)?;
-            site.kill_agent(node);
-            site.run_for(2)?;
-            (1..=4).for_each(|server| close_all_on(&mut site, server));
-            site.wait(90)
-        })
-    }
 }
 
 #[test]

@@ -12,11 +12,13 @@
 //!
 //! A SYN-ACK goes to the member, which needs it to assure the flow. If the member is dead, the SYN-ACK of an open flow
 //! is translated here: its client has reconnected from the same port, after a RST that no node could verify.
+//!
+//! A stale member cannot tell its peers that a connection has ended. So it lets one of them translate the FIN or RST.
 
 use super::bound_flow::{self, BoundFlow};
 use super::{fragments, has_transport_header, lacks_flows, mtu, path_to, retry, tcp, udp};
 use crate::flow_hash::FlowHash;
-use crate::packet::tcp::{FIN, SYN};
+use crate::packet::tcp::{FIN, RST, SYN};
 use crate::packet::{Frame, Packet, PacketKind, Tuple, protocol};
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::destination::Destination;
@@ -92,6 +94,11 @@ pub(super) fn choose_destination<F: Frame, T: Subprograms>(
     if context.packet.is_rst() && update.old_state.phase() == Phase::OPEN && update.phase == Phase::CLOSED {
         connection_count::record_reset(tables, context.packet.v6, context.snat.flow_index, context.snat.backend);
     }
+    if must_show_end(node, barrier_ref(context))
+        && let Some(peer) = leave_to_peer(tables, node, context, Mark::relay(0))
+    {
+        return Ok(peer);
+    }
     let context = barrier_ref(context);
     context.binding = context.snat.update.binding;
     context.backend = context.snat.backend;
@@ -111,6 +118,17 @@ fn commit<T: Tables>(tables: &T, node: &LocalNode, claim: &Claim, context: &mut 
         passive_check::record_response(tables, &request, context.snat.backend, context.packet.tcp_flags);
     }
     Ok(())
+}
+
+/// Whether a reply ends a connection of this node's, and no agent will tell its copies.
+#[inline(always)]
+fn must_show_end(node: &LocalNode, context: &PacketContext) -> bool {
+    let PacketContext { packet, snat, .. } = context;
+    node.is_stale != 0
+        && snat.member == node.id
+        && snat.update.binding.end_flags() != 0
+        && packet.tcp_flags & (FIN | RST) != 0
+        && !packet.is_fragment()
 }
 
 /// Passes the response to a health check, with a foreign destination MAC address. The checks' packet sockets still get
@@ -209,7 +227,7 @@ fn reject_unknown_reply<T: Subprograms>(
     context: &mut PacketContext,
 ) -> StageResult<Destination> {
     if lacks_flows(tables)
-        && let Some(peer) = leave_to_peer(tables, node, context)
+        && let Some(peer) = leave_to_peer(tables, node, context, Mark::FINAL)
     {
         return Ok(peer);
     }
@@ -230,7 +248,7 @@ fn reject_unknown_reply<T: Subprograms>(
         if node.is_stale == 0 {
             return Err(Reason::SnatUnknownReply);
         }
-        return leave_to_peer(tables, node, context).ok_or(Reason::SnatUnknownReply);
+        return leave_to_peer(tables, node, context, Mark::FINAL).ok_or(Reason::SnatUnknownReply);
     }
     let packet = &barrier_ref(context).packet;
     if matches!(packet.kind, PacketKind::Unfragmented) && !packet.is_rst() {
@@ -241,14 +259,19 @@ fn reject_unknown_reply<T: Subprograms>(
 
 /// Leaves a reply to a peer. `None` if none is alive, or a peer has left it to this node.
 #[inline(always)]
-fn leave_to_peer<T: Subprograms>(tables: &T, node: &LocalNode, context: &mut PacketContext) -> Option<Destination> {
+fn leave_to_peer<T: Subprograms>(
+    tables: &T,
+    node: &LocalNode,
+    context: &mut PacketContext,
+    mark: Mark,
+) -> Option<Destination> {
     // All members have all flows, so any slot will do.
     let list = tables.node_list(0);
     let peer = if list.owner() == node.id { list.after(node.id) } else { list.owner() };
-    if peer == 0 || peer == node.id || context.forwarded_by.mark() >= Mark::FINAL {
+    if peer == 0 || peer == node.id || context.forwarded_by.mark() >= mark {
         return None;
     }
-    Some(Destination::node(context, Hop::to(peer, Mark::FINAL)))
+    Some(Destination::node(context, Hop::to(peer, mark)))
 }
 
 /// Keeps a UDP port from new flows for as long as its backend sends to it.
@@ -288,7 +311,7 @@ fn may_translate_replica<T: Tables>(tables: &T, context: &PacketContext) -> bool
         return is_open && is_dead;
     }
     if is_open {
-        return is_serving(tables, member) != Some(true);
+        return context.forwarded_by.mark().is_relay() || is_serving(tables, member) != Some(true);
     }
     // Behind a partition, the member may have given the port away. That client's data must not reach this one.
     is_dead && matches!(packet.kind, PacketKind::Unfragmented) && context.snat.segment.is_empty()

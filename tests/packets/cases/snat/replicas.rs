@@ -147,6 +147,33 @@ fn stale_node_leaves_an_unknown_udp_reply_to_the_peer_with_its_replica() {
 }
 
 #[test]
+fn stale_member_lets_a_peer_with_a_replica_translate_the_end_of_a_connection() {
+    let mut cluster = fixtures::cluster::Cluster::with_snat();
+    let [mut first, mut second] = [(); 2].map(|()| Node(cluster.nodes.remove(0)));
+    [&mut first, &mut second].into_iter().for_each(|node| node::set_ranks(&mut node.0, [1, 2, 0, 0]));
+    let sources = [1, 2, 3].map(|number| first.connect(client(number)).unwrap());
+    [1, 2].into_iter().for_each(|number| second.store_replica(&first.flow(client(number)).unwrap()));
+    let active = NodeStatus { state: state::ACTIVE, ..NodeStatus::default() };
+    second.0.link_rx[link(1, 0) as usize].node_status.store(active.word());
+    first.0.desired.node.is_stale = 1;
+    cluster.nodes.splice(0..0, [first.0, second.0]);
+
+    for (packet, number, visited) in [
+        (reply(sources[0]), 1, &[1][..]),
+        (reply(sources[0]).fin(), 1, &[1, 2]),
+        (numbered(reply(sources[1]), 7, 0).rst(), 2, &[1]),
+        (reply(sources[1]).rst(), 2, &[1, 2]),
+        (reply(sources[2]).fin(), 3, &[1, 2, 1]),
+    ] {
+        let route = cluster.send(1, &packet.bytes());
+        assert_eq!((&route.visited[..], route.done.translated().1), (visited, client(number)));
+    }
+    for tables in &cluster.nodes {
+        assert!(tables.flows.iter(&tables.desired.node.hash_key).all(|flow| flow.entry.is_closed()));
+    }
+}
+
+#[test]
 fn replica_survives_a_packet_that_arrives_before_its_claim() {
     let before_reboot = Node::new(1);
     let source = before_reboot.connect(client(1)).unwrap();
