@@ -17,6 +17,9 @@ const IN_USE_WITHIN_S: u64 = 5;
 /// A copy looks younger by the time that it took to arrive. So ages that differ by less than this prove nothing, in ms.
 const TRANSIT_MS: u64 = 100;
 
+/// Even a delayed copy rarely takes longer than this, in ms.
+const SLOW_TRANSIT_MS: u64 = 500;
+
 /// A handshake times out after this time, when the client retransmits its SYN (RFC 6298, section 2.1).
 const HANDSHAKE_MS: u64 = 1000;
 
@@ -57,6 +60,13 @@ impl FlowClaim {
         self.node.0 == self.binding.member()
     }
 
+    /// Whether this connection has replaced the other one. Each side of a partition counts a port's connections by itself,
+    /// so the serials prove nothing against an open connection that is clearly later.
+    pub(super) fn succeeds(&self, other: &Self) -> bool {
+        let is_refuted = !other.is_closed() && other.age_ms.saturating_add(SLOW_TRANSIT_MS) < self.age_ms;
+        self.serial.succeeds(other.serial) && !is_refuted
+    }
+
     /// Ranks a claim against that of another connection. The first criterion that differs decides.
     fn strength(&self, other: &Self) -> impl Ord + use<> {
         let beats_guess = other.serial.is_guess() && !self.serial.is_guess() && !self.is_closed();
@@ -65,7 +75,7 @@ impl FlowClaim {
             matches!(self.state, FlowState::UdpStream | FlowState::Other) && self.idle_s <= IN_USE_WITHIN_S;
         let is_later = self.age_ms.saturating_add(TRANSIT_MS) < other.age_ms;
         let order = (self.serial, self.binding.0, self.node);
-        (beats_guess, self.serial.succeeds(other.serial), is_busy_stream, is_later, !self.is_closed(), order)
+        (beats_guess, self.succeeds(other), is_busy_stream, is_later, !self.is_closed(), order)
     }
 }
 
@@ -94,12 +104,12 @@ pub(super) fn merge(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
 /// An unassured entry yields, unless its flow has just begun.
 fn merge_unassured(mine: &FlowClaim, theirs: &FlowClaim) -> MergeDecision {
     let has_begun_here = matches!(mine.state, FlowState::SynSent | FlowState::UdpNew);
-    if !has_begun_here || theirs.serial.succeeds(mine.serial) {
+    if !has_begun_here || theirs.succeeds(mine) {
         return MergeDecision::Update;
     }
     // The peer's idle time is truncated to seconds, and may be one too long.
     let is_earlier = theirs.is_closed() || theirs.idle_s > mine.age_ms / 1000 + 1;
-    if is_earlier || mine.serial.succeeds(theirs.serial) {
+    if is_earlier || mine.succeeds(theirs) {
         return MergeDecision::Keep;
     }
     // The SYN has reached two nodes. Which handshake the client has ended shows only when this one has timed out.
@@ -171,6 +181,8 @@ mod tests {
             (opened(1, 9050), closed(old)),
             // The copy of the first connection took longer to arrive than that connection had lasted.
             (FlowClaim { serial: old.serial.next(), ..opened(1, 9500) }, old),
+            // The other side of a partition has counted more connections.
+            (old, FlowClaim { serial: old.serial.next(), ..closed(opened(1, 12_000)) }),
             (stream(old, 1), stream(opened(1, 7000), 6)),
         ] {
             assert_eq!((merge(&winner, &loser), merge(&loser, &winner)), (Keep, Update), "{winner:?}, {loser:?}");

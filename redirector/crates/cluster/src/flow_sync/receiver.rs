@@ -330,7 +330,7 @@ impl FlowReceiver {
             let mine = own_claim(self.own.node, flow, now);
             let decision = merge(&mine, &theirs);
             // The next connection from a port is no conflict.
-            let is_sequence = mine.serial.succeeds(theirs.serial) || theirs.serial.succeeds(mine.serial);
+            let is_sequence = mine.succeeds(&theirs) || theirs.succeeds(&mine);
             merged.set((decision, mine.is_assured && !is_sequence && !mine.agrees_with(&theirs)));
             if decision != MergeDecision::Update && flow.entry.is_deferred() {
                 // The peer has an entry, which must learn of this one.
