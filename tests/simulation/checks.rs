@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use promises::{Exemption, Tally};
+use promises::{AGE_FOR_ONE_FAULT, Exemption, Tally};
 use redirector_cluster::flow_sync::key::FlowKey;
 use redirector_cluster::raft::log::disk::key;
 use redirector_config::ConfigVersion;
@@ -22,7 +22,7 @@ use redirector_types::node::NodeId;
 use super::data_plane::Done;
 use super::host::Host;
 use super::world::World;
-use super::{MS, SECOND};
+use super::{MS, SECOND, nanos};
 
 /// Longest time until an assured flow has its copies, in ns.
 pub(crate) const MAX_COPY_DELAY: u64 = SECOND;
@@ -391,14 +391,16 @@ impl World {
             let copy = theirs.tables.memory.flows.find(&hash, &flow.record.tuple, flow.v6);
             let copied = copy.and_then(|copy| theirs.backend(copy.entry.backend()));
             let own = plane.backend(flow.entry.backend());
-            // A handshake has no copies, those of a closed connection stay deferred, and full buckets keep their
+            // A handshake has no copies, those of a young or closed connection are deferred, and full buckets keep their
             // entries for the flows that need one. Such a flow needs no copy if the peer's hash finds the same backend.
+            let may_be_deferred =
+                flow.entry.is_closed() || time.saturating_sub(flow.record.since) < nanos(AGE_FOR_ONE_FAULT);
             let buckets = || theirs.tables.memory.flows.buckets(&hash, &flow.record.tuple, flow.v6);
             let has_no_room = || buckets().as_flattened().iter().all(Option::is_some);
             let by_hash = || hash_fallback::backend_by_hash(&theirs.tables.memory, || Some(flow.record), flow.v6);
             let works_by_hash = || own.is_some() && by_hash().and_then(|id| theirs.backend(id)) == own;
             (copied.is_none()
-                && !((!flow.entry.is_assured() || flow.entry.is_deferred() && flow.entry.is_closed() || has_no_room())
+                && !((!flow.entry.is_assured() || flow.entry.is_deferred() && may_be_deferred || has_no_room())
                     && works_by_hash())
                 && (self.checks.guaranteed_clients.contains(&flow.source())
                     || live && self.checks.open_clients.contains(&flow.source())))
