@@ -356,7 +356,9 @@ impl World {
         let other = &self.hosts[usize::from(peer) - 1];
         self.checks.mix(u64::from(host.id.0) << 16 | u64::from(peer.0));
         // A node that does not serve yet marks peers alive one by one. It gets no packets of clients.
-        let Some(missing) = self.missing(host, other).filter(|_| host.is_serving) else { return };
+        // A peer without an agent cannot store copies. It is last on the lists, and passes on what it does not know.
+        let needs_copies = host.is_serving && other.is_agent_running();
+        let Some(missing) = self.missing(host, other).filter(|_| needs_copies) else { return };
         let exemption =
             (self.now - host.agent_running_since < MAX_COPY_DELAY).then_some(Exemption::NO_COPIES_WITHOUT_AGENT);
         let id = host.id;
