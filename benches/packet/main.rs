@@ -1,34 +1,34 @@
-//! Time per packet of the loaded program.
+//! The time and the instructions that the XDP programs need for each [cell](cells).
 //!
-//! Each round measures the cell, a stateless packet, and a program that returns at once. All run under the
-//! same wrapper (`redirector-bench`), in slices of 100,000 packets on one CPU at real-time priority. So a disturbance
-//! of the machine affects all three. A slice is repeated up to four times if the hypervisor took the CPU away (`steal`
-//! grew) or another thread did (involuntary switches grew). The last slice counts in any case. Results are medians over
-//! the rounds, and their ratios. The `connection` lines have the time for all six packets of a short connection.
-//!
-//! All times come from `BPF_PROG_TEST_RUN`: no driver, no DMA, warm instruction cache.
+//! [`flows`] builds the frames of real connections, and checks each one that leaves the [`node`]. The [`wrapper`] times
+//! them by `BPF_PROG_TEST_RUN`: without a driver, and with a warm instruction cache. The [`interpreter`] counts their
+//! instructions, which do not depend on the machine or its load.
 //!
 //! The first argument `nic` selects the other benchmark. See its module.
 
 mod cells;
-mod measure;
+mod flows;
+mod interpreter;
 mod nic;
 mod node;
+mod pinned;
 mod programs;
-mod rounds;
+#[path = "../../redirector-ebpf/src/bench.rs"]
+mod shared;
+mod testbed;
+mod wrapper;
 
-use std::fs;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use cells::Cell;
 use clap::Parser;
+use lab::bench::machine::{Disturbance, DisturbanceMeter};
+use lab::bench::percentiles::median;
 use lab::bench::rows::Rows;
-use measure::Bench;
-use redirector_dataplane::maps::route_ranges::RangeWatch;
-use xtask::step;
+use serde::Serialize;
+use testbed::Testbed;
 
 /// Measure the XDP program. `cargo xtask bench` runs this.
 #[derive(Parser)]
@@ -43,9 +43,9 @@ struct Options {
     cells: Vec<String>,
     /// Only this number of flows
     #[arg(long)]
-    flows: Option<u64>,
-    /// Number of rounds. `nic` needs fewer, since each of its rounds is a median of many polls
-    #[arg(long, default_value = "11", default_value_if("name", "nic", "7"))]
+    flows: Option<usize>,
+    /// Number of rounds
+    #[arg(long, default_value = "7")]
     rounds: NonZeroUsize,
 }
 
@@ -55,46 +55,52 @@ impl Options {
     }
 }
 
+/// The cost of a cell's packet, or of all packets of its connection.
+#[derive(Serialize)]
+struct Row {
+    cell: &'static str,
+    flows: usize,
+    /// Number of rounds.
+    samples: usize,
+    ns: f64,
+    instructions: usize,
+    #[serde(flatten)]
+    disturbance: Disturbance,
+}
+
 fn main() -> Result<()> {
     let options = Options::parse();
     ensure!(redirector_base::process::is_root(), "BPF needs root: `cargo xtask bench packet` runs this with sudo");
     let mut rows = Rows::new(options.json.clone());
     let result = match options.name.as_str() {
         "nic" => nic::run(&options, &mut rows),
-        _ => cells(&options, &mut rows),
+        _ => measure_cells(&options, &mut rows),
     };
     rows.finish(result)
 }
 
-fn cells(options: &Options, rows: &mut Rows) -> Result<()> {
-    // Translated replies need a route.
-    redirector_base::namespace::create_network().context("cannot create a network namespace")?;
-    for line in [
-        format!("link add eth0 index {} type veth peer name eth1", node::IFINDEX).as_str(),
-        "link set eth0 up",
-        "link set eth1 up",
-        "address add 10.0.0.1/16 dev eth0",
-        "route add default via 10.0.0.254",
-        "neighbour add 10.0.0.254 lladdr 02:00:00:00:09:09 dev eth0",
-    ] {
-        step::run(Command::new("ip").args(line.split(' ')))?;
-    }
-    fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot switch forwarding on")?;
-
-    let selected = cells::ALL.iter().copied().filter(|cell| options.selects(cell.name));
-    let (before_growth, others): (Vec<Cell>, Vec<Cell>) = selected.partition(|cell| cell.opens_before_growth);
-    measure_on_new_node(&others, options, rows)?;
-    // A table never shrinks.
-    before_growth.into_iter().try_for_each(|cell| measure_on_new_node(&[cell], options, rows))
-}
-
-fn measure_on_new_node(cells: &[Cell], options: &Options, rows: &mut Rows) -> Result<()> {
-    let mut bench = Bench::of(node::Node::new()?)?;
-    let _route_ranges = RangeWatch::start(bench.directory())?;
-    for cell in cells {
-        for &flows in cell.flows.iter().filter(|flows| options.flows.is_none_or(|only| only == **flows)) {
-            rows.push(&rounds::measure(&mut bench, cell, flows, options.rounds.get())?)?;
+fn measure_cells(options: &Options, rows: &mut Rows) -> Result<()> {
+    node::create_network()?;
+    for cell in cells::ALL {
+        if options.selects(cell.name) && options.flows.is_none_or(|only| only == cell.flows) {
+            rows.push(&measure(cell, options.rounds.get()).with_context(|| format!("cell {}", cell.name))?)?;
         }
     }
     Ok(())
+}
+
+fn measure(cell: &'static Cell, rounds: usize) -> Result<Row> {
+    let mut testbed = Testbed::new(cell, redirector_object::OBJECT)?;
+    let meter = DisturbanceMeter::start();
+    let times = (0..rounds).map(|_| testbed.time_round()).collect::<Result<Vec<f64>>>()?;
+    let disturbance = meter.disturbance();
+    let instructions = testbed.trace()?.iter().map(Vec::len).sum();
+    Ok(Row {
+        cell: cell.name,
+        flows: cell.flows,
+        samples: rounds,
+        ns: median(times).round(),
+        instructions,
+        disturbance,
+    })
 }

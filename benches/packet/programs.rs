@@ -3,8 +3,15 @@
 use std::fs;
 
 use anyhow::{Context as _, Result};
-use aya::Ebpf;
 use aya::programs::Xdp;
+use aya::{Ebpf, Pod};
+
+use crate::shared::{Poll, Slice};
+
+// SAFETY: both have only integers, without padding, as their module asserts.
+unsafe impl Pod for Slice {}
+// SAFETY: as above.
+unsafe impl Pod for Poll {}
 
 /// Opens their object, with new maps.
 pub(crate) fn open() -> Result<Ebpf> {

@@ -1,77 +1,73 @@
-//! Types that the benchmark and its BPF programs share.
+//! Types that the benchmark and its BPF programs share. Both include this file, so that it is no part of the product.
 
-/// Length of the template at the start of each packet, in bytes.
-pub const TEMPLATE: usize = 96;
+/// Frames in one run of the wrapper.
+pub(crate) const SLICE_FRAMES: usize = 250;
+
+/// The longest frame that the wrapper takes or returns, in bytes.
+pub(crate) const FRAME_MAX: usize = 184;
+
+/// A frame as it arrives. The wrapper replaces it by the one that leaves.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub(crate) struct SliceFrame {
+    pub(crate) bytes: [u8; FRAME_MAX],
+    pub(crate) len: u32,
+    /// The program's XDP action.
+    pub(crate) action: u32,
+}
 
 /// One run of the wrapper.
 #[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Run {
-    /// The packet's first bytes.
-    pub template: [u64; TEMPLATE / 8],
-    /// Number of flows. Each has its own source.
-    pub flows: u64,
-    /// Source of the first flow. The others are consecutive.
-    pub first_source: u64,
-    /// Start of the counter that selects the sources.
-    pub base: u64,
-    /// Number of packets in this run.
-    pub packets: u64,
-    /// Number of packets so far.
-    pub counter: u64,
-    /// Number of packets with the expected action.
-    pub as_expected: u64,
-    /// Monotonic nanoseconds before the first packet.
-    pub started: u64,
-    /// Monotonic nanoseconds after the last packet.
-    pub ended: u64,
-    /// Offset of the source address's lowest four bytes.
-    pub source_at: u32,
-    /// The packet's length.
-    pub len: u32,
-    /// The expected action.
-    pub expected: u32,
-    /// Zero.
-    pub pad: u32,
+#[derive(Clone, Copy)]
+pub(crate) struct Slice {
+    pub(crate) frames: [SliceFrame; SLICE_FRAMES],
+    /// Monotonic nanoseconds before the first frame.
+    pub(crate) started: u64,
+    /// Monotonic nanoseconds after the last frame.
+    pub(crate) ended: u64,
+    /// Index of the program to call.
+    pub(crate) program: u32,
+    /// Number of frames.
+    pub(crate) count: u32,
+    /// Number of frames so far.
+    pub(crate) done: u64,
 }
 
 /// Frames in one poll of the model's NIC. They must fit into one UDP datagram, also at full size.
-pub const POLL_FRAMES: usize = 40;
+pub(crate) const POLL_FRAMES: usize = 40;
 
 /// Length of the headers of the model's frames: Ethernet, IPv4, and TCP with timestamps.
-pub const FRAME_HEADERS: usize = 14 + 20 + 32;
+pub(crate) const FRAME_HEADERS: usize = 14 + 20 + 32;
 
 /// The TCP timestamp that distinguishes the model's frames from the other traffic of a lab.
-pub const FRAME_MARK: u32 = 0x5aa5_c33c;
+pub(crate) const FRAME_MARK: u32 = 0x5aa5_c33c;
 
 /// A packet that has reached the sink.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
-pub struct Captured {
+pub(crate) struct Captured {
     /// Its headers, with room for those of IPIP.
-    pub headers: [u8; FRAME_HEADERS + 20],
+    pub(crate) headers: [u8; FRAME_HEADERS + 20],
     /// Number of frames that TSO would make of it.
-    pub frames: u16,
+    pub(crate) frames: u16,
     /// Its length in bytes.
-    pub len: u32,
+    pub(crate) len: u32,
 }
 
 /// What became of the frames of one poll.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
-pub struct Poll {
+pub(crate) struct Poll {
     /// Monotonic nanoseconds when the last frame was in the node's receive ring.
-    pub started: u64,
+    pub(crate) started: u64,
     /// Number of frames that a node has forwarded to another node.
-    pub hops: u32,
+    pub(crate) hops: u32,
     /// Number of packets that have reached the sink.
-    pub packets: u32,
+    pub(crate) packets: u32,
     /// The first of these packets.
-    pub captured: [Captured; POLL_FRAMES],
+    pub(crate) captured: [Captured; POLL_FRAMES],
 }
 
-crate::tables::no_padding! {
-    Run = 96 + 64 + 16,
-    Captured = 86 + 2 + 4,
-    Poll = 16 + POLL_FRAMES * size_of::<Captured>(),
-}
+// None has padding.
+const _: () = assert!(size_of::<Slice>() == SLICE_FRAMES * (FRAME_MAX + 8) + 32);
+const _: () = assert!(size_of::<Poll>() == 16 + POLL_FRAMES * (86 + 2 + 4));

@@ -22,7 +22,6 @@ extern crate std;
 
 pub mod abi;
 pub mod atomic;
-pub mod bench;
 pub mod decap;
 pub mod flow_hash;
 pub mod forward_header;

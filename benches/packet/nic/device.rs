@@ -14,9 +14,9 @@ use aya::programs::{SchedClassifier, TcAttachType};
 use lab::testbed::{Host, Lab, Role};
 use redirector_base::clock::now;
 use redirector_base::net::interface::index;
-use redirector_ebpf::bench::{Captured, POLL_FRAMES, Poll};
 
 use crate::programs;
+use crate::shared::{Captured, POLL_FRAMES, Poll};
 
 /// A frame that has not reached the sink after this time is lost.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(200);

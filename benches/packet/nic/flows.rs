@@ -6,27 +6,17 @@ use std::ops::Add;
 use anyhow::{Context as _, Result, ensure};
 use lab::bench::percentiles::median;
 use lab::testbed::{Role, source_addresses, vip4};
-use redirector_ebpf::bench::{Captured, FRAME_HEADERS, POLL_FRAMES};
 
 use super::contender::{Contender, Method, System};
 use super::device::Outcome;
 use super::frame::{Addresses, Frame};
 use super::site::{BACKENDS, Site};
-use crate::cells::Segment;
-use crate::measure::Pinned;
+use crate::flows::{STRIDE, Segment, Side};
+use crate::pinned::Pinned;
+use crate::shared::{Captured, FRAME_HEADERS, POLL_FRAMES};
 
 /// The payload of a small packet.
 pub(super) const SMALL_PAYLOAD: u16 = 100;
-
-/// A prime. Flows take turns in steps of it, since the order in which they were opened would favour the caches.
-const STRIDE: usize = 7919;
-
-/// The sender of a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Side {
-    Client,
-    Backend,
-}
 
 /// The frames that each flow sends in a row.
 #[derive(Clone, Copy, Debug)]
@@ -130,7 +120,7 @@ impl Flows {
 
     fn run_polls(&self, site: &mut Site, train: Train) -> Result<Vec<Outcome>> {
         let frames = self.write(train)?;
-        let _alone = Pinned::alone_on(1)?;
+        let _alone = Pinned::alone()?;
         let polls = frames.chunks(POLL_FRAMES * (FRAME_HEADERS + usize::from(train.payload)));
         polls.map(|poll| site.nic.poll(poll)).collect()
     }

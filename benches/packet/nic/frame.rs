@@ -5,9 +5,9 @@ use std::net::SocketAddrV4;
 use anyhow::{Context as _, Result, bail, ensure};
 use etherparse::TcpOptionElement::{Noop, Timestamp};
 use etherparse::{EtherType, Ethernet2Header, IpNumber, Ipv4Header, TcpHeader};
-use redirector_ebpf::bench::{Captured, FRAME_MARK};
 
-use crate::cells::Segment;
+use crate::flows::Segment;
+use crate::shared::{Captured, FRAME_MARK};
 
 /// The payload of a frame of 1,514 bytes.
 pub(super) const FULL_PAYLOAD: u16 = 1448;

@@ -22,19 +22,20 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use contender::{Contender, Method, System};
-use flows::{Cost, Flows, SMALL_PAYLOAD, Side};
+use flows::{Cost, Flows, SMALL_PAYLOAD};
 use frame::FULL_PAYLOAD;
 use lab::bench::machine::{Disturbance, DisturbanceMeter};
 use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
 use lab::testbed::retry;
-use redirector_ebpf::bench::POLL_FRAMES;
 use serde::Serialize;
 use serde_json::json;
 use site::{Site, TABLE_SIZE};
 
 use crate::Options;
 use crate::cells::SOME_FLOWS;
+use crate::flows::Side;
+use crate::shared::POLL_FRAMES;
 
 /// After this time, a flow has its replicas.
 const REPLICA_AGE: Duration = Duration::from_secs(3);

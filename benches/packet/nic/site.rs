@@ -1,7 +1,7 @@
 //! A lab with one of the measured systems. Its client and its backends only answer ARP.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddrV4;
 
 use anyhow::{Context as _, Result};
 use lab::testbed::{Config, Lab, Pool, Role, Service, Topology, Vip, vip4};
@@ -11,11 +11,9 @@ use xtask::step;
 
 use super::contender::{Method, System};
 use super::device::Nic;
+use crate::flows::{CLIENTS, client};
 
 pub(super) const BACKENDS: [Role; 4] = [Role::Backend(1), Role::Backend(2), Role::Backend(3), Role::Backend(4)];
-
-/// The start of the clients' prefix of 9 bits. The lab's client is their router.
-const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 
 /// The product's default of `flows4`.
 pub(super) const TABLE_SIZE: u32 = 1 << 20;
@@ -31,7 +29,7 @@ pub(super) struct Site {
     /// Those of the first node, if it runs Redirector.
     maps: Option<Maps>,
     pub(super) lab: Lab,
-    clients: u32,
+    clients: usize,
 }
 
 impl Site {
@@ -70,9 +68,7 @@ impl Site {
     /// Returns a client that has not connected before.
     pub(super) fn new_client(&mut self) -> SocketAddrV4 {
         self.clients += 1;
-        // An odd factor scatters the numbers, and repeats none.
-        let scattered = self.clients.wrapping_mul(0x9e37_79b1);
-        SocketAddrV4::new((CLIENTS.to_bits() | (scattered & 0x7f_ffff)).into(), 16_384 + (scattered >> 17) as u16)
+        client(self.clients)
     }
 
     /// Runs a program on the first node.
@@ -81,6 +77,7 @@ impl Site {
     }
 
     fn add_routes(&self) -> Result<()> {
+        // The lab's client is the router of the model's clients.
         let mut lines = vec![format!("route add {CLIENTS}/9 via {}", Role::Client.v4())];
         // Frames that wait for ARP would miss their poll.
         for host in BACKENDS.into_iter().chain([Role::Client]) {

@@ -2,9 +2,9 @@
 //!
 //! `BPF_PROG_TEST_RUN` repeats a program on the packet that the last run left. So the wrapper does this for each
 //! packet:
-//! - It writes a fresh packet, with one of many sources.
+//! - It copies the next frame of the slice into the packet.
 //! - It tail-calls the measured program from a subprogram, so that control returns.
-//! - It moves the packet's start back.
+//! - It copies the result out, and moves the packet's start back.
 //!
 //! The wrapper takes the time before the first packet and after the last one. The duration that the system call returns
 //! is rounded for many repetitions.
@@ -28,84 +28,80 @@ static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";
 mod nic;
 
 #[cfg(target_arch = "bpf")]
+#[path = "../bench.rs"]
+mod shared;
+
+#[cfg(target_arch = "bpf")]
 mod programs {
     use aya_ebpf::bindings::xdp_action::{XDP_ABORTED, XDP_DROP, XDP_TX};
     use aya_ebpf::btf_maps::{Array, ProgramArray};
-    use aya_ebpf::helpers::{bpf_ktime_get_ns, bpf_xdp_adjust_head, bpf_xdp_get_buff_len};
+    use aya_ebpf::helpers::{
+        bpf_ktime_get_ns, bpf_xdp_adjust_head, bpf_xdp_get_buff_len, bpf_xdp_load_bytes, bpf_xdp_store_bytes,
+    };
     use aya_ebpf::macros::{btf_map, xdp};
     use aya_ebpf::programs::XdpContext;
-    use redirector_ebpf::bench::{Run, TEMPLATE};
 
-    /// The measured program.
+    use crate::shared::{FRAME_MAX, Slice, SliceFrame};
+
+    /// The measured program and its baseline. The benchmark writes it.
     #[btf_map]
-    static MEASURED: ProgramArray<1> = ProgramArray::new();
+    static CALLED: ProgramArray<2> = ProgramArray::new();
 
-    /// Input and result of a run.
+    /// The benchmark writes the frames, and the wrapper replaces them by the results.
     #[btf_map]
-    static RUN: Array<Run, 1> = Array::new();
+    static SLICE: Array<Slice, 1> = Array::new();
 
-    /// Measures `MEASURED` with one packet of `RUN`.
+    /// Runs the next frame of `SLICE`.
     #[xdp(frags)]
     fn bench_wrapper(ctx: XdpContext) -> u32 {
-        let Some(run) = RUN.get_ptr_mut(0) else { return XDP_ABORTED };
+        let Some(slice) = SLICE.get_ptr_mut(0) else { return XDP_ABORTED };
         // SAFETY: an array's value; the benchmark runs the wrapper on one CPU at a time.
-        let run = unsafe { &mut *run };
-        if run.counter == 0 {
+        let slice = unsafe { &mut *slice };
+        if slice.done == 0 {
             // SAFETY: the helper has no arguments.
-            run.started = unsafe { bpf_ktime_get_ns() };
+            slice.started = unsafe { bpf_ktime_get_ns() };
         }
-        if write(&ctx, run).is_none() {
+        let Some(frame) = slice.frames.get_mut(slice.done as usize) else { return XDP_ABORTED };
+        if run(&ctx, slice.program, frame).is_none() {
             return XDP_ABORTED;
         }
-        let action = call(&ctx);
-        if action == run.expected {
-            run.as_expected += 1;
-        }
-        // SAFETY: the context is this program's own.
-        let grown = unsafe { bpf_xdp_get_buff_len(ctx.ctx) } as i32 - run.len as i32;
-        // SAFETY: as above.
-        if grown != 0 && unsafe { bpf_xdp_adjust_head(ctx.ctx, grown) } != 0 {
-            return XDP_ABORTED;
-        }
-        run.counter += 1;
-        if run.counter == run.packets {
+        slice.done += 1;
+        if slice.done == u64::from(slice.count) {
             // SAFETY: the helper has no arguments.
-            run.ended = unsafe { bpf_ktime_get_ns() };
+            slice.ended = unsafe { bpf_ktime_get_ns() };
         }
         XDP_DROP
     }
 
-    /// Writes the template into the packet, with the next source.
     #[inline(always)]
-    fn write(ctx: &XdpContext, run: &Run) -> Option<()> {
-        let start = ctx.data();
-        if start + TEMPLATE > ctx.data_end() {
-            return None;
-        }
-        let packet = start as *mut u64;
-        let mut i = 0;
-        while i < TEMPLATE / 8 {
-            // SAFETY: within the packet, as checked above; the kernel allows unaligned access to it.
-            unsafe { packet.add(i).write(run.template[i]) };
-            i += 1;
-        }
-        // A multiplicative hash of the counter, scaled to the number of flows, shuffles their order.
-        let flow = ((run.base + run.counter).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).wrapping_mul(run.flows) >> 32;
-        let source = (run.first_source + flow) as u32;
-        let at = run.source_at as usize & 0x3f;
-        if start + at + 4 > ctx.data_end() {
-            return None;
-        }
+    fn run(ctx: &XdpContext, program: u32, frame: &mut SliceFrame) -> Option<()> {
+        let received = length(ctx)?;
+        // SAFETY: the context is this program's own, and the frame has this many bytes.
+        unsafe { bpf_xdp_store_bytes(ctx.ctx, 0, frame.bytes.as_mut_ptr().cast(), received) };
+        frame.action = call(ctx, program);
+
+        let sent = length(ctx)?;
+        frame.len = sent;
         // SAFETY: as above.
-        unsafe { ((start + at) as *mut u32).write(source.to_be()) };
-        Some(())
+        unsafe { bpf_xdp_load_bytes(ctx.ctx, 0, frame.bytes.as_mut_ptr().cast(), sent) };
+        // SAFETY: the context is this program's own.
+        (unsafe { bpf_xdp_adjust_head(ctx.ctx, sent as i32 - received as i32) } == 0).then_some(())
+    }
+
+    /// Returns the packet's length, if it fits into a frame of the slice.
+    #[inline(always)]
+    fn length(ctx: &XdpContext) -> Option<u32> {
+        // A mask, since the verifier does not follow the compiler's way to compare with both limits.
+        // SAFETY: the context is this program's own.
+        let last = unsafe { bpf_xdp_get_buff_len(ctx.ctx) }.wrapping_sub(1) & 0xffff;
+        (last < FRAME_MAX as u64).then_some(last as u32 + 1)
     }
 
     /// A subprogram, to which control returns when the called program ends.
     #[inline(never)]
-    fn call(ctx: &XdpContext) -> u32 {
+    fn call(ctx: &XdpContext, program: u32) -> u32 {
         // SAFETY: the map is an array of programs of this type.
-        unsafe { MEASURED.tail_call(ctx, 0) };
+        unsafe { CALLED.tail_call(ctx, program) };
         let action: u32;
         // SAFETY: sets `XDP_ABORTED`, but hides it from the compiler, which would otherwise assume this result for
         // every call.

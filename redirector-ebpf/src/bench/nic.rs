@@ -8,7 +8,8 @@ use aya_ebpf::btf_maps::{Array, DevMapHash};
 use aya_ebpf::helpers::{bpf_ktime_get_ns, bpf_skb_load_bytes, bpf_xdp_adjust_head, bpf_xdp_load_bytes};
 use aya_ebpf::macros::{btf_map, classifier, xdp};
 use aya_ebpf::programs::{TcContext, XdpContext};
-use redirector_ebpf::bench::{Captured, FRAME_HEADERS, FRAME_MARK, Poll};
+
+use crate::shared::{Captured, FRAME_HEADERS, FRAME_MARK, Poll};
 
 /// Length of the Ethernet, IPv4 and UDP headers in which the benchmark sends a frame.
 const ENVELOPE: i32 = 14 + 20 + 8;
