@@ -45,8 +45,8 @@ impl<'a> Testbed<'a> {
         Ok(testbed)
     }
 
-    /// Sends a round of the workload, and returns its nanoseconds for one flow. That is the median of the batches, since
-    /// the thread may lose its CPU in some.
+    /// Sends a round of the workload, and returns its nanoseconds for one flow. That is the median of the batches,
+    /// since the thread may lose its CPU in some.
     pub(crate) fn time_round(&mut self) -> Result<f64> {
         self.node.tick();
         let mut times = Vec::new();
@@ -62,8 +62,8 @@ impl<'a> Testbed<'a> {
     /// Returns the instructions for each packet of the workload, in the flow with the median number of them. It
     /// must follow a round.
     pub(crate) fn trace(&mut self) -> Result<Vec<Trace>> {
-        // The clock stays at the start of the last round. Otherwise, on a busy machine, more packets would refresh their
-        // flow or their route.
+        // The clock stays at the start of the last round. Otherwise, on a busy machine, more packets would refresh
+        // their flow or their route.
         let program = self.node.program()?.info()?.id();
         let mut interpreter = Interpreter::new(self.object, program, self.pinned.cpu(), self.node.clock())?;
         let mut traces = (0..TRACED_FLOWS).map(|_| self.trace_flow(&mut interpreter)).collect::<Result<Vec<_>>>()?;

@@ -1,7 +1,7 @@
 //! Finds out which instructions of the object a frame runs, through subprograms, loops and tail calls.
 //!
-//! The interpreter reads the kernel's maps, but writes only to its copies of their values. So the kernel can process the
-//! same frame afterwards, which checks the result and advances the state. A helper counts as one instruction.
+//! The interpreter reads the kernel's maps, but writes only to its copies of their values. So the kernel can process
+//! the same frame afterwards, which checks the result and advances the state. A helper counts as one instruction.
 
 mod arithmetic;
 mod code;
