@@ -29,7 +29,7 @@ use xtask::step;
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Measurements to run. Default: the first four, with the main cells of `packet`
+    /// Measurements to run. Default: the first four
     #[arg(value_enum, value_name = "NAME")]
     names: Vec<Name>,
     /// Run fewer rounds and steps, and no keepalived: enough to compare two builds
@@ -63,7 +63,7 @@ pub struct Args {
 /// The measurements, in the order in which they run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Name {
-    /// Time per packet of the loaded program.
+    /// Time and instructions of the XDP programs for a packet, and for a connection.
     Packet,
     /// CPU time for a frame in a model of a NIC, beside nftables, IPVS and plain routing.
     Nic,
@@ -117,10 +117,6 @@ impl Args {
         if !matches!(name, Name::Packet | Name::Nic) {
             arguments.extend(self.short.then(|| "--short".to_owned()));
             return arguments;
-        }
-        if name == Name::Packet && self.names.is_empty() {
-            arguments.push(format!("--flows={}", report::FLOWS));
-            arguments.extend(report::PACKETS.map(|packet| format!("--cell={}", packet.cell)));
         }
         arguments.extend(self.cells.iter().map(|cell| format!("--cell={cell}")));
         arguments.extend(self.flows.iter().map(|flows| format!("--flows={flows}")));

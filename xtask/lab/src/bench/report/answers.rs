@@ -6,26 +6,6 @@ use super::Results;
 use super::fields::{NONE, counted, figure, number, ratio, text};
 use super::table::Table;
 
-/// Number of flows with which the default run measures packets.
-pub(in crate::bench) const FLOWS: u64 = 10_000;
-
-/// A cell of the bench `packet`.
-pub(in crate::bench) struct Packet {
-    pub(in crate::bench) cell: &'static str,
-    label: &'static str,
-}
-
-/// The packets of the default run.
-pub(in crate::bench) const PACKETS: [Packet; 7] = [
-    Packet { cell: "stateful-ipip", label: "tracked" },
-    Packet { cell: "stateful-replica", label: "tracked, from a replica" },
-    Packet { cell: "stateful-new", label: "tracked, SYN" },
-    Packet { cell: "stateful-forward", label: "hop to the owner" },
-    Packet { cell: "snat-request", label: "source NAT, request" },
-    Packet { cell: "snat-reply", label: "source NAT, reply" },
-    Packet { cell: "stateful-before-growth", label: "tracked, opened before growth" },
-];
-
 pub(super) struct Answer {
     /// What the table shows.
     pub(super) caption: String,
@@ -35,20 +15,8 @@ pub(super) struct Answer {
 pub(super) fn packet(results: &Results) -> Option<Answer> {
     let rows = results.rows("packet");
     let rounds = counted(rows.first()?, "samples", "round");
-    let label = |row: &&Value| {
-        let known = PACKETS.iter().find(|packet| row["cell"] == packet.cell && row["flows"] == FLOWS)?;
-        Some(known.label.to_owned())
-    };
-    // Beside other cells, a reader needs the names that `--cell` takes.
-    let cell = |row: &&Value| format!("{}, {}", text(row, "cell"), counted(row, "flows", "flow"));
-    let labels: Option<Vec<String>> = rows.iter().map(label).collect();
-    let names = labels.unwrap_or_else(|| rows.iter().map(cell).collect());
-    let line =
-        |(name, row): (String, &Value)| vec![name, text(row, "ns"), text(row, "stateless_ns"), ratio(&row["packets"])];
-    Some(Answer {
-        caption: format!("The XDP program alone, beside a stateless packet; medians of {rounds}"),
-        table: Table::new(1, ["packet", "ns", "stateless", "ratio"], names.into_iter().zip(rows).map(line).collect()),
-    })
+    let columns = [("cell", "cell"), ("open flows", "flows"), ("ns", "ns"), ("instructions", "instructions")];
+    by_fields(&format!("The XDP programs alone; medians of {rounds}"), &rows, 1, columns)
 }
 
 pub(super) fn nic(results: &Results) -> Option<Answer> {

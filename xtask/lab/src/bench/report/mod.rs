@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-pub(super) use answers::{FLOWS, PACKETS};
 use anyhow::{Context as _, Result};
 pub(super) use page::{check_readme, publish};
 pub(super) use screen::Screen;
