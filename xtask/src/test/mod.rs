@@ -63,6 +63,8 @@ enum Step {
     Controller,
     /// Unit, packet, property, differential and namespace tests.
     Test,
+    /// One round of the benchmark `packet`, which checks each frame.
+    Bench,
     /// Whole clusters in network namespaces, side by side.
     E2e,
     /// Sites under virtual time and faults.
@@ -82,7 +84,7 @@ impl Step {
     fn tier(self) -> Tier {
         match self {
             Self::Lint | Self::Test | Self::E2e | Self::Sim => Tier::Default,
-            Self::Clippy | Self::Objects | Self::Controller | Self::Alone => Tier::Ci,
+            Self::Clippy | Self::Objects | Self::Controller | Self::Bench | Self::Alone => Tier::Ci,
             Self::Deny | Self::Kernel | Self::Nics | Self::Arm64 => Tier::Full,
         }
     }
@@ -211,6 +213,7 @@ fn check_documentation() -> Result<()> {
 fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Report) {
     args.run(Step::Controller, report, controller::check);
     args.run(Step::Test, report, || runner.run(&args.filter(SHORT_TESTS)));
+    args.run(Step::Bench, report, || try_benchmark(built));
     let simulate = || {
         runner.run(&args.filter(SIMULATION_TESTS))?;
         sim::run(built.program(SIM)?, args.tier().first_seed(), args.tier().seeds())
@@ -231,6 +234,15 @@ fn test_on_host(args: &Args, built: &Built, runner: &Runner<'_>, report: &mut Re
         });
     });
     args.run(Step::Alone, report, || runner.run(&args.filter(ALONE_TESTS)));
+}
+
+/// Runs a few cells, which use nearly all of the benchmark's code.
+fn try_benchmark(built: &Built) -> Result<()> {
+    let results = tempfile::tempdir().context("cannot make a temporary directory")?;
+    let mut lab = Command::new(built.program(LAB)?);
+    lab.args(["bench", "packet", "--rounds=1", "--cell=stateless", "--cell=connection-3", "--cell=snat-connection"]);
+    lab.arg("--json").arg(results.path().join("bench.json"));
+    step::run(lab.env("REDIRECTOR_BIN", built.program(REDIRECTOR)?))
 }
 
 fn test_clusters(args: &Args, runner: &Runner<'_>) -> Result<()> {
