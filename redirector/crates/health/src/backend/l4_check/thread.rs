@@ -1,6 +1,6 @@
 //! The thread that sends the L4 checks of all hosts and reads the responses, and [`L4Checker`], the agent's handle.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path as FilePath, PathBuf};
@@ -127,6 +127,7 @@ impl Running {
             own_host: OwnHost::default(),
             vips: Vips::empty(),
             hosts: BTreeMap::new(),
+            by_address: HashMap::new(),
             first_host: 0,
             dropped_at: None,
         };
@@ -146,6 +147,8 @@ struct CheckThread {
     vips: Vips,
     /// By the id in their packets.
     hosts: BTreeMap<u16, Host>,
+    /// Their ids by their own addresses, so that an ARP reply does not cost a pass over all hosts.
+    by_address: HashMap<IpAddr, Vec<u16>>,
     /// The host with which the next round begins.
     first_host: u16,
     /// When this node last dropped requests or responses.
@@ -203,6 +206,11 @@ impl CheckThread {
             let host = Host::new(id, self.secret, checks, state);
             self.open_socket(host.queue_index());
             self.hosts.insert(id, host);
+        }
+
+        self.by_address.clear();
+        for (&id, host) in &self.hosts {
+            self.by_address.entry(own_address(&host.checks)).or_default().push(id);
         }
 
         let mut sources = BTreeMap::new();
@@ -295,30 +303,35 @@ impl CheckThread {
 
     /// Reads ARP and ND. A host that answers for its own address is alive. An answer for a VIP is a symptom.
     fn read_claims(&mut self, now: Time) {
-        for (ifindex, segment) in &self.sockets.segments {
-            let claims = segment.claims();
-            if claims.is_empty() {
-                continue;
+        let segments = self.sockets.segments.iter();
+        let claims =
+            segments.flat_map(|(ifindex, segment)| segment.claims().into_iter().map(move |one| (*ifindex, one)));
+        let mut vips = BTreeMap::new();
+        for (ifindex, claim) in claims {
+            // Own addresses come first: with NAT, `self.vips` has them too.
+            match self.by_address.get(&claim.address) {
+                // Only unicast replies count: a host that cannot receive still sends broadcasts.
+                Some(_) if claim.is_broadcast => {}
+                Some(ids) => {
+                    for id in ids {
+                        if let Some(host) = self.hosts.get_mut(id).filter(|host| host.checks.ifindex == ifindex) {
+                            host.state.neighbour_answered(now);
+                        }
+                    }
+                }
+                None if self.vips.contains(claim.address, now) => {
+                    vips.insert((ifindex, claim.sender), claim.address);
+                }
+                None => {}
             }
-            // Only unicast replies count: a host that cannot receive still sends broadcasts.
-            let claimed: BTreeSet<IpAddr> =
-                claims.iter().filter(|claim| !claim.is_broadcast).map(|claim| claim.address).collect();
-            // With NAT, `self.vips` also has the hosts' own addresses, for which they may answer.
-            let own: HashSet<IpAddr> = self.hosts.values().map(|host| own_address(&host.checks)).collect();
-            let vips: BTreeMap<[u8; 6], IpAddr> = claims
-                .iter()
-                .filter(|claim| self.vips.contains(claim.address, now) && !own.contains(&claim.address))
-                .map(|claim| (claim.sender, claim.address))
-                .collect();
-            for host in self.hosts.values_mut().filter(|host| host.checks.ifindex == *ifindex) {
-                if claimed.contains(&host.checks.next_hop) {
-                    host.state.neighbour_answered(now);
-                }
-                // With source NAT, the host may be a node that holds the VIP.
-                if host.checks.snat_source.is_some() {
-                    continue;
-                }
-                let Some(&vip) = vips.get(&host.mac).filter(|_| is_neighbour(&host.checks)) else { continue };
+        }
+        if vips.is_empty() {
+            return;
+        }
+
+        // With source NAT, the host may be a node that holds the VIP.
+        for host in self.hosts.values_mut().filter(|host| host.checks.snat_source.is_none()) {
+            if let Some(&vip) = vips.get(&(host.checks.ifindex, host.mac)).filter(|_| is_neighbour(&host.checks)) {
                 host.note_claim(now);
                 self.shared.symptoms.note(&host.checks, Symptom::Claims(vip), host.symptom_end(now));
             }
