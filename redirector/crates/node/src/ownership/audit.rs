@@ -4,7 +4,7 @@
 //! Digests count as different if they differ for some time at the same log index.
 //!
 //! A large configuration has millions of Maglev entries. So each audit reads only the pools that have changed, and some
-//! others in round-robin order.
+//! others in round-robin order. Expected tables and their digests are computed once for each change.
 //!
 //! | finding | reaction |
 //! |---|---|
@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use redirector_ebpf::tables::MaglevEntry;
 use redirector_ebpf::tables::liveness::LinkRx;
 use redirector_ebpf::tables::names::kind;
+use redirector_ebpf::tables::{MaglevEntry, Slot};
 use redirector_policy::state::{ClusterState, LogIndex, Pool};
 use redirector_tables::committed;
 use redirector_tables::committed::ClusterTables;
@@ -82,6 +82,15 @@ struct Expected {
     pool: Arc<Pool>,
     target: DesiredPool,
     maglev_entries: Vec<MaglevEntry>,
+    /// Their digest, and the [`Registry::changes`] of the names that it is made of.
+    digest: Option<(u64, u64)>,
+}
+
+impl Expected {
+    fn digest(&mut self, registry: &Registry) -> u64 {
+        self.digest.take_if(|(_, changes)| *changes != registry.changes());
+        self.digest.get_or_insert_with(|| (digest_of_pool(&self.maglev_entries, registry), registry.changes())).0
+    }
 }
 
 /// The state that the audit keeps between runs.
@@ -89,7 +98,9 @@ struct Expected {
 pub(crate) struct Audit {
     /// The expected Maglev entries, by pool id.
     expected: BTreeMap<u16, Expected>,
-    /// The state and the pools from which they were computed.
+    /// The expected slot table, and its digest.
+    expected_slots: Option<(Vec<Slot>, u64)>,
+    /// The state and the pools from which both were computed.
     expected_for: Option<(Arc<ClusterState>, DesiredPools)>,
     /// Digest of each pool's Maglev entries when they were last read.
     digests: BTreeMap<u16, u64>,
@@ -130,35 +141,46 @@ impl Audit {
 
         let mut due: BTreeSet<u16> =
             desired.pools.keys().copied().filter(|id| !self.digests.contains_key(id)).collect();
+        let mut slots_digest = None;
         if let Some(state) = reconciler.followed() {
             let is_known = self.expected_for.as_ref().is_some_and(|(known_state, known_pools)| {
                 Arc::ptr_eq(known_state, state) && Arc::ptr_eq(known_pools, &desired.pools)
             });
             if !is_known {
                 due.extend(self.update_expected(state, reconciler, desired));
+                self.expected_slots = None;
                 self.expected_for = Some((state.clone(), desired.pools.clone()));
             }
-            let count = slots.iter().zip(state.slot_table()).filter(|(actual, committed)| *actual != committed).count();
-            if count > 0 || slots.len() != state.slots.len() {
-                wrong.push(format!("{count} slots differ from the committed state {}", state.index));
+            let (committed, known_digest) = self.expected_slots.get_or_insert_with(|| {
+                let table = state.slot_table();
+                let digest = digest(&table);
+                (table, digest)
+            });
+            match differences(&slots, committed) {
+                Some(count) => wrong.push(format!("{count} slots differ from the committed state {}", state.index)),
+                None => slots_digest = Some(*known_digest),
             }
         }
         self.add_round_robin_pools(&mut due, desired);
         for id in due {
             let maglev_entries = tables.maglev_entries(&tables.pool(id)?)?;
-            let digest = digest_of_pool(&maglev_entries, &desired.registry);
+            let mut known_digest = None;
+            if let Some(expected) = self.expected.get_mut(&id) {
+                let name = desired.registry.name(kind::POOL, u32::from(id)).unwrap_or("?");
+                match differences(&maglev_entries, &expected.maglev_entries) {
+                    Some(count) => {
+                        wrong.push(format!("{count} entries of pool {name} differ from the committed state"))
+                    }
+                    None => known_digest = Some(expected.digest(&desired.registry)),
+                }
+            }
+            let digest = known_digest.unwrap_or_else(|| digest_of_pool(&maglev_entries, &desired.registry));
             if self.digests.insert(id, digest) != Some(digest) {
                 self.digest = None;
             }
-            let Some(committed) = self.expected.get(&id).map(|expected| &expected.maglev_entries) else { continue };
-            let count = maglev_entries.iter().zip(committed).filter(|(actual, committed)| actual != committed).count();
-            if count > 0 || maglev_entries.len() != committed.len() {
-                let name = desired.registry.name(kind::POOL, u32::from(id)).unwrap_or("?");
-                wrong.push(format!("{count} entries of pool {name} differ from the committed state"));
-            }
         }
         let pools = *self.digest.get_or_insert_with(|| digest_of_pools(&self.digests, &desired.registry));
-        Ok(AuditResult { slots: digest(&slots), pools, wrong })
+        Ok(AuditResult { slots: slots_digest.unwrap_or_else(|| digest(&slots)), pools, wrong })
     }
 
     /// Adds the next pools in round-robin order, until they have [`ENTRIES_AT_ONCE`].
@@ -198,7 +220,7 @@ impl Audit {
             if let (Some(pool), Some(target)) = (state.pools.get(name), desired.pools.get(&id)) {
                 let pool = pool.clone();
                 let target = target.clone();
-                self.expected.insert(id, Expected { pool, target, maglev_entries });
+                self.expected.insert(id, Expected { pool, target, maglev_entries, digest: None });
             }
         }
         ids
@@ -252,6 +274,12 @@ impl Audit {
         }
         findings
     }
+}
+
+/// Returns how many entries differ. `None` if the tables are equal.
+fn differences<T: PartialEq>(actual: &[T], committed: &[T]) -> Option<usize> {
+    let count = actual.iter().zip(committed).filter(|(actual, committed)| actual != committed).count();
+    (count > 0 || actual.len() != committed.len()).then_some(count)
 }
 
 /// Returns whether this node is probably the wrong one. It is if another digest has more votes at the same log index.
