@@ -119,7 +119,7 @@ impl HostHealth {
         let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
         let has_receive_drops = self.collector.has_receive_drops().unwrap_or(false);
         let sample = self.load_shedder.sample(&data_plane.maps, queue, has_receive_drops, now);
-        sample.inspect_err(|error| tracing::error!("cannot measure the load: {}", with_causes(error))).ok()
+        sample.inspect_err(|error| tracing::error!("cannot measure the load: {}", with_causes(error))).ok()?
     }
 
     fn read_metrics(&mut self, now: Time) -> Vec<MetricValue> {

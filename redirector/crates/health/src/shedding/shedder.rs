@@ -1,5 +1,7 @@
 //! The kernel's side of load shedding: samples the counters, and writes the shed level that the node derives from them.
 
+use std::time::Duration;
+
 use redirector_base::proc::{CpuTime, ReceiveBacklog};
 use redirector_config::{Config, SheddingConfig};
 use redirector_dataplane::maps::{Maps, read, written};
@@ -16,6 +18,10 @@ use crate::host::XdpPackets;
 
 /// Each measurement counts the flows in so many entries of the larger flow table.
 const SAMPLE_ENTRIES: usize = 1024;
+
+/// Fewer packets than this are no load. Until so many have arrived, a sample waits for at most [`QUIET_INTERVAL`].
+const QUIET_PACKETS: u64 = 200;
+const QUIET_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Load of this node, as in `get health`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
@@ -44,6 +50,8 @@ pub struct KernelShedder {
     part: usize,
     /// What XDP had counted at the last measurement.
     xdp_packets: XdpPackets,
+    /// The time and the packet count of the last sample.
+    sampled: (Time, u64),
 }
 
 impl KernelShedder {
@@ -101,14 +109,15 @@ impl KernelShedder {
         write_level(maps, config.limits.min_shed_level)
     }
 
-    /// Reads the counters. `queue` is the number of flow events that wait for replication, and how many may.
+    /// Reads the counters. `queue` is the number of flow events that wait for replication, and how many may. Returns
+    /// `None` if the node is too quiet for another sample, which would read `/proc` and a part of the flow tables.
     pub fn sample(
         &mut self,
         maps: &Maps,
         queue: (u64, u64),
         has_receive_drops: bool,
         now: Time,
-    ) -> Result<Sample, MapsError> {
+    ) -> Result<Option<Sample>, MapsError> {
         let mut packets = 0;
         let mut denied = 0;
         let mut cpus = Vec::new();
@@ -127,6 +136,9 @@ impl KernelShedder {
             }
         })?;
         self.xdp_packets = XdpPackets { all: packets, denied };
+        if !self.take_turn(packets, now) {
+            return Ok(None);
+        }
         add_cpu_times(&mut cpus);
 
         let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
@@ -134,7 +146,16 @@ impl KernelShedder {
         let parts = (v4.max(v6) / SAMPLE_ENTRIES).max(1);
         self.part = (self.part + 1) % parts;
         let flows = maps.flows.sample_occupancy(self.part, parts, &node.idle, now.as_nanos());
-        Ok(Sample { at: now, packets, cpus, has_receive_drops, flows, queue })
+        Ok(Some(Sample { at: now, packets, cpus, has_receive_drops, flows, queue }))
+    }
+
+    fn take_turn(&mut self, packets: u64, now: Time) -> bool {
+        let (at, before) = self.sampled;
+        let is_due = packets.abs_diff(before) >= QUIET_PACKETS || now - at >= QUIET_INTERVAL;
+        if is_due {
+            self.sampled = (now, packets);
+        }
+        is_due
     }
 }
 
@@ -161,5 +182,18 @@ fn add_cpu_times(cpus: &mut [CpuSample]) {
                 ..*cpu
             };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quiet_node_takes_few_samples_until_packets_arrive() {
+        let mut shedder = KernelShedder::default();
+        let packets = |ms: u64| ms / 10 + ms.saturating_sub(1_000) * 1_000;
+        let sampled = (80..=1_200).step_by(80).filter(|ms| shedder.take_turn(packets(*ms), Time::from_millis(*ms)));
+        assert_eq!(Vec::from_iter(sampled), [400, 800, 1_040, 1_120, 1_200]);
     }
 }
