@@ -24,6 +24,7 @@ use tokio::runtime::Runtime;
 use super::access::GROUP;
 use super::inspect::InspectPeers;
 use super::types::{Changed, Draft, DrainOptions, DrainState, DrillReport, Edits, Replacement};
+use super::view::PoolFilter;
 use super::{AGE_HEADER, Problem};
 
 /// How long a client waits for the response.
@@ -107,12 +108,12 @@ impl Client {
 
     /// Returns a part of the agent's state.
     pub fn status<T: StatusPart>(&self) -> Result<T> {
-        Ok(self.status_response(T::STATUS)?.into_part::<T>().map_err(Problem::from)?)
+        Ok(self.status_response(T::STATUS, &PoolFilter::ALL)?.into_part::<T>().map_err(Problem::from)?)
     }
 
     /// As [`Self::status`], for callers that pass the response on.
-    pub(crate) fn status_response(&self, status: Status) -> Result<StatusResponse> {
-        self.get(&format!("/internal/status/{}", path_segment(status)?))
+    pub(crate) fn status_response(&self, status: Status, filter: &PoolFilter) -> Result<StatusResponse> {
+        self.get(&filter.route(&format!("/internal/status/{}", path_segment(status)?)))
     }
 
     /// Returns a part of the state of all other agents.

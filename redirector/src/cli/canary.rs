@@ -125,7 +125,8 @@ impl ServiceArgs {
 /// own pool serves in place of a failed canary, so the operator may not have noticed the failure.
 fn wait_for_healthy_backend(agent: &NodeAgent, service: &str, pool: &str) -> Result<()> {
     let healthy = poll(FIRST_CHECK_TIMEOUT, || {
-        let backends: Vec<view::Backend> = agent.client().get("/v1/backends")?;
+        let backends: Vec<view::Backend> =
+            agent.client().get(&view::PoolFilter::around([pool]).route("/v1/backends"))?;
         Ok(backends.into_iter().find(|backend| backend.pool == pool && backend_state::passes_checks(backend.state)))
     })?;
     ensure!(

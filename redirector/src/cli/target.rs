@@ -21,7 +21,7 @@ use super::agent::NodeAgent;
 use super::config_link::{self, CONFIG, RUN_DIR};
 use super::output::Output;
 use crate::api::inspect::InspectPeers;
-use crate::api::view::{LocalMaps, Source};
+use crate::api::view::{LocalMaps, PoolFilter, Source};
 use crate::api::{Client, Problem};
 
 /// Default directory of pinned maps.
@@ -137,6 +137,9 @@ pub(super) struct Target {
     /// Directory of the node's pinned maps, if there is no configuration file.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     pins: Option<PathBuf>,
+    /// The maps and their names, if all views share one reading.
+    #[arg(skip)]
+    shared: Option<LocalMaps>,
 }
 
 /// Arguments of lists without filters.
@@ -150,7 +153,7 @@ pub(super) struct ListArgs {
 
 impl From<NodeArgs> for Target {
     fn from(node: NodeArgs) -> Self {
-        Self { node, pins: None }
+        Self { node, ..Self::default() }
     }
 }
 
@@ -170,6 +173,14 @@ impl Target {
             Some(client) => Ok(client.get(path)?),
             None => Ok(make(self)?),
         }
+    }
+
+    /// Reads the names in the maps once, for all further views.
+    pub(super) fn share_maps(&mut self) -> Result<()> {
+        if self.client_without_root()?.is_none() {
+            self.shared = Some(self.local_maps()?);
+        }
+        Ok(())
     }
 
     /// Returns a client of the API, if this process cannot open the maps.
@@ -194,19 +205,19 @@ impl Target {
 
 impl Source for Target {
     fn local_maps(&self) -> Result<LocalMaps, Problem> {
-        LocalMaps::read(self.maps()?.into())
+        self.shared.clone().map_or_else(|| LocalMaps::read(self.maps()?.into()), Ok)
     }
 
     fn request_status(&self, status: Status) -> Result<StatusResponse, Problem> {
         if self.pins.is_some() {
             return Err(anyhow!("the agent answers this: write --config FILE instead of --pins, to find it").into());
         }
-        Ok(self.node.agent()?.client().status_response(status).map_err(anyhow::Error::new)?)
+        Ok(self.node.agent()?.client().status_response(status, &PoolFilter::ALL).map_err(anyhow::Error::new)?)
     }
 
-    fn request_status_soon(&self, status: Status) -> Option<StatusResponse> {
+    fn request_status_soon(&self, status: Status, filter: &PoolFilter) -> Option<StatusResponse> {
         let agent = NodeAgent { settings: self.settings().ok()?? };
-        agent.quick_client().status_response(status).ok()
+        agent.quick_client().status_response(status, filter).ok()
     }
 
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {

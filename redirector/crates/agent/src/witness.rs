@@ -231,7 +231,7 @@ impl Witness {
 
     fn respond(&self, message: Message) {
         match message {
-            Message::Status(part, reply) => send(reply, self.status_response(part)),
+            Message::Status { part, reply, .. } => send(reply, self.status_response(part)),
             Message::Execute { operation: Operation::Reload, reply, .. } => {
                 self.transport.renew(&self.config.cluster);
                 send(reply, Ok(Changed::nothing(self.config.node.name.clone(), self.version)));

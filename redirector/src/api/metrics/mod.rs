@@ -75,7 +75,7 @@ impl Views {
             services,
             vips,
             backends,
-            paths: if options.omit.is_none() { view::paths(source)? } else { Vec::new() },
+            paths: if options.omit.is_none() { view::paths(source, &view::PoolFilter::ALL)? } else { Vec::new() },
             owners: view::owners(source)?,
             stats: Some(view::stats(source)?),
             health: view::health(source).ok(),

@@ -19,7 +19,7 @@ use crate::api::types::{
     Changed, Configuration, Confirmation, Draft, DrainOptions, DrainState, Edits, MovedVip, Recovery, Replacement,
     Rollback, Switchover, Version, time_within,
 };
-use crate::api::view::{History, Revision};
+use crate::api::view::{History, PoolFilter, Revision};
 
 pub(super) type User = Extension<Caller>;
 pub(super) type Outcome = Result<Json<Changed>, Problem>;
@@ -69,8 +69,8 @@ async fn peer_statuses(api: Api, Path(part): Path<Status>) -> Response {
 
 /// Returns a part of the agent's state as it is. Commands that read the maps themselves complete their views with it.
 /// It may change with each release, so it is not below `/v1`.
-async fn status(api: Api, Path(part): Path<Status>) -> Result<Response, Problem> {
-    let (response, age) = api.agent.status_response(part).await;
+async fn status(api: Api, Path(part): Path<Status>, Query(filter): Query<PoolFilter>) -> Result<Response, Problem> {
+    let (response, age) = api.agent.status_response(part, filter.pool).await;
     if let StatusResponse::Rejected(rejection) = &*response {
         return Err(rejection.clone().into());
     }

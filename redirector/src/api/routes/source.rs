@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::{Api, ApiState, with_age};
 use crate::api::Problem;
 use crate::api::inspect::InspectPeers;
-use crate::api::view::{LocalMaps, Source};
+use crate::api::view::{LocalMaps, PoolFilter, Source};
 
 pub(super) type Outcome = Result<Response, Problem>;
 
@@ -44,23 +44,27 @@ impl AgentSource {
     pub(super) fn age(&self) -> Option<Duration> {
         self.age.get().copied()
     }
-}
 
-impl Source for AgentSource {
-    fn request_status(&self, status: Status) -> Result<StatusResponse, Problem> {
+    fn ask_agent(&self, status: Status, filter: &PoolFilter) -> StatusResponse {
         let (response, age) = match self.age() {
             // The agent is busy: use the cache, instead of waiting for the timeout again.
             Some(_) => self.api.agent.last_status(status),
-            None => self.runtime.block_on(self.api.agent.status_response(status)),
+            None => self.runtime.block_on(self.api.agent.status_response(status, filter.pool.clone())),
         };
         if let Some(age) = age {
             self.age.get_or_init(|| age);
         }
-        Ok(Arc::unwrap_or_clone(response))
+        Arc::unwrap_or_clone(response)
+    }
+}
+
+impl Source for AgentSource {
+    fn request_status(&self, status: Status) -> Result<StatusResponse, Problem> {
+        Ok(self.ask_agent(status, &PoolFilter::ALL))
     }
 
-    fn request_status_soon(&self, status: Status) -> Option<StatusResponse> {
-        self.request_status(status).ok()
+    fn request_status_soon(&self, status: Status, filter: &PoolFilter) -> Option<StatusResponse> {
+        Some(self.ask_agent(status, filter))
     }
 
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem> {

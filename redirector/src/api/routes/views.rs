@@ -16,13 +16,14 @@ use super::{Api, ApiState, Routes};
 use crate::api::Problem;
 use crate::api::access::Caller;
 use crate::api::view::{
-    self, AvailabilityOptions, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, Source,
+    self, AvailabilityOptions, Event, EventOptions, EventReader, FOLLOW_INTERVAL, FlowFilter, PoolFilter, Source,
 };
 use crate::api::why::{ClientReport, ClientRequest, Explanation, WhyRequest, explain, explain_client};
 
 /// Returns the routes for all clients, also those of the HTTP listener.
 pub(super) fn readable() -> Routes {
-    summary().merge(plain_views()).routes(routes!(availability)).routes(routes!(why))
+    let of_pools = Routes::new().routes(routes!(backends)).routes(routes!(paths));
+    summary().merge(plain_views()).merge(of_pools).routes(routes!(availability)).routes(routes!(why))
 }
 
 /// Returns the only view that a controller may read too.
@@ -63,11 +64,9 @@ macro_rules! plain_views {
 plain_views! {
     nodes "/v1/nodes" [Vec<view::Node>] "Show the cluster's nodes as this node sees them.";
     services "/v1/services" [Vec<view::Service>] "Show services, their ports and their traffic.";
-    backends "/v1/backends" [Vec<view::Backend>] "Show backends, their share of new flows and their state.";
     canaries "/v1/canaries" [Vec<view::Canary>] "Show both sides of each canary.";
     groups "/v1/groups" [Vec<view::GroupStatus>] "Show standby groups, and the role and the lag of each instance.";
     drains "/v1/drains" [Vec<view::Drain>] "Show draining backends.";
-    paths "/v1/paths" [Vec<view::Path>] "Show paths to backends, in order of rank.";
     owners "/v1/owners" [Vec<view::Owner>] "Show how many slots each node owns, by rank.";
     vips "/v1/vips" [Vec<view::Vip>] "Show virtual addresses and the nodes that hold them.";
     replication "/v1/replication" [view::Replication] "Show how many flows peers have received, and how many are waiting.";
@@ -83,6 +82,18 @@ plain_views! {
 #[utoipa::path(get, path = "/v1/status", tag = "read", responses((status = OK, body = view::StatusReport)))]
 async fn status(api: Api) -> Outcome {
     serve(api, |source| view::summary(source).map(view::StatusReport::from)).await
+}
+
+/// Show backends, their share of new flows and their state.
+#[utoipa::path(get, path = "/v1/backends", tag = "read", params(PoolFilter), responses((status = OK, body = Vec<view::Backend>)))]
+async fn backends(api: Api, Query(filter): Query<PoolFilter>) -> Outcome {
+    serve(api, move |source| view::backends(source, &filter)).await
+}
+
+/// Show paths to backends, in order of rank.
+#[utoipa::path(get, path = "/v1/paths", tag = "read", params(PoolFilter), responses((status = OK, body = Vec<view::Path>)))]
+async fn paths(api: Api, Query(filter): Query<PoolFilter>) -> Outcome {
+    serve(api, move |source| view::paths(source, &filter)).await
 }
 
 /// Show the downtime of each service against a budget.

@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use redirector_agent::BackendStatus;
 use redirector_agent::request::{BackendsStatus, ConfiguredBackend};
+use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::alive;
-use redirector_ebpf::tables::{BackendState, Traffic};
+use redirector_ebpf::tables::{Backend as MapBackend, BackendState, Traffic};
+use redirector_health::backend::status::backend_ids;
 use redirector_policy::backend::record::BackendPhase;
 use redirector_status::backend_state;
 use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 use super::shares::{Share, new_flow_percents};
 use super::{LocalMaps, Source, backend_traffic, while_asking};
@@ -60,10 +62,41 @@ impl Backend {
     }
 }
 
+/// Selects backends and their paths, before the work for each of them is done.
+#[derive(Clone, Debug, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PoolFilter {
+    /// Show only this pool.
+    pub(crate) pool: Option<String>,
+}
+
+impl PoolFilter {
+    pub(crate) const ALL: Self = Self { pool: None };
+
+    /// Selects the pool of all these `POOL[/NAME]`, or everything if they do not have one in common.
+    pub(crate) fn around<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
+        let mut pools = names.into_iter().map(|name| name.split_once('/').map_or(name, |(pool, _)| pool));
+        Self { pool: pools.next().filter(|first| pools.all(|pool| pool == *first)).map(str::to_owned) }
+    }
+
+    /// Returns a route with this filter as its query.
+    pub(crate) fn route(&self, path: &str) -> String {
+        format!("{path}?{}", serde_urlencoded::to_string(self).unwrap_or_default())
+    }
+
+    /// Returns the selected backends in the maps, by id.
+    pub(super) fn rows<'a>(&self, local: &'a LocalMaps) -> Vec<(u16, &'a MapBackend)> {
+        let registry = &local.names.registry;
+        let ids = backend_ids(registry, self.pool.as_deref()).into_iter();
+        ids.filter_map(|id| Some((id, registry.backends.get(&id)?))).collect()
+    }
+}
+
 /// Returns the backends, with their state if the agent runs.
-pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
+pub(crate) fn backends(source: &dyn Source, filter: &PoolFilter) -> Result<Vec<Backend>, Problem> {
     let local = source.local_maps()?;
-    let ((mut statuses, configured), backends) = while_asking(|| ask_agent(source), || backends_in_maps(&local));
+    let ((mut statuses, configured), backends) =
+        while_asking(|| backend_statuses(source, filter), || backends_in_maps(&local, filter));
 
     let mut joined = Vec::new();
     for (id, backend) in backends? {
@@ -75,29 +108,33 @@ pub(crate) fn backends(source: &dyn Source) -> Result<Vec<Backend>, Problem> {
     Ok(joined)
 }
 
-/// Asks the agent for the state of backends, by backend id. Returns an empty map if it does not respond.
-pub(in crate::api) fn backend_statuses(source: &dyn Source) -> HashMap<u16, BackendStatus> {
-    ask_agent(source).0
-}
-
-/// As [`backend_statuses`], and returns their addresses and weights too.
-fn ask_agent(source: &dyn Source) -> (HashMap<u16, BackendStatus>, HashMap<u16, ConfiguredBackend>) {
-    let BackendsStatus { backends, configured } = source.status_soon::<BackendsStatus>().unwrap_or_default();
+/// Asks the agent for the states of backends, and for their addresses and weights, by id. Both are empty if it does not
+/// respond.
+pub(in crate::api) fn backend_statuses(
+    source: &dyn Source,
+    filter: &PoolFilter,
+) -> (HashMap<u16, BackendStatus>, HashMap<u16, ConfiguredBackend>) {
+    let BackendsStatus { backends, configured } = source.status_soon_of(filter).unwrap_or_default();
     (backends.into_iter().map(|status| (status.backend, status)).collect(), configured.into_iter().collect())
 }
 
 /// Returns the backends with their ids, from the maps alone. `address` and `health` are `None`.
-pub(crate) fn backends_in_maps(local: &LocalMaps) -> Result<Vec<(u16, Backend)>, MapsError> {
-    let shares = local.shares.read(&local.maps, &local.names)?;
-    let percents = new_flow_percents(&local.maps, &local.names, &shares)?;
+pub(crate) fn backends_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Result<Vec<(u16, Backend)>, MapsError> {
+    let rows = filter.rows(local);
+    // A removed backend may outlive its pool.
+    let pools = rows
+        .iter()
+        .map(|(_, row)| row.pool)
+        .filter(|pool| local.names.registry.name(kind::POOL, (*pool).into()).is_some());
+    let shares = local.shares.read(&local.maps, pools.collect())?;
+    let percents = new_flow_percents(&local.maps, &local.names, &rows, &shares)?;
     let flows = local.flow_counts();
     let services = local.maps.services()?;
     let tracked_pools: HashSet<u16> =
         services.iter().filter(|service| service.is_stateful()).map(|service| service.pool).collect();
     let path_words = local.maps.alive_paths()?;
     let traffic = backend_traffic(&local.maps)?;
-    let mut names: Vec<_> =
-        local.names.registry.backends.iter().map(|(id, row)| (local.names.backend(*id), id, row)).collect();
+    let mut names: Vec<_> = rows.iter().map(|(id, row)| (local.names.backend(*id), id, row)).collect();
     names.sort_by(|(one, ..), (other, ..)| one.cmp(other));
 
     let mut backends = Vec::with_capacity(names.len());

@@ -7,7 +7,7 @@ use redirector_status::backend_state;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Backend, CanaryRule, Service, Source, backends, services};
+use super::{Backend, CanaryRule, PoolFilter, Service, Source, backends, services};
 use crate::api::Problem;
 
 /// A service with a canary.
@@ -46,7 +46,7 @@ impl Canary {
 }
 
 pub(crate) fn canaries(source: &dyn Source) -> Result<Vec<Canary>, Problem> {
-    Ok(join(&services(source)?, &backends(source)?))
+    Ok(join(&services(source)?, &backends(source, &PoolFilter::ALL)?))
 }
 
 /// Returns the canaries of these services.

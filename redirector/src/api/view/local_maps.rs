@@ -1,5 +1,6 @@
 //! Reads of the pinned maps that several views share.
 
+use std::fmt;
 use std::sync::Arc;
 
 use aya::maps::MapError;
@@ -23,6 +24,12 @@ pub(crate) struct LocalMaps {
     pub(in crate::api) shares: KnownShares,
     /// Flow counts from the agent's last scan, some seconds old. If `None`, views scan the flow tables themselves.
     pub(in crate::api) recent_flows: Option<Arc<FlowCounts>>,
+}
+
+impl fmt::Debug for LocalMaps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalMaps").finish_non_exhaustive()
+    }
 }
 
 impl LocalMaps {

@@ -26,7 +26,7 @@ mod vips;
 
 pub use backends::Backend;
 pub(super) use backends::backend_statuses;
-pub(crate) use backends::{backends, backends_in_maps};
+pub(crate) use backends::{PoolFilter, backends, backends_in_maps};
 pub(crate) use canaries::canaries;
 pub use canaries::{Canary, CanarySide};
 pub use drains::Drain;

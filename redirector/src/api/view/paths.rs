@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::names::mode;
-use super::{LocalMaps, Source, backend_traffic, while_asking};
+use super::{LocalMaps, PoolFilter, Source, backend_traffic, while_asking};
 use crate::api::Problem;
 
 /// A path to a backend.
@@ -40,26 +40,26 @@ pub struct Path {
 }
 
 /// Returns the paths, with the agent's checks if it runs.
-pub(crate) fn paths(source: &dyn Source) -> Result<Vec<Path>, Problem> {
+pub(crate) fn paths(source: &dyn Source, filter: &PoolFilter) -> Result<Vec<Path>, Problem> {
     let local = source.local_maps()?;
-    let (mut statuses, paths) = while_asking(|| path_statuses(source), || paths_in_maps(&local));
+    let (mut statuses, paths) = while_asking(|| path_statuses(source, filter), || paths_in_maps(&local, filter));
     Ok(paths?.into_iter().map(|(id, path)| Path { health: statuses.remove(&id), ..path }).collect())
 }
 
 /// Asks the agent for its checks of paths, by path id. Returns an empty map if it does not respond.
-pub(in crate::api) fn path_statuses(source: &dyn Source) -> HashMap<u16, PathStatus> {
-    let paths = source.status_soon::<Vec<PathStatus>>().unwrap_or_default();
+pub(in crate::api) fn path_statuses(source: &dyn Source, filter: &PoolFilter) -> HashMap<u16, PathStatus> {
+    let paths = source.status_soon_of::<Vec<PathStatus>>(filter).unwrap_or_default();
     paths.into_iter().map(|status| (status.path, status)).collect()
 }
 
 /// Returns the paths with their ids, from the maps alone. `health` is `None`.
-pub(crate) fn paths_in_maps(local: &LocalMaps) -> Result<Vec<(u16, Path)>, MapsError> {
+pub(crate) fn paths_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Result<Vec<(u16, Path)>, MapsError> {
     let registry = &local.names.registry;
     let alive_words = local.maps.alive_paths()?;
     let traffic = backend_traffic(&local.maps)?;
     let mut next_hops = HashMap::new();
     let mut paths = Vec::new();
-    for (&id, row) in registry.backends.iter() {
+    for (id, row) in filter.rows(local) {
         let (pool, backend) = local.names.backend(id);
         let traffic = traffic.get(usize::from(id)).copied().unwrap_or_default();
         for (rank, path_id) in row.paths.into_iter().enumerate() {

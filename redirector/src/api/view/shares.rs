@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use redirector_dataplane::maps::{Maps, read};
-use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::ClosedService;
-use redirector_ebpf::tables::{BackendState, MaglevEntry};
+use redirector_ebpf::tables::{Backend, BackendState, MaglevEntry};
 use redirector_tables::error::MapsError;
 
 use super::Names;
@@ -25,28 +24,26 @@ pub(crate) struct Share {
 /// Shares by backend id.
 type Shares = Vec<(u16, Share)>;
 
-/// A cache of the counted tables, by the kernel's map id. A changed table is a new map, so no entry becomes stale.
+/// A cache of the counted tables, by pool id. Each has the kernel's id of its map, since a changed table is a new map.
 #[derive(Clone, Default)]
-pub(crate) struct KnownShares(Arc<Mutex<HashMap<u32, Shares>>>);
+pub(crate) struct KnownShares(Arc<Mutex<HashMap<u16, (u32, Shares)>>>);
 
 impl KnownShares {
-    /// Returns the shares of all backends, by id.
-    pub(crate) fn read(&self, maps: &Maps, names: &Names) -> Result<HashMap<u16, Share>, MapsError> {
+    /// Returns the shares of the backends of these pools, by id.
+    pub(super) fn read(&self, maps: &Maps, pools: HashSet<u16>) -> Result<HashMap<u16, Share>, MapsError> {
         let mut known = self.0.lock();
-        let mut tables = HashMap::new();
+        let mut all = HashMap::new();
         let mut scratch = Vec::new();
-        for (id, _) in names.registry.of(kind::POOL) {
-            let pool = maps.pools.get(&id, 0).map_err(read("POOLS"))?;
+        for id in pools {
+            let pool = maps.pools.get(&id.into(), 0).map_err(read("POOLS"))?;
             let Some(table) = maps.maglev_table_id(&pool)? else { continue };
             // If the agent replaces the table now, the new one is cached under the old id. That id is never reused.
-            let shares = match known.remove(&table) {
-                Some(shares) => shares,
-                None => count(&maps.maglev_table(&pool)?, &mut scratch),
-            };
-            tables.insert(table, shares);
+            if known.get(&id).is_none_or(|(counted, _)| *counted != table) {
+                known.insert(id, (table, count(&maps.maglev_table(&pool)?, &mut scratch)));
+            }
+            all.extend(known[&id].1.iter().copied());
         }
-        *known = tables;
-        Ok(known.values().flatten().copied().collect())
+        Ok(all)
     }
 }
 
@@ -77,12 +74,13 @@ fn count(entries: &[MaglevEntry], by_id: &mut Vec<Share>) -> Shares {
 pub(super) fn new_flow_percents(
     maps: &Maps,
     names: &Names,
+    rows: &[(u16, &Backend)],
     shares: &HashMap<u16, Share>,
 ) -> Result<HashMap<u16, f64>, MapsError> {
     let avoided = avoided_backends(maps, names)?;
     let mut entries_by_pool: HashMap<u16, usize> = HashMap::new();
     let mut used = Vec::new();
-    for (&id, row) in names.registry.backends.iter() {
+    for &(id, row) in rows {
         let Some(share) = shares.get(&id).filter(|_| !avoided.contains(&id)) else { continue };
         *entries_by_pool.entry(row.pool).or_default() += share.current;
         // A Maglev table cannot be empty, so it still lists failed backends while the backup pool serves.

@@ -7,7 +7,7 @@ use redirector_agent::request::{PeerResponse, Rejection, Status, StatusPart, Sta
 use redirector_config::Config;
 use redirector_types::node::NodeId;
 
-use super::LocalMaps;
+use super::{LocalMaps, PoolFilter};
 use crate::api::Problem;
 use crate::api::inspect::InspectPeers;
 
@@ -20,7 +20,7 @@ pub(crate) trait Source: Sync {
     fn request_status(&self, status: Status) -> Result<StatusResponse, Problem>;
 
     /// As [`Source::request_status`], with a short time limit, for views that also work without the agent.
-    fn request_status_soon(&self, status: Status) -> Option<StatusResponse>;
+    fn request_status_soon(&self, status: Status, filter: &PoolFilter) -> Option<StatusResponse>;
 
     /// Asks all other nodes and witnesses for a part of their state, within two seconds. It needs this node's agent.
     fn request_peers(&self, status: Status) -> Result<Vec<PeerResponse>, Problem>;
@@ -43,7 +43,12 @@ impl dyn Source + '_ {
     }
 
     pub(in crate::api) fn status_soon<T: StatusPart>(&self) -> Option<T> {
-        self.request_status_soon(T::STATUS)?.into_part().ok()
+        self.status_soon_of(&PoolFilter::ALL)
+    }
+
+    /// The response may still have other pools, since a busy agent takes it from its cache.
+    pub(super) fn status_soon_of<T: StatusPart>(&self, filter: &PoolFilter) -> Option<T> {
+        self.request_status_soon(T::STATUS, filter)?.into_part().ok()
     }
 
     pub(super) fn ask_peers<T: StatusPart>(&self) -> Result<Vec<PeerResponse<T, Rejection>>, Problem> {

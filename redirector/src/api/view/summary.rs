@@ -22,7 +22,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::vips::vips_of_this_node;
-use super::{Backend, Canary, Node, Service, Source, Vip, backends, canaries, nodes, services, while_asking};
+use super::{
+    Backend, Canary, Node, PoolFilter, Service, Source, Vip, backends, canaries, nodes, services, while_asking,
+};
 use crate::advice;
 use crate::api::Problem;
 
@@ -180,7 +182,14 @@ pub(crate) fn survey(source: &dyn Source) -> Result<Survey, Problem> {
     let has_agent = own.is_some();
     let (responses, objects) = while_asking(
         || if has_agent { source.ask_peers::<NodeSnapshot>().unwrap_or_default() } else { Vec::new() },
-        || Ok::<_, Problem>((nodes(source)?, services(source)?, vips_of_this_node(source)?, backends(source)?)),
+        || {
+            Ok::<_, Problem>((
+                nodes(source)?,
+                services(source)?,
+                vips_of_this_node(source)?,
+                backends(source, &PoolFilter::ALL)?,
+            ))
+        },
     );
     let (nodes, services, vips, backends) = objects?;
     let me = nodes.iter().find(|node| node.is_self).map(|node| node.name.clone()).unwrap_or_default();

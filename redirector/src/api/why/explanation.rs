@@ -144,11 +144,8 @@ impl Explanation {
         paths: &HashMap<u16, PathStatus>,
         backends: &HashMap<u16, BackendStatus>,
     ) {
-        let row = self.maglev_entry.iter().flat_map(|row| [&row.backend, &row.previous_backend]);
-        let known = self.flow.iter().map(|known| &known.backend);
-        let names_to_explain: BTreeSet<&String> = row.chain(known).flatten().collect();
         let mut notes = Vec::new();
-        for name in names_to_explain {
+        for name in self.named_backends() {
             let Some(id) = names.registry.id(kind::BACKEND, name).map(|id| id as u16) else { continue };
             if let Some(status) = backends.get(&id).filter(|status| status.state != BackendPhase::Alive) {
                 let why = status.reason.as_ref().map_or_else(String::new, |why| format!(": {why}"));
@@ -167,6 +164,13 @@ impl Explanation {
             }
         }
         self.notes.append(&mut notes);
+    }
+
+    /// Returns the backends of the Maglev entry and of the known flow, as `pool/name`.
+    pub(super) fn named_backends(&self) -> BTreeSet<&str> {
+        let row = self.maglev_entry.iter().flat_map(|row| [&row.backend, &row.previous_backend]);
+        let known = self.flow.iter().map(|known| &known.backend);
+        row.chain(known).flatten().map(String::as_str).collect()
     }
 }
 

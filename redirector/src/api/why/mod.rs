@@ -24,7 +24,7 @@ use utoipa::IntoParams;
 
 use super::Problem;
 use super::types::text;
-use super::view::{self, LocalMaps, Source};
+use super::view::{self, LocalMaps, PoolFilter, Source};
 
 /// One flow.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, IntoParams)]
@@ -69,25 +69,30 @@ pub(super) fn explain_here(source: &dyn Source, requests: &[WhyRequest]) -> Resu
     let held = held_vips::held(maps)?;
     let denied = view::denied(maps, names)?;
 
-    // If the agent does not respond, each further request would wait for it again.
-    let (down_services, paths, backends) = match source.status_soon() {
-        Some(ServicesStatus { down }) => (down, view::path_statuses(source), view::backend_statuses(source)),
-        None => Default::default(),
-    };
-
     let mut explanations = Vec::new();
     for request in requests {
         let query = request.query()?;
         let tables = tables::read(&local, desired.clone(), &query)?;
         let mut explanation = Explanation::new(&tables, names, &query);
+        explanation.vip_holder = held.contains(&query.destination.ip()).then(|| explanation.node.clone());
+        explanations.push(explanation);
+    }
+
+    let filter = PoolFilter::around(explanations.iter().flat_map(Explanation::named_backends));
+    // If the agent does not respond, each further request would wait for it again.
+    let (down_services, paths, (backends, _)) = match source.status_soon() {
+        Some(ServicesStatus { down }) => {
+            (down, view::path_statuses(source, &filter), view::backend_statuses(source, &filter))
+        }
+        None => Default::default(),
+    };
+    for explanation in &mut explanations {
         explanation.add_health_notes(names, &paths, &backends);
         explanation.add_denied(denied.clone());
-        explanation.vip_holder = held.contains(&query.destination.ip()).then(|| explanation.node.clone());
         let is_down = explanation.service.as_ref().is_some_and(|service| down_services.contains(service));
         if is_down && explanation.flow.is_none() && explanation.denied_for.is_none() {
             explanation.failure = Some("the service has no healthy backend".to_owned());
         }
-        explanations.push(explanation);
     }
     Ok(explanations)
 }

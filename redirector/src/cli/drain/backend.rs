@@ -11,7 +11,7 @@ use redirector_status::backend_state;
 use super::Deadline;
 use super::targets::{NamedBy, is_named};
 use crate::api::Client;
-use crate::api::view::{Backend, Drain};
+use crate::api::view::{Backend, Drain, PoolFilter};
 use crate::cli::agent::NodeAgent;
 use crate::cli::outcome::Outcome;
 use crate::cli::wait::poll_agent;
@@ -74,7 +74,7 @@ fn set(agent: &NodeAgent, names: &[&String], field: &str, force: bool, outcome: 
 /// Waits until a backend passes its checks, so that a deployment does not go on after it has broken a server.
 pub(super) fn wait_until_it_serves(agent: &NodeAgent, name: &str, deadline: Deadline) -> Result<()> {
     let mut why = "it has no address".to_owned();
-    let read = |client: &Client| Ok(client.get::<Vec<Backend>>("/v1/backends")?);
+    let read = |client: &Client| Ok(client.get::<Vec<Backend>>(&PoolFilter::around([name]).route("/v1/backends"))?);
     let check = |backends: Vec<Backend>| {
         let mut named = backends.into_iter().filter(|it| it.address.is_some() && is_named(name, &it.pool, &it.name));
         let Some(Backend { state, health, .. }) = named.next() else { return Ok(None) };

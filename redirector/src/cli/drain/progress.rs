@@ -12,7 +12,7 @@ use redirector_types::time::Time;
 use super::Deadline;
 use super::targets::is_named;
 use crate::api::Client;
-use crate::api::view::{Backend, Drain};
+use crate::api::view::{Backend, Drain, PoolFilter};
 use crate::cli::agent::NodeAgent;
 use crate::cli::outcome::Outcome;
 use crate::cli::output::{duration, print_line};
@@ -67,7 +67,8 @@ pub(super) fn wait_until_drained(
 /// Returns the progress of those backends that drain.
 fn read(client: &Client, names: &BTreeSet<String>) -> Result<BTreeMap<String, DrainStatus>> {
     let drains: Vec<Drain> = client.get("/v1/drains")?;
-    let backends: Vec<Backend> = client.get("/v1/backends")?;
+    let backends: Vec<Backend> =
+        client.get(&PoolFilter::around(names.iter().map(String::as_str)).route("/v1/backends"))?;
     Ok(names.iter().filter_map(|name| Some((name.clone(), status_of(name, &drains, &backends)?))).collect())
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::paths;
 use super::rates::ConnectionRates;
-use crate::api::view::{self, Backend, Drain, Path};
+use crate::api::view::{self, Backend, Drain, Path, PoolFilter};
 use crate::cli::output::{Output, cell, cells, duration, list_cell};
 use crate::cli::target::Target;
 
@@ -35,8 +35,10 @@ struct BackendDetails<'a> {
 }
 
 impl Backends {
-    pub(super) fn run(self) -> Result<()> {
-        let mut backends = self.target.view("/v1/backends", view::backends)?;
+    pub(super) fn run(mut self) -> Result<()> {
+        self.target.share_maps()?;
+        let filter = PoolFilter::around(self.only.as_deref());
+        let mut backends = self.target.view(&filter.route("/v1/backends"), |source| view::backends(source, &filter))?;
         backends.retain(|backend| self.shows(&backend.pool, &backend.name));
         if let Some(only) = &self.only {
             ensure!(!backends.is_empty(), "there is no pool or backend {only}: `redirector get backends` lists them");
@@ -75,7 +77,8 @@ impl Backends {
     }
 
     fn paths(&self) -> Result<Vec<Path>> {
-        let mut paths = self.target.view("/v1/paths", view::paths)?;
+        let filter = PoolFilter::around(self.only.as_deref());
+        let mut paths = self.target.view(&filter.route("/v1/paths"), |source| view::paths(source, &filter))?;
         paths.retain(|path| self.shows(&path.pool, &path.backend));
         Ok(paths)
     }

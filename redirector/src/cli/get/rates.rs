@@ -6,7 +6,7 @@ use anyhow::Result;
 use redirector_agent::Status;
 use redirector_health::rates::Rate;
 
-use crate::api::view::{self, Backend, Rates, Service, Source as _};
+use crate::api::view::{self, Backend, PoolFilter, Rates, Service, Source as _};
 use crate::cli::output::print_line;
 use crate::cli::target::Target;
 
@@ -23,7 +23,7 @@ impl ConnectionRates {
     pub(super) fn measure(target: &Target, services: &[Service]) -> Self {
         // The lists also work with a stuck agent, and must not wait for it.
         let uses_api = target.client_without_root().is_ok_and(|client| client.is_some());
-        let responds = uses_api || target.request_status_soon(Status::Version).is_some();
+        let responds = uses_api || target.request_status_soon(Status::Version, &PoolFilter::ALL).is_some();
         let rates = if responds { target.view("/v1/rates", view::rates).unwrap_or_default() } else { Rates::default() };
         let mut is_counted = HashMap::new();
         for service in services {

@@ -11,7 +11,7 @@ use redirector_tables::address::ip;
 use serde::Serialize;
 
 use crate::api::view::names::{NO_NEXT_HOP, Names};
-use crate::api::view::{Backend, LocalMaps, Path, backends_in_maps, entries_of, paths_in_maps};
+use crate::api::view::{Backend, LocalMaps, Path, PoolFilter, backends_in_maps, entries_of, paths_in_maps};
 
 /// A backend as XDP sees it, with its paths.
 #[derive(Serialize)]
@@ -31,8 +31,8 @@ pub(super) struct JoinedBackend {
 pub(super) fn read_all(local: &LocalMaps) -> Result<Vec<JoinedBackend>> {
     let LocalMaps { maps, names, .. } = local;
     let closed = entries_of(maps.closed_services.keys(), "CLOSED_SERVICES")?;
-    let mut paths: HashMap<u16, Path> = paths_in_maps(local)?.into_iter().collect();
-    let backends = backends_in_maps(local)?.into_iter().filter_map(|(id, mut backend)| {
+    let mut paths: HashMap<u16, Path> = paths_in_maps(local, &PoolFilter::ALL)?.into_iter().collect();
+    let backends = backends_in_maps(local, &PoolFilter::ALL)?.into_iter().filter_map(|(id, mut backend)| {
         let row = names.registry.backends.get(&id)?;
         let path: Vec<Path> = row.paths.iter().filter_map(|path| paths.remove(path)).collect();
         backend.state = backend_state::in_maps(BackendState::from_number(row.state), has_usable_path(&path));

@@ -3,9 +3,10 @@
 use redirector_base::clock::TimeExt as _;
 use redirector_cluster::raft::driver::ProposeError;
 use redirector_cluster::raft::node::ProposalError;
-use redirector_health::backend::status::backend_statuses;
+use redirector_health::backend::status::{backend_ids, backend_status};
 use redirector_health::rates::ServedRates;
 use redirector_node::Input;
+use redirector_policy::backend::BackendId;
 use redirector_policy::event::Event;
 use redirector_policy::lease::Force;
 use redirector_policy::state::backup::Backup;
@@ -30,8 +31,10 @@ use crate::{credentials, moment};
 /// Interval of status cache refreshes, as a multiple of the duration of the last one. Limits them to 0.5 % of a core.
 const REFRESH_INTERVAL_FACTOR: u32 = 200;
 
-fn status(agent: &Agent, status: Status) -> StatusResponse {
+/// Returns a part of the state. With a `pool`, backends and paths are only those of that pool.
+fn status(agent: &Agent, status: Status, pool: Option<&str>) -> StatusResponse {
     let Agent { config, cluster, host, history, .. } = agent;
+    let desired = &agent.data_plane.desired;
     match status {
         Status::Version => Version { node: config.running.node.name.clone(), version: config.saved.version }.into(),
         Status::Configuration => {
@@ -55,7 +58,7 @@ fn status(agent: &Agent, status: Status) -> StatusResponse {
             RatesStatus { history, lost: lost.collect(), served: ServedRates::default() }.into()
         }
         Status::Snapshot => agent.snapshot().into(),
-        Status::Paths => cluster.liveness.path_status().into(),
+        Status::Paths => cluster.liveness.path_status(&backend_ids(&desired.registry, pool)).into(),
         Status::Services => {
             ServicesStatus { down: cluster.node.backends().policy.summary().down_services.clone() }.into()
         }
@@ -64,19 +67,25 @@ fn status(agent: &Agent, status: Status) -> StatusResponse {
         Status::History => history.summary(&config.running, &cluster.node).into(),
         Status::Clock => moment::now().into(),
         Status::Backends => {
-            let desired = &agent.data_plane.desired;
-            let backends =
-                backend_statuses(cluster.node.backends(), desired, &cluster.liveness.paths, &agent.port_usage);
-            BackendsStatus { backends, configured: configured_backends(agent) }.into()
+            let backends = backend_ids(&desired.registry, pool).into_iter().filter_map(|id| {
+                backend_status(
+                    cluster.node.backends(),
+                    BackendId(id),
+                    desired,
+                    &cluster.liveness.paths,
+                    &agent.port_usage,
+                )
+            });
+            BackendsStatus { backends: backends.collect(), configured: configured_backends(agent, pool) }.into()
         }
     }
 }
 
 /// Returns address and weight of the configured backends, by id.
-fn configured_backends(agent: &Agent) -> Vec<(u16, ConfiguredBackend)> {
+fn configured_backends(agent: &Agent, only: Option<&str>) -> Vec<(u16, ConfiguredBackend)> {
     let config = agent.config.with_resolved();
     let mut configured = Vec::new();
-    for pool in &config.pools {
+    for pool in config.pools.iter().filter(|pool| only.is_none_or(|only| only == pool.name)) {
         for backend in &pool.backends {
             if let Some(id) = agent.data_plane.desired.backend_id(&pool.name, &backend.name) {
                 configured.push((id, ConfiguredBackend { address: backend.address, weight: backend.weight }));
@@ -89,7 +98,7 @@ fn configured_backends(agent: &Agent) -> Vec<(u16, ConfiguredBackend)> {
 /// Stores the agent's state, for clients that ask while the agent is busy. Returns when to do that again.
 pub(super) fn refresh_cache(agent: &Agent) -> Time {
     let started = Time::now();
-    Status::CACHED.into_iter().for_each(|kind| agent.status_cache.store(kind, status(agent, kind)));
+    Status::CACHED.into_iter().for_each(|kind| agent.status_cache.store(kind, status(agent, kind, None)));
     started + started.elapsed() * REFRESH_INTERVAL_FACTOR
 }
 
@@ -100,16 +109,16 @@ fn unchanged(agent: &Agent) -> Changed {
 /// Responds to a call of the agent's [`Handle`].
 pub(super) async fn respond_to_client(agent: &mut Agent, message: Message) {
     match message {
-        Message::Status(Status::History, reply) => {
+        Message::Status { part: Status::History, reply, .. } => {
             // The observed time must reach until now.
             agent.update_history();
             agent.history.respond_with_events(&agent.config.running, &agent.cluster.node, reply);
         }
-        Message::Status(part, reply) => {
+        Message::Status { part, pool, reply } => {
             if part == Status::Snapshot {
                 agent.config.check_files();
             }
-            send(reply, status(agent, part));
+            send(reply, status(agent, part, pool.as_deref()));
         }
         Message::Execute { operation, user, reply } => execute(agent, operation, &user, reply).await,
         Message::IsDraining(id, reply) => send(reply, is_draining(agent, id)),

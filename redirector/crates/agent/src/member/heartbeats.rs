@@ -98,9 +98,9 @@ impl Liveness {
         self.sender.changes()
     }
 
-    /// Returns the paths for `get backends`.
-    pub(crate) fn path_status(&self) -> Vec<PathStatus> {
-        self.paths.status(&self.sender.stats().monitors)
+    /// Returns the paths to these backends, for `get backends`.
+    pub(crate) fn path_status(&self, backends: &BTreeSet<u16>) -> Vec<PathStatus> {
+        self.paths.status(backends, &self.sender.stats().monitors)
     }
 
     /// Returns the state of peers and links for `get nodes`.

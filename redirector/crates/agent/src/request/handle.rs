@@ -33,7 +33,7 @@ const RELOAD_PAUSE: Duration = Duration::from_millis(200);
 /// A call of a [`Handle`], with the channel for its response.
 #[derive(Debug)]
 pub enum Message {
-    Status(Status, StatusReply),
+    Status { part: Status, pool: Option<String>, reply: StatusReply },
     Execute { operation: Operation, user: String, reply: Reply<Changed> },
     IsDraining(NodeId, Reply<bool>),
     Managed(Reply<ManagedView>),
@@ -131,8 +131,7 @@ impl Handle {
 
     /// Returns a part of the agent's state, and waits for it if the agent is busy.
     pub async fn fresh_status<T: StatusPart>(&self) -> Result<T, Rejection> {
-        let status = T::STATUS;
-        self.call(move |reply| Message::Status(status, reply)).await?.into_part()
+        self.call(move |reply| Message::Status { part: T::STATUS, pool: None, reply }).await?.into_part()
     }
 
     /// Sends a message, and waits for its response.
@@ -145,15 +144,20 @@ impl Handle {
 
     /// Returns a part of the agent's state. If the agent is busy, returns the last known one and its age.
     pub async fn status<T: StatusPart>(&self) -> Result<(T, Option<Duration>), Rejection> {
-        let (response, age) = self.status_response(T::STATUS).await;
+        let (response, age) = self.status_response(T::STATUS, None).await;
         Ok((Arc::unwrap_or_clone(response).into_part()?, age))
     }
 
-    /// As [`Self::status`], for callers that pass the response on.
-    pub async fn status_response(&self, status: Status) -> (Arc<StatusResponse>, Option<Duration>) {
+    /// As [`Self::status`], for callers that pass the response on. With a `pool`, it may lack the backends and paths of
+    /// other pools.
+    pub async fn status_response(
+        &self,
+        status: Status,
+        pool: Option<String>,
+    ) -> (Arc<StatusResponse>, Option<Duration>) {
         let (reply, response) = oneshot::channel();
         // The queue is full only if the agent is busy. Then the channel for the response closes at once.
-        let _ = self.messages.try_send(Message::Status(status, reply));
+        let _ = self.messages.try_send(Message::Status { part: status, pool, reply });
         let response = match tokio::time::timeout(STATUS_TIMEOUT, response).await {
             Ok(Ok(StatusResponse::Rates(rates))) => {
                 StatusResponse::from(RatesStatus { served: self.served_rates().await, ..*rates })
@@ -189,7 +193,7 @@ impl Handle {
         }
         let agent = self.clone();
         tokio::spawn(async move {
-            let (response, _) = agent.status_response(status).await;
+            let (response, _) = agent.status_response(status, None).await;
             // The response of a large site has megabytes, and the agent's loop runs on this thread.
             tokio::task::spawn_blocking(move || responder.send(&response));
         });

@@ -1,8 +1,9 @@
 //! What a node reports about its backends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redirector_base::clock::TimeExt as _;
+use redirector_ebpf::tables::names::kind;
 use redirector_node::path_health::backends::{Backends, PathChecks as _};
 use redirector_policy::backend::BackendId;
 use redirector_policy::backend::drain::DrainStatus;
@@ -10,6 +11,7 @@ use redirector_policy::backend::record::{BackendPhase, BackendRecord, Rotation};
 use redirector_policy::state::SLOW_START_STEPS;
 use redirector_status::backend_state;
 use redirector_tables::desired::DesiredTables;
+use redirector_tables::desired::ids::Registry;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -35,25 +37,22 @@ pub struct BackendStatus {
     pub snat_port_usage: BTreeMap<String, f64>,
 }
 
-/// Returns the states of all backends.
-pub fn backend_statuses(
-    backends: &Backends,
-    desired: &DesiredTables,
-    paths: &Paths,
-    ports: &PortUsageWatch,
-) -> Vec<BackendStatus> {
-    let now = Time::now();
-    backends.policy.records().keys().filter_map(|id| status_of(backends, *id, desired, paths, ports, now)).collect()
+/// Returns the ids of a pool's backends, or of all. It goes by their names, since backends may outlive their pool.
+pub fn backend_ids(registry: &Registry, pool: Option<&str>) -> BTreeSet<u16> {
+    let prefix = pool.map(|pool| format!("{pool}/")).unwrap_or_default();
+    let backends = registry.of(kind::BACKEND).into_iter();
+    backends.filter(|(_, name)| name.starts_with(&prefix)).map(|(id, _)| id as u16).collect()
 }
 
-fn status_of(
+/// Returns the state of a backend. `None` if it is unknown.
+pub fn backend_status(
     backends: &Backends,
     id: BackendId,
     desired: &DesiredTables,
     paths: &Paths,
     ports: &PortUsageWatch,
-    now: Time,
 ) -> Option<BackendStatus> {
+    let now = Time::now();
     let record = backends.policy.records().get(&id)?;
     let own_paths = &desired.registry.backends.get(&id.0)?.paths;
     let phase = backends.phase(id, now)?;
@@ -103,4 +102,20 @@ fn why_in_rotation(record: &BackendRecord) -> Option<String> {
         Rotation::In | Rotation::Joining | Rotation::Leaving | Rotation::Out | Rotation::Orphaned => return None,
     };
     Some(why.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use redirector_ebpf::tables::names::NameKey;
+
+    use super::*;
+
+    #[test]
+    fn only_the_backends_of_the_named_pool_are_selected() {
+        let names = (1..).zip(["web/a", "web2/a", "web/b@10.0.0.7"]);
+        let registry = Registry::new(names.map(|(id, name)| (NameKey { kind: kind::BACKEND, id }, name.to_owned())));
+        assert_eq!(backend_ids(&registry, Some("web")), [1, 3].into());
+        assert_eq!(backend_ids(&registry, Some("we")), [].into());
+        assert_eq!(backend_ids(&registry, None), [1, 2, 3].into());
+    }
 }

@@ -4,7 +4,7 @@ pub mod faults;
 mod input;
 pub mod status;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path as FilePath;
 
 use anyhow::{Context as _, Result};
@@ -79,10 +79,11 @@ impl Paths {
         probe::changes()
     }
 
-    /// Returns the state of all paths, for `get backends`.
-    pub fn status(&self, stats: &BTreeMap<u16, PathMonitorStats>) -> Vec<PathStatus> {
+    /// Returns the state of the paths to these backends, for `get backends`.
+    pub fn status(&self, backends: &BTreeSet<u16>, stats: &BTreeMap<u16, PathMonitorStats>) -> Vec<PathStatus> {
         let now = Time::now();
-        let statuses = self.states.paths().iter().map(|(&id, path)| PathStatus {
+        let paths = self.states.paths().iter().filter(|(_, path)| backends.contains(&path.backend.0));
+        let statuses = paths.map(|(&id, path)| PathStatus {
             path: id,
             state: path.health.state,
             state_age_ms: (now - path.health.since).as_millis() as u64,
