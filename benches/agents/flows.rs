@@ -9,7 +9,7 @@ use aya::maps::{Array, MapData, ProgramArray};
 use aya::programs::links::{FdLink, PinnedLink};
 use aya::programs::xdp::XdpMode;
 use aya::programs::{TestRun as _, TestRunOptions, Xdp, loaded_programs};
-use aya::{Ebpf, EbpfLoader};
+use aya::{Ebpf, EbpfLoader, Pod};
 use etherparse::PacketBuilder;
 use lab::testbed::{self, Lab, Role, Topology, vip4};
 use lab::traffic::HTTP_PORT;
@@ -18,14 +18,21 @@ use redirector_agent::request::NodesStatus;
 use redirector_cluster::flow_sync::Counters;
 use redirector_config::Config;
 use redirector_dataplane::program::load;
-use redirector_ebpf::bench::{Run, TEMPLATE};
+
+use crate::shared::{FRAME_MAX, SLICE_FRAMES, Slice, SliceFrame};
+
+// SAFETY: it has only integers, without padding, as its module asserts.
+unsafe impl Pod for Slice {}
 
 const XDP_TX: u32 = 3;
+/// The length of each frame, and the offset of its source address.
+const FRAME_LEN: usize = 96;
+const SOURCE_AT: usize = 14 + 12;
 /// The first client address. Clients are in 10.0.0.0/8.
-const FIRST_CLIENT: u64 = 0x0a00_0000;
-/// Number of client addresses. The wrapper maps its packet counter to them by a hash, which does not repeat an address
-/// within a few million packets.
-const SOURCES: u64 = 1 << 24;
+const FIRST_CLIENT: u32 = 0x0a00_0000;
+/// Bits of a client address. A hash of the connection's number selects them, which does not repeat an address within a few
+/// million connections.
+const SOURCE_BITS: u32 = 24;
 /// Time between two groups of new connections.
 const STEP: Duration = Duration::from_millis(10);
 /// Steps between the two packets of a connection. They take more than a tick of the kernel's coarse clock, so that the
@@ -42,8 +49,8 @@ enum Kind {
 /// A node of a lab. Runs packets through its program and queries its agent.
 pub(crate) struct Node {
     ebpf: Ebpf,
-    run: Array<MapData, Run>,
-    template: [[u64; TEMPLATE / 8]; 2],
+    slice: Array<MapData, Slice>,
+    template: [SliceFrame; 2],
     config: Config,
     /// Number of connections that earlier calls have opened.
     opened: u64,
@@ -68,37 +75,36 @@ impl Node {
         let host = lab.host(&name)?;
         host.ip(&["link add idle0 type veth peer name idle1"])?;
         host.run(|| wrapper.attach("idle0", XdpMode::Skb))??;
-        let mut measured = ProgramArray::try_from(ebpf.take_map("MEASURED").context("no map MEASURED")?)?;
+        let mut called = ProgramArray::try_from(ebpf.map_mut("CALLED").context("no map CALLED")?)?;
         let link = load::directory(&config.node.pin_dir).join("link-eth0");
-        measured.set(0, &attached(&link)?, 0)?;
-        let run = Array::try_from(ebpf.take_map("RUN").context("no map RUN")?)?;
-        // The kernel clears a program array when its last user-space handle closes, so keep this one open.
-        std::mem::forget(measured);
+        called.set(0, &attached(&link)?, 0)?;
+        let slice = Array::try_from(ebpf.take_map("SLICE").context("no map SLICE")?)?;
         let template = [Kind::Opening, Kind::Established].map(|kind| template(number, kind));
         let pid = lab.process(&format!("{name}-agent"))?.pid;
-        Ok(Self { ebpf, run, template, config, opened: 0, pid })
+        Ok(Self { ebpf, slice, template, config, opened: 0, pid })
     }
 
     /// Runs the program on one packet of each new connection from `first` to `first + count`.
     fn send(&mut self, kind: Kind, first: u64, count: u32) -> Result<()> {
-        let run = Run {
-            template: self.template[kind as usize],
-            flows: SOURCES,
-            first_source: FIRST_CLIENT,
-            base: self.opened + first,
-            packets: u64::from(count),
-            source_at: 14 + 12,
-            len: TEMPLATE as u32,
-            expected: XDP_TX,
-            ..Run::default()
+        let template = self.template[kind as usize];
+        let frame = |number: u64| {
+            let source =
+                FIRST_CLIENT + (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - SOURCE_BITS)) as u32;
+            let mut frame = template;
+            frame.bytes[SOURCE_AT..][..4].copy_from_slice(&source.to_be_bytes());
+            frame
         };
-        self.run.set(0, run, 0)?;
         let wrapper: &Xdp = self.ebpf.program("bench_wrapper").context("no wrapper")?.try_into()?;
-        let packet = [0; TEMPLATE];
-        wrapper.test_run(TestRunOptions { data_in: Some(&packet), repeat: count, ..TestRunOptions::default() })?;
-        let result = self.run.get(&0, 0)?;
-        let sent = result.as_expected;
-        ensure!(sent == u64::from(count), "only {sent} of {count} packets were transmitted: {kind:?}");
+        for done in (0..count).step_by(SLICE_FRAMES) {
+            let start = self.opened + first + u64::from(done);
+            let frames = std::array::from_fn(|at| frame(start + at as u64));
+            let count = (count - done).min(SLICE_FRAMES as u32);
+            self.slice.set(0, Slice { frames, started: 0, ended: 0, program: 0, count, done: 0 }, 0)?;
+            let data_in = Some(&template.bytes[..FRAME_LEN]);
+            wrapper.test_run(TestRunOptions { data_in, repeat: count, ..TestRunOptions::default() })?;
+            let sent = self.slice.get(&0, 0)?.frames.iter().filter(|frame| frame.action == XDP_TX).count();
+            ensure!(sent == count as usize, "only {sent} of {count} packets were transmitted: {kind:?}");
+        }
         Ok(())
     }
 
@@ -162,13 +168,12 @@ fn attached(link: &Path) -> Result<aya::programs::ProgramFd> {
     bail!("BPF program {id} is not loaded any more")
 }
 
-/// The first bytes of a packet to the lab's stateful IPv4 service, addressed to a node.
-fn template(node: u8, kind: Kind) -> [u64; TEMPLATE / 8] {
+/// A frame to the lab's stateful IPv4 service, addressed to a node.
+fn template(node: u8, kind: Kind) -> SliceFrame {
     let link = PacketBuilder::ethernet2(Role::Client.mac_bytes(), Role::Node(node).mac_bytes());
     let tcp = link.ipv4([10, 0, 0, 0], vip4(2).octets(), 64).tcp(40_000, HTTP_PORT, 1, 1000);
     let tcp = if kind == Kind::Opening { tcp.syn() } else { tcp.ack(1) };
-    let mut packet = Vec::new();
-    // Writing to a vector never fails.
-    let _ = tcp.write(&mut packet, &[0; TEMPLATE - 54]);
-    std::array::from_fn(|word| u64::from_ne_bytes(std::array::from_fn(|byte| packet[word * 8 + byte])))
+    let mut bytes = [0; FRAME_MAX];
+    tcp.write(&mut &mut bytes[..], &[0; FRAME_LEN - 54]).expect("the frame fits");
+    SliceFrame { bytes, len: FRAME_LEN as u32, action: 0 }
 }

@@ -9,6 +9,9 @@ mod cpu;
 mod flows;
 mod process;
 mod replicate;
+#[expect(dead_code, reason = "the model of a NIC uses the rest")]
+#[path = "../../redirector-ebpf/src/bench.rs"]
+mod shared;
 mod soak;
 
 use std::path::PathBuf;

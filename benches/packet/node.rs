@@ -78,8 +78,6 @@ impl Node {
         for (id, hop) in &desired.neighbours {
             install::set_neighbour(&mut maps, *id, mac_word(mac_of(hop.address)), hop.peer)?;
         }
-        maps.flows.grow_fully(&desired.table_needs)?;
-        maps.flows.update_filters(maps.flows.layouts());
         Ok(Self { maps, desired, ebpf, _route_ranges: RangeWatch::start(&directory)?, _pins: pins })
     }
 

@@ -38,6 +38,13 @@ impl SharedU64 {
         }
     }
 
+    /// Returns a recent value. The compiler may drop the read, or reuse an earlier one.
+    #[inline(always)]
+    pub fn peek(&self) -> u64 {
+        // SAFETY: the pointer is valid and aligned, and BPF reads a word in one piece.
+        if cfg!(target_arch = "bpf") { unsafe { self.0.get().read() } } else { self.load() }
+    }
+
     /// Replaces the value unconditionally.
     #[inline(always)]
     pub fn store(&self, value: u64) {
@@ -84,6 +91,12 @@ impl SharedU64 {
             tries += 1;
         }
         false
+    }
+
+    /// Adds `more` to a value that no other CPU writes.
+    #[inline(always)]
+    pub fn add(&self, more: u64) {
+        self.store(self.load().wrapping_add(more));
     }
 
     /// Adds `more` to the value.

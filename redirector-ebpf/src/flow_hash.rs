@@ -174,10 +174,17 @@ impl FlowHash {
         Self { position: self.position & !0xffff | u64::from(destination.address_bits()), ..self }
     }
 
+    /// Returns the hash with this [sum](Self::sum).
     #[inline(always)]
-    fn of_sum(sum: u64) -> Self {
+    pub fn of_sum(sum: u64) -> Self {
         let sum = computed_here(sum);
         Self { sum, position: mix(sum, POSITION.0, POSITION.1) }
+    }
+
+    /// The sum before it is mixed. It tells tuples apart, but its bits are not uniform.
+    #[inline(always)]
+    pub fn sum(self) -> u64 {
+        self.sum
     }
 
     /// All 64 bits. Authentication tags use them to bind a header to its flow.
@@ -208,7 +215,7 @@ impl FlowHash {
     /// The tag of the flow's entry.
     #[inline(always)]
     pub fn tag(self) -> u32 {
-        crate::tables::flow_layout::tag_of(self.flow_bits())
+        crate::tables::flow::tag_of(self.flow_bits())
     }
 
     /// 64 bits that are independent of slot, Maglev entry and entropy.

@@ -44,7 +44,7 @@ pub(crate) fn barrier_var(noise: u64, value: u64) -> u64 {
 /// Stores a value with an instruction of its own. The compiler turns neighbouring plain stores into a call to `memset`,
 /// which for BPF is a loop over single bytes.
 #[inline(always)]
-pub(crate) fn store_volatile<T>(target: &mut T, value: T) {
+pub fn store_volatile<T>(target: &mut T, value: T) {
     let target: *mut T = target;
     // SAFETY: a reference is valid and aligned, and the stored types need no drop.
     unsafe { target.write_volatile(value) }
@@ -63,6 +63,43 @@ pub fn barrier_index(index: usize) -> usize {
     }
     #[cfg(not(target_arch = "bpf"))]
     index
+}
+
+/// Returns `index % N`, for a power of two. The compiler would drop a mask that it knows to be needless, but the verifier
+/// may not know that.
+#[inline(always)]
+pub fn masked<const N: usize>(index: usize) -> usize {
+    const { assert!(N.is_power_of_two()) };
+    #[cfg(target_arch = "bpf")]
+    {
+        let mut index = index;
+        // SAFETY: changes only its operand, which is below `N` then.
+        unsafe {
+            core::arch::asm!("{0} &= {1}", inout(reg) index, const N - 1, options(pure, nomem, nostack));
+            core::hint::assert_unchecked(index < N);
+        }
+        index
+    }
+    #[cfg(not(target_arch = "bpf"))]
+    {
+        index % N
+    }
+}
+
+/// Returns the same reference, as one register. The compiler would otherwise add a large offset again for each field.
+#[inline(always)]
+pub fn in_register<T>(value: &T) -> &T {
+    #[cfg(target_arch = "bpf")]
+    {
+        let mut pointer: *const T = value;
+        // SAFETY: the pointer does not change.
+        unsafe {
+            core::arch::asm!("{0} += 0", inout(reg) pointer, options(pure, nomem, nostack));
+            &*pointer
+        }
+    }
+    #[cfg(not(target_arch = "bpf"))]
+    value
 }
 
 /// Returns the same value, but forces the compiler to compute it here. Otherwise all operands would stay on the stack

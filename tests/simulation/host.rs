@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use fixtures::random::Random;
 use redirector_ebpf::packet::Tuple;
-use redirector_ebpf::tables::flow::WAYS;
+use redirector_ebpf::tables::flow::FlowLayout;
 use redirector_policy::state::ClusterState;
 use redirector_types::node::NodeId;
 
@@ -105,12 +105,13 @@ impl Host {
             self.is_serving = false;
             let file = parse_config(&self.text);
             self.plane = Some(Plane::new(&file, bug));
-        } else if let (Some(plane), None) = (&self.plane, &self.agent) {
-            // The operator has doubled the flow tables for this restart. So later faults meet flows of two generations.
-            let flows = &plane.tables.memory.flows;
-            let first = flows.layout(false).generations().next().expect("the table exists");
-            for v6 in [false, true] {
-                flows.grow(v6, 2 * first.size * WAYS as u32).expect("it may grow once");
+        } else if let (Some(plane), None) = (&mut self.plane, &self.agent) {
+            // The operator has doubled the flow tables for the first restart. So later faults meet flows that have moved.
+            let doubled = FlowLayout::for_flows(2 * parse_config(&self.text).map_sizes.flows4);
+            let key = plane.hash_key();
+            let flows = &mut plane.tables.memory.flows;
+            if flows.layout(false) != doubled {
+                *flows = Arc::new(flows.resized_in_memory(&key, doubled));
             }
         }
         if let (Some(plane), None) = (&mut self.plane, &self.agent) {

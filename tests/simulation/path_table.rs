@@ -125,8 +125,8 @@ impl PathTables for PathTable {
         self.flow_samples.iter()
     }
 
-    fn reply_counts(&self) -> Result<Vec<u64>, MapsError> {
-        Ok(self.entries.iter().map(|entries| entries.replies.get()).collect())
+    fn reply_count(&self, backend: u16) -> u64 {
+        self.at(backend).replies.get()
     }
 
     fn rows(&self) -> usize {

@@ -21,16 +21,15 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use contender::{Contender, Method, System};
+use contender::{Contender, System};
 use flows::{Cost, Flows, SMALL_PAYLOAD};
 use frame::FULL_PAYLOAD;
 use lab::bench::machine::{Disturbance, DisturbanceMeter};
 use lab::bench::percentiles::{Ratios, median};
 use lab::bench::rows::Rows;
-use lab::testbed::retry;
 use serde::Serialize;
 use serde_json::json;
-use site::{Site, TABLE_SIZE};
+use site::Site;
 
 use crate::Options;
 use crate::cells::SOME_FLOWS;
@@ -105,9 +104,6 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
             rows.push(&json!({"balancer": name, "not_measured": format!("this kernel has no {feature}")}))?;
             continue;
         };
-        if site.maps().is_ok() {
-            grow_flow_table(&mut site)?;
-        }
         for &contender in selected.iter().filter(|one| one.system == system) {
             all.push(Series::open(&mut site, contender)?);
         }
@@ -133,24 +129,9 @@ pub(crate) fn run(options: &Options, rows: &mut Rows) -> Result<()> {
     Ok(())
 }
 
-/// Opens flows until Redirector's table has its full size. Flows from before that would need a second lookup.
-fn grow_flow_table(site: &mut Site) -> Result<()> {
-    retry(|| {
-        let filler = Contender::new("flows that fill the table", System::Redirector, Method::Tracked);
-        Flows::new(site, filler, SHORT_FLOWS).open(site)?;
-        ensure!(site.maps()?.flows.capacity().0 >= TABLE_SIZE as usize, "the flow table has not grown");
-        Ok(())
-    })?;
-    // The other nodes grow theirs when they have the replicas.
-    if site.lab.nodes().len() > 1 {
-        thread::sleep(REPLICA_AGE);
-    }
-    Ok(())
-}
-
 impl Series {
     fn open(site: &mut Site, contender: Contender) -> Result<Self> {
-        let mut small = Flows::new(site, contender, SOME_FLOWS as usize);
+        let mut small = Flows::new(site, contender, SOME_FLOWS);
         let mut bulk = Flows::new(site, contender, BULK_FLOWS);
         let faults = (small.open(site)? + bulk.open(site)?).faults;
         ensure!(faults == 0, "{}: cannot open the flows: {faults} frames were lost or wrong", contender.name);

@@ -3,10 +3,8 @@
 use std::fs;
 use std::net::SocketAddrV4;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use lab::testbed::{Config, Lab, Pool, Role, Service, Topology, Vip, vip4};
-use redirector_dataplane::maps::Maps;
-use redirector_dataplane::program::load;
 use xtask::step;
 
 use super::contender::{Method, System};
@@ -16,18 +14,16 @@ use crate::flows::{CLIENTS, client};
 pub(super) const BACKENDS: [Role; 4] = [Role::Backend(1), Role::Backend(2), Role::Backend(3), Role::Backend(4)];
 
 /// The product's default of `flows4`.
-pub(super) const TABLE_SIZE: u32 = 1 << 20;
+const TABLE_SIZE: u32 = 1 << 20;
 
 const FLOWTABLE: &str = "table ip offload_established {
     flowtable fast { hook ingress priority 0; devices = { eth0 }; }
     chain forward { type filter hook forward priority 0; ct state established flow add @fast; }
 }";
 
-/// The field order matters: programs and maps close before the lab goes down.
+/// The field order matters: programs close before the lab goes down.
 pub(super) struct Site {
     pub(super) nic: Nic,
-    /// Those of the first node, if it runs Redirector.
-    maps: Option<Maps>,
     pub(super) lab: Lab,
     clients: usize,
 }
@@ -40,7 +36,7 @@ impl Site {
             backends: BACKENDS.len() as u8,
             ..Topology::for_test(&format!("{system:?}").to_lowercase())
         })?;
-        let mut site = Self { nic: Nic::new(&lab)?, maps: None, lab, clients: 0 };
+        let mut site = Self { nic: Nic::new(&lab)?, lab, clients: 0 };
         site.add_routes()?;
         match system {
             System::Floor | System::Redirector | System::Cluster => site.nic.sink_frames(&site.lab)?,
@@ -59,10 +55,6 @@ impl Site {
             System::GenericXdp => site.start_redirector("generic")?,
         }
         Ok(Some(site))
-    }
-
-    pub(super) fn maps(&self) -> Result<&Maps> {
-        self.maps.as_ref().context("this lab does not run Redirector")
     }
 
     /// Returns a client that has not connected before.
@@ -142,9 +134,6 @@ impl Site {
         fs::write(&file, &text)?;
         self.lab.start_agents()?;
         self.lab.wait_for_paths()?;
-
-        let pins = redirector_config::parse("config.toml", &text)?.node.pin_dir;
-        self.maps = Some(Maps::open(&load::directory(&pins))?);
         Ok(())
     }
 }

@@ -2,7 +2,6 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use redirector_ebpf::tables::flow::Timestamp;
-use redirector_ebpf::tables::liveness::TimerState;
 
 use super::maps;
 
@@ -16,7 +15,7 @@ pub(super) fn now() -> u64 {
 /// Returns the time of the timer's last round, or the present time if no timer runs.
 #[inline(always)]
 pub(super) fn timestamp() -> Timestamp {
-    match maps::TIMER_STATE.get(0).and_then(TimerState::timestamp) {
+    match maps::globals().timer.timestamp() {
         Some(instant) => instant,
         None => Timestamp::at(now()),
     }

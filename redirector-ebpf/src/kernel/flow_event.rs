@@ -1,18 +1,17 @@
 //! Sends flow events to the agent. Runs only two or three times per flow, and not at all for most short ones.
 
-use aya_ebpf::helpers::generated::bpf_get_smp_processor_id;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::flow_event::FlowEvent;
 
-use super::maps;
+use super::{counters, maps};
 
 /// Sends the event of the flow at this index. A wake-up costs more than the event, so the kernel sends one only if the
 /// ring was empty. Under load, the agent reads events in batches.
 #[inline(never)]
 pub(crate) fn emit(v6: bool, index: u32, entry: FlowEntry, now: u64) -> bool {
     let Some(mut event) = maps::FLOW_EVENTS.reserve(0) else {
-        maps::count(Reason::FlowEventLost);
+        counters::count(Reason::FlowEventLost);
         return false;
     };
     event.write(FlowEvent::new(v6, index, entry, now));
@@ -24,7 +23,6 @@ pub(crate) fn emit(v6: bool, index: u32, entry: FlowEntry, now: u64) -> bool {
 #[inline(never)]
 #[unsafe(no_mangle)]
 pub(super) extern "C" fn defer_flow(v6: u32, index: u32) -> u32 {
-    // SAFETY: the helper has no arguments.
-    let Some(flows) = maps::DEFERRED_FLOWS.get(unsafe { bpf_get_smp_processor_id() }) else { return 0 };
-    (flows.push(v6 != 0, index) && emit(false, 0, FlowEvent::WAKE_UP, 0)).into()
+    let Some(block) = maps::cpu_block() else { return 0 };
+    (block.deferred.push(v6 != 0, index) && emit(false, 0, FlowEvent::WAKE_UP, 0)).into()
 }

@@ -1,92 +1,63 @@
-//! Finds buckets and records in the segments of the flow tables.
+//! Finds buckets and records in the maps of the flow tables.
 
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::eviction::{FlowTable, Victim};
-use redirector_ebpf::tables::flow::{FlowRecord, WAYS};
-use redirector_ebpf::tables::flow_layout::{FlowLayout, FlowSegment, SEGMENT_BUCKETS, SEGMENT_ENTRIES, SharedLayout};
+use redirector_ebpf::tables::flow::{FlowLayout, FlowRecord, Search, WAYS};
 use redirector_ebpf::tables::load::ENTRIES_PER_WORD;
 use redirector_ebpf::tables::{Bucket, FlowRecord4, FlowRecord6};
-use redirector_ebpf::verifier::barrier_index;
+use redirector_ebpf::verifier::masked;
 
 use super::{clock, maps};
 
 #[inline(always)]
-fn segment4(number: u32) -> Option<*mut FlowSegment<FlowRecord4>> {
-    maps::FLOWS4.get_value_ptr_mut(number, &0)
-}
-
-#[inline(always)]
-fn segment6(number: u32) -> Option<*mut FlowSegment<FlowRecord6>> {
-    maps::FLOWS6.get_value_ptr_mut(number, &0)
-}
-
-/// Returns the part of a segment that is the same for both families.
-#[inline(always)]
-fn shared_words<'a>(v6: bool, number: u32) -> Option<&'a FlowSegment<()>> {
-    let segment: *mut FlowSegment<()> = if v6 { segment6(number)?.cast() } else { segment4(number)?.cast() };
-    // SAFETY: the records come last, and a segment is never removed.
-    Some(unsafe { &*segment })
-}
-
-#[inline(always)]
 pub(super) fn layout(v6: bool) -> FlowLayout {
-    maps::FLOW_LAYOUTS.get(v6.into()).map_or(FlowLayout(0), SharedLayout::load)
+    let [size4, size6] = &maps::FLOW_BUCKETS;
+    FlowLayout { size: if v6 { size6.load() } else { size4.load() } }
 }
 
 #[inline(always)]
 pub(super) fn bucket<'a>(v6: bool, index: u32) -> Option<&'a Bucket> {
-    Some(&shared_words(v6, index / SEGMENT_BUCKETS as u32)?.buckets[remainder::<SEGMENT_BUCKETS>(index)])
+    if v6 { maps::FLOWS6.get(index) } else { maps::FLOWS4.get(index) }
 }
 
 #[inline(always)]
 pub(super) fn counted_backends<'a>(v6: bool, index: u32) -> Option<&'a SharedU64> {
-    let segment = shared_words(v6, index / SEGMENT_ENTRIES as u32)?;
-    Some(&segment.counted[remainder::<SEGMENT_ENTRIES>(index) / ENTRIES_PER_WORD as usize])
+    let bucket = index / WAYS as u32;
+    let words = if v6 { maps::COUNTED6.get(bucket) } else { maps::COUNTED4.get(bucket) }?;
+    Some(&words[masked::<WAYS>(index as usize) / ENTRIES_PER_WORD as usize])
 }
 
 #[inline(always)]
 pub(super) fn record4<'a>(index: u32) -> Option<&'a mut FlowRecord4> {
-    let segment = segment4(index / SEGMENT_ENTRIES as u32)?;
-    // SAFETY: a segment is never removed. Readers check a tuple against its entry's tag.
-    Some(unsafe { &mut (*segment).records[remainder::<SEGMENT_ENTRIES>(index)] })
+    let records = maps::RECORDS4.get_ptr_mut(index / WAYS as u32)?;
+    // SAFETY: an array's value lives as long as the program. Readers check a tuple against its entry's tag.
+    Some(unsafe { &mut (*records)[masked::<WAYS>(index as usize)] })
 }
 
 #[inline(always)]
 pub(super) fn record6<'a>(index: u32) -> Option<&'a mut FlowRecord6> {
-    let segment = segment6(index / SEGMENT_ENTRIES as u32)?;
+    let records = maps::RECORDS6.get_ptr_mut(index / WAYS as u32)?;
     // SAFETY: as above.
-    Some(unsafe { &mut (*segment).records[remainder::<SEGMENT_ENTRIES>(index)] })
+    Some(unsafe { &mut (*records)[masked::<WAYS>(index as usize)] })
 }
 
 #[inline(always)]
-fn records_of<'a, R>(segment: *mut FlowSegment<R>, bucket: u32) -> &'a [R; WAYS] {
-    // SAFETY: as above.
-    &unsafe { &(*segment).records }.as_chunks().0[remainder::<SEGMENT_BUCKETS>(bucket)]
+fn search(v6: bool, flow_bits: u64) -> Search {
+    layout(v6).search(flow_bits, |index| bucket(v6, index)).unwrap_or(Search::FAILED)
 }
 
-/// Returns `index % N`. The compiler must not hoist it: older verifiers forget the bounds of a spilled number.
-#[inline(always)]
-fn remainder<const N: usize>(index: u32) -> usize {
-    barrier_index(index as usize) % N
-}
-
-#[inline(always)]
-fn search(v6: bool, flow_bits: u64) -> Option<u32> {
-    SharedLayout::search(|| maps::FLOW_LAYOUTS.get(v6.into()), flow_bits, |index| bucket(v6, index))
-}
-
-/// Runs [`SharedLayout::search`] for IPv4. It is a global function, which the verifier checks once for all callers.
+/// Runs [`FlowLayout::search`] for IPv4. It is a global function, which the verifier checks once for all callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn search_flows4(flow_bits: u64) -> u32 {
-    search(false, flow_bits).unwrap_or(u32::MAX)
+    search(false, flow_bits).0
 }
 
 /// The same for IPv6.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn search_flows6(flow_bits: u64) -> u32 {
-    search(true, flow_bits).unwrap_or(u32::MAX)
+    search(true, flow_bits).0
 }
 
 /// The flow table of IPv4 or of IPv6.
@@ -100,20 +71,19 @@ impl<const V6: bool> FlowTable for Family<V6> {
 
     #[inline(always)]
     fn records(&self, index: u32) -> Option<impl Fn(usize) -> Option<FlowRecord>> {
-        let number = index / SEGMENT_BUCKETS as u32;
-        let v4 = if V6 { None } else { Some(records_of(segment4(number)?, index)) };
-        let v6 = if V6 { Some(records_of(segment6(number)?, index)) } else { None };
+        let v4 = if V6 { None } else { Some(maps::RECORDS4.get(index)?) };
+        let v6 = if V6 { Some(maps::RECORDS6.get(index)?) } else { None };
         Some(move |way: usize| Some(if V6 { v6?[way % WAYS].record() } else { v4?[way % WAYS].record() }))
     }
 
     #[inline(always)]
     fn timeouts(&self) -> Option<&[u32; 8]> {
-        Some(&maps::LOCAL_NODE.get(0)?.idle)
+        Some(&maps::globals().node.idle)
     }
 
     #[inline(always)]
     fn is_spare(&self, index: u32) -> bool {
-        layout(V6).newest().is_spare(index)
+        layout(V6).is_spare(index)
     }
 }
 

@@ -1,10 +1,13 @@
 //! Declares all BPF maps, each with its writer. Sizes are defaults; the loader sets the real ones.
 
+use core::mem::MaybeUninit;
+
 use aya_ebpf::Global;
 use aya_ebpf::bindings::{bpf_fib_lookup, bpf_timer};
 use aya_ebpf::btf_maps::{
     Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, ProgramArray, RingBuf,
 };
+use aya_ebpf::helpers::generated::bpf_get_smp_processor_id;
 use aya_ebpf::macros::btf_map;
 use redirector_ebpf::abi::{
     CLIENT_PREFIXES, EVERY_INTERFACE, INTERFACES_MAX, NODES, SOURCE_CELLS, UNSENT_REPLY_BYTES, VLANS_MAX, program,
@@ -13,29 +16,26 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::decap::DecapParams;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::pipeline::PacketContext;
-use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
-use redirector_ebpf::tables::deferred_flows::DeferredFlows;
+use redirector_ebpf::tables::cpu_block::{BackendCounters, CpuBlock, REASONS, TrafficCounter};
 use redirector_ebpf::tables::eviction::Eviction;
+use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::flow_event::FlowEvent;
-use redirector_ebpf::tables::flow_layout::{FlowSegment, SEGMENTS, SharedLayout};
 use redirector_ebpf::tables::fragment::{FRAGMENT_SETS, FragmentSet};
+use redirector_ebpf::tables::globals::Globals;
 use redirector_ebpf::tables::liveness::{
-    HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
+    HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TrackedPeerCell,
 };
-use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
+use redirector_ebpf::tables::load::{BackendLoad, CountedBackends, PoolClocks};
 use redirector_ebpf::tables::names::{Name, NameKey};
 use redirector_ebpf::tables::nat::NAT_PORTS;
 use redirector_ebpf::tables::outage::{Outage, REFUSAL_CELLS};
-use redirector_ebpf::tables::passive_check::{FlowSample, SAMPLE_CELLS};
 use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet, VIP_FILTER_WORDS};
 use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims, PortShare, SAVED_SYNS, SavedSyn};
 use redirector_ebpf::tables::trace::{CapturedPacket, PackedTrace, TraceFilter};
 use redirector_ebpf::tables::{
-    Backend, ClosedService, FlowRecord4, FlowRecord6, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey,
-    NextHopUse, NodeSet, Path, Pool, PoolOverride, RATE_LIMITS as RATE_LIMIT_COUNT, Route, RouteRanges, SegmentId,
-    Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    Bucket, ClosedService, FlowRecord4, FlowRecord6, MaglevEntry, NatKey, NatSource, NeighbourKey, NextHopUse, Path,
+    PoolOverride, SegmentId, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
 
 /// Number of kinds of errors that the programs log.
@@ -57,18 +57,6 @@ pub(crate) struct TimerCell {
     pub(crate) timer: bpf_timer,
 }
 
-/// A route that was looked up.
-#[repr(C)]
-pub(crate) struct CachedRoute {
-    pub(crate) address: Address,
-    pub(crate) v6: u64,
-    pub(crate) until_ns: u64,
-    pub(crate) route: Route,
-}
-
-/// Bits of an index into the route cache.
-pub(crate) const ROUTE_CACHE_BITS: u32 = 10;
-
 // The kernel's map flags, `BPF_F_*`.
 const NO_PREALLOC: usize = 1;
 const INNER_MAP: usize = 1 << 12;
@@ -83,19 +71,20 @@ const WHOLE: usize = INNER_MAP | MMAPABLE;
 #[unsafe(no_mangle)]
 pub(crate) static INTERFACE: Global<u32> = Global::new(0x7e57_ab1e);
 
-/// This node. Written by the agent.
-#[btf_map]
-pub(crate) static LOCAL_NODE: Array<LocalNode, 1> = Array::new();
+/// Main buckets of the flow tables for IPv4 and for IPv6. Set by the loader.
+#[unsafe(no_mangle)]
+pub(crate) static FLOW_BUCKETS: [Global<u32>; 2] = [Global::new(0x7e57_ab14), Global::new(0x7e57_ab16)];
+
+/// The loader replaces the section's map by a pinned one, which all programs share.
+#[unsafe(no_mangle)]
+#[unsafe(link_section = ".bss.globals")]
+static mut GLOBALS: MaybeUninit<Globals> = MaybeUninit::zeroed();
 
 /// The shared programs that the configuration needs. Written by the loader.
 #[btf_map]
 pub(crate) static PROGRAMS: ProgramArray<{ program::COUNT }> = ProgramArray::new();
 
-/// Attached interfaces. Written by the agent.
-#[btf_map]
-pub(crate) static INTERFACES: Array<XdpInterface, INTERFACES_MAX> = Array::new();
-
-/// The same interfaces, for redirects. Written by the agent.
+/// The attached interfaces, for redirects. Written by the agent.
 #[btf_map]
 pub(crate) static REDIRECT_DEVS: DevMap<INTERFACES_MAX> = DevMap::new();
 
@@ -103,7 +92,7 @@ pub(crate) static REDIRECT_DEVS: DevMap<INTERFACES_MAX> = DevMap::new();
 #[btf_map]
 pub(crate) static VLANS: HashMap<SegmentId, XdpInterface, { 2 * VLANS_MAX }, NO_PREALLOC> = HashMap::new();
 
-/// Interface number and VLAN of each entry of `INTERFACES` and `VLANS`, by the kernel's ifindex. Written by the agent.
+/// Interface number and VLAN of each attached interface and of those in `VLANS`, by the kernel's ifindex. Written by the agent.
 #[btf_map]
 pub(crate) static IFINDEX_TO_ID: HashMap<u32, SegmentId, { 2 * (INTERFACES_MAX + VLANS_MAX) }, NO_PREALLOC> =
     HashMap::new();
@@ -123,14 +112,6 @@ pub(crate) static VIP_PREFIXES4: LpmTrie<u32, Vip, 1024> = LpmTrie::new();
 /// IPv6 VIP prefixes. Written by the agent.
 #[btf_map]
 pub(crate) static VIP_PREFIXES6: LpmTrie<[u32; 4], Vip, 1024> = LpmTrie::new();
-
-/// The service cache, replaced as a whole. Written by the agent.
-#[btf_map]
-pub(crate) static SERVICE_CACHE: ArrayOfMaps<Array<ServiceCacheSet, SETS>, 1> = ArrayOfMaps::new();
-
-/// Filter of VIPs and of backends in mode `nat`: one bit per hash of an address. Written by the agent.
-#[btf_map]
-pub(crate) static VIP_FILTER: Array<u64, VIP_FILTER_WORDS> = Array::new();
 
 /// Services on one port. Written by the agent.
 #[btf_map]
@@ -153,14 +134,6 @@ pub(crate) static NAT_SOURCES: HashMap<NatKey, NatSource, NAT_PORTS, NO_PREALLOC
 #[btf_map]
 pub(crate) static CLOSED_SERVICES: HashMap<ClosedService, u8, { 1 << 17 }, NO_PREALLOC> = HashMap::new();
 
-/// Clients that share a route: IPv4, then IPv6. Written by the agent.
-#[btf_map]
-pub(crate) static ROUTE_RANGES: Array<RouteRanges, 2> = Array::new();
-
-/// Recent routes of translated replies. Written by XDP.
-#[btf_map]
-pub(crate) static ROUTE_CACHE: PerCpuArray<CachedRoute, { 1 << ROUTE_CACHE_BITS }> = PerCpuArray::new();
-
 /// The next hops to which translated replies went last. Written by XDP. The agent updates their MAC addresses.
 #[btf_map]
 pub(crate) static NEXT_HOP_USE: LruHashMap<NeighbourKey, NextHopUse, 8192> = LruHashMap::new();
@@ -177,10 +150,6 @@ pub(crate) static OUTAGES: HashMap<u16, Outage, 1, NO_PREALLOC> = HashMap::new()
 #[btf_map]
 pub(crate) static REFUSALS: Array<SharedU64, REFUSAL_CELLS> = Array::new();
 
-/// Pools. Written by the agent.
-#[btf_map]
-pub(crate) static POOLS: Array<Pool, 1024> = Array::new();
-
 /// Maglev tables, replaced as a whole. Written by the agent.
 #[btf_map]
 pub(crate) static MAGLEV_TABLES: ArrayOfMaps<Array<MaglevEntry, 1, WHOLE>, 2048> = ArrayOfMaps::new();
@@ -188,14 +157,6 @@ pub(crate) static MAGLEV_TABLES: ArrayOfMaps<Array<MaglevEntry, 1, WHOLE>, 2048>
 /// The current slot table, replaced as a whole. Written by the agent.
 #[btf_map]
 pub(crate) static SLOTS: ArrayOfMaps<Array<Slot, 1, WHOLE>, 1> = ArrayOfMaps::new();
-
-/// Alive bits of nodes. Written by the timer, and by the agent until the timer starts.
-#[btf_map]
-pub(crate) static ALIVE_NODES: Array<NodeSet, 1, MMAPABLE> = Array::new();
-
-/// The nodes that are not [fit](redirector_ebpf::pipeline::owner). Written by the timer.
-#[btf_map]
-pub(crate) static UNFIT_NODES: Array<NodeSet, 1, MMAPABLE> = Array::new();
 
 /// Configuration of the heartbeats between nodes. Written by the agent.
 #[btf_map]
@@ -221,10 +182,6 @@ pub(crate) static TRACKED_PEERS: Array<TrackedPeerCell, NODES, MMAPABLE> = Array
 #[btf_map]
 pub(crate) static PEER_LATCHES: Array<SuspectLatch, NODES, MMAPABLE> = Array::new();
 
-/// The timer's state. Written by the timer.
-#[btf_map]
-pub(crate) static TIMER_STATE: Array<TimerState, 1, MMAPABLE> = Array::new();
-
 /// Wakes the agent when alive bits or the reports of peers change. Written by the timer.
 #[btf_map]
 pub(crate) static PEER_EVENTS: RingBuf<u64, 4096> = RingBuf::new();
@@ -246,18 +203,6 @@ pub(crate) static PEER_EGRESS: Array<SharedU64, NODES, MMAPABLE> = Array::new();
 #[btf_map]
 pub(crate) static PEER_MACS: HashMap<u64, u32, 4096, NO_PREALLOC> = HashMap::new();
 
-/// Backends, by id. Written by the agent.
-#[btf_map]
-pub(crate) static BACKENDS: Array<Backend, 8192> = Array::new();
-
-/// Paths, by id. An entry in use never changes. Written by the agent.
-#[btf_map]
-pub(crate) static PATHS: Array<Path, 16384> = Array::new();
-
-/// Alive words of paths, by id. Written by the timer for tracked paths, and by the agent for new ones.
-#[btf_map]
-pub(crate) static PATH_ALIVE: Array<SharedU64, 16384, MMAPABLE> = Array::new();
-
 /// Configuration of path monitoring. Written by the agent.
 #[btf_map]
 pub(crate) static MONITOR_CONF: Array<PathMonitorConfig, 1> = Array::new();
@@ -278,18 +223,9 @@ pub(crate) static TRACKED_PATHS: Array<SharedU64, 16384, MMAPABLE> = Array::new(
 #[btf_map]
 pub(crate) static PATH_LATCHES: Array<SuspectLatch, 16384, MMAPABLE> = Array::new();
 
-/// Samples of new flows, for the passive check. Written by XDP.
-#[btf_map]
-pub(crate) static FLOW_SAMPLES: Array<FlowSample, SAMPLE_CELLS, MMAPABLE> = Array::new();
-
 /// Sequence numbers of clients whose backend drains or has failed. Written by XDP.
 #[btf_map]
 pub(crate) static CLIENT_SEQS: Array<SequenceCell, SEQUENCE_CELLS, MMAPABLE> = Array::new();
-
-/// MAC addresses of neighbours, one word each. Written by the agent, and by XDP when it sees a reply; the last write
-/// wins.
-#[btf_map]
-pub(crate) static NEIGHBOURS: Array<u64, 4096> = Array::new();
 
 /// Numbers of neighbours by address and interface. Written by the agent.
 #[btf_map]
@@ -304,17 +240,29 @@ pub(crate) static HELD_VIPS4: HashMap<u32, u32, 4096, NO_PREALLOC> = HashMap::ne
 #[btf_map]
 pub(crate) static HELD_VIPS6: HashMap<Address, u32, 4096, NO_PREALLOC> = HashMap::new();
 
-/// The IPv4 flow table, in equal chunks of memory. Written by XDP, and by the agent for replicated and expired flows.
+/// The buckets of the IPv4 flow table. Written by XDP, and by the agent for replicated and expired flows.
 #[btf_map]
-pub(crate) static FLOWS4: ArrayOfMaps<Array<FlowSegment<FlowRecord4>, 1, MMAPABLE>, SEGMENTS> = ArrayOfMaps::new();
+pub(crate) static FLOWS4: Array<Bucket, 1, MMAPABLE> = Array::new();
 
-/// The same for IPv6.
+/// The records of each of these buckets.
 #[btf_map]
-pub(crate) static FLOWS6: ArrayOfMaps<Array<FlowSegment<FlowRecord6>, 1, MMAPABLE>, SEGMENTS> = ArrayOfMaps::new();
+pub(crate) static RECORDS4: Array<[FlowRecord4; WAYS], 1, MMAPABLE> = Array::new();
 
-/// The layouts of both tables. Written by the agent, after it has added the segments.
+/// For each entry of these buckets, the backend whose load counts it.
 #[btf_map]
-pub(crate) static FLOW_LAYOUTS: Array<SharedLayout, 2, MMAPABLE> = Array::new();
+pub(crate) static COUNTED4: Array<CountedBackends, 1, MMAPABLE> = Array::new();
+
+/// The buckets for IPv6.
+#[btf_map]
+pub(crate) static FLOWS6: Array<Bucket, 1, MMAPABLE> = Array::new();
+
+/// Their records.
+#[btf_map]
+pub(crate) static RECORDS6: Array<[FlowRecord6; WAYS], 1, MMAPABLE> = Array::new();
+
+/// Their counted backends.
+#[btf_map]
+pub(crate) static COUNTED6: Array<CountedBackends, 1, MMAPABLE> = Array::new();
 
 /// What the schedulers know of each backend, by id: its open connections, and when it is next due for a new one.
 /// Written by XDP, and by the agent for replicated and expired flows.
@@ -345,22 +293,9 @@ pub(crate) static EVICTION: PerCpuArray<Eviction, 1> = PerCpuArray::new();
 #[btf_map]
 pub(crate) static FLOW_EVENTS: RingBuf<FlowEvent, { 1 << 20 }> = RingBuf::new();
 
-/// The connections whose copies are deferred, by CPU. Written by XDP.
-#[btf_map]
-pub(crate) static DEFERRED_FLOWS: Array<DeferredFlows, 1, MMAPABLE> = Array::new();
-
 /// Decisions for fragmented packets. Written by XDP.
 #[btf_map]
 pub(crate) static FRAGMENTS: Array<FragmentSet, FRAGMENT_SETS, MMAPABLE> = Array::new();
-
-/// Rate limits of each CPU, by service. Written by XDP.
-#[btf_map]
-pub(crate) static RATE_LIMITS: PerCpuArray<[SharedU64; RATE_LIMIT_COUNT], 1> = PerCpuArray::new();
-
-/// How many priorities, from high to low, are exempt from load shedding on each CPU. The node's shed level is that of
-/// its busiest CPU, and the others need not deny as much. Written by the agent.
-#[btf_map]
-pub(crate) static SHED_RELIEF: PerCpuArray<u64, 1> = PerCpuArray::new();
 
 /// New-flow limits, by a hash of the source prefix. Written by XDP.
 #[btf_map]
@@ -398,9 +333,9 @@ pub(crate) static UNSENT_SCRATCH: PerCpuArray<UnsentReply, 1> = PerCpuArray::new
 #[btf_map]
 pub(crate) static FIB_LOOKUP: PerCpuArray<bpf_fib_lookup, 1> = PerCpuArray::new();
 
-/// Packets by reason. Written by XDP.
+/// The counters and caches of each CPU. Written by XDP.
 #[btf_map]
-pub(crate) static REASONS: PerCpuArray<u64, 128> = PerCpuArray::new();
+pub(crate) static CPU_BLOCKS: Array<CpuBlock, 1, MMAPABLE> = Array::new();
 
 /// Errors that wait for a line in the log, by kind. Written by XDP and the timer.
 #[btf_map]
@@ -410,13 +345,13 @@ pub(crate) static ERRORS: Array<Errors, ERROR_KINDS> = Array::new();
 #[btf_map]
 pub(crate) static DENIED: PerCpuHashMap<u32, u64, 16384, NO_PREALLOC> = PerCpuHashMap::new();
 
-/// Traffic by service. Written by XDP.
+/// Traffic of the services that have no counter in `CPU_BLOCKS`, by id. Written by XDP.
 #[btf_map]
-pub(crate) static SERVICE_TRAFFIC: PerCpuArray<Traffic, 16384> = PerCpuArray::new();
+pub(crate) static SERVICE_TRAFFIC: Array<TrafficCounter, 1, MMAPABLE> = Array::new();
 
-/// Traffic by backend and rank of the path. The fourth element counts translated replies. Written by XDP.
+/// The same for backends.
 #[btf_map]
-pub(crate) static BACKEND_TRAFFIC: PerCpuArray<[Traffic; 4], 8192> = PerCpuArray::new();
+pub(crate) static BACKEND_TRAFFIC: Array<BackendCounters, 1, MMAPABLE> = Array::new();
 
 /// Names of numbered objects, so that the maps can be read without the agent. Written by the agent.
 #[btf_map]
@@ -442,13 +377,28 @@ pub(crate) static DECAP_ADDRESSES: LpmTrie<[u32; 4], u32, { 1 << 20 }> = LpmTrie
 #[btf_map]
 pub(crate) static DECAP_CONFIG: Array<DecapParams, 1> = Array::new();
 
-/// Counts a reason on this CPU.
+/// Decap program: packets by reason. Written by XDP.
+#[btf_map]
+pub(crate) static DECAP_REASONS: PerCpuArray<SharedU64, REASONS> = PerCpuArray::new();
+
+/// Returns the global data.
 #[inline(always)]
-pub(crate) fn count(reason: Reason) {
-    if let Some(counter) = REASONS.get_ptr_mut(reason as u32) {
-        // SAFETY: a per-CPU value; the program is not preempted by itself.
-        unsafe { *counter += 1 }
-    }
+pub(crate) fn globals() -> &'static Globals {
+    // SAFETY: any bytes are valid. As in other maps, a value that changes while packets read it is one word.
+    unsafe { &*globals_mut() }
+}
+
+/// Returns the global data, for writes.
+#[inline(always)]
+pub(crate) fn globals_mut() -> *mut Globals {
+    (&raw mut GLOBALS).cast()
+}
+
+/// Returns the block of this CPU.
+#[inline(always)]
+pub(crate) fn cpu_block() -> Option<&'static CpuBlock> {
+    // SAFETY: the helper has no arguments.
+    CPU_BLOCKS.get(unsafe { bpf_get_smp_processor_id() })
 }
 
 /// Returns the number of the interface on which the current packet arrived.

@@ -1,6 +1,8 @@
 //! The parts that exist only in the kernel: packets as pointers, tables as maps, and the programs.
 
 mod clock;
+mod counters;
+mod fast_path;
 mod flow_event;
 mod flow_table;
 mod frame;
@@ -22,7 +24,7 @@ use log::ErrorKind;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::reason::{Reason, Verdict, XdpAction};
 use redirector_ebpf::tables::Tables as _;
-use redirector_ebpf::verifier::barrier_ref;
+use redirector_ebpf::verifier::{barrier_index, barrier_ref};
 use redirector_ebpf::{decap, pipeline};
 use subprograms::tail_call;
 use tables::{BackendTables, MapTables};
@@ -69,7 +71,7 @@ pub(crate) fn redirector_reply(ctx: XdpContext) -> u32 {
 /// Calls the first program for a packet that no fast path has taken.
 #[inline(always)]
 fn leave_fast_path(ctx: &XdpContext) -> u32 {
-    if maps::LOCAL_NODE.get(0).is_some_and(|node| node.has_nat != 0) {
+    if maps::globals().node.has_nat != 0 {
         return xdp_action(tail_call(ctx, program::NAT_REPLY));
     }
     xdp_action(tail_call(ctx, program::SLOW_PATH))
@@ -176,7 +178,9 @@ pub(crate) fn redirector_nat_reply(ctx: XdpContext) -> u32 {
 /// Converts a verdict into the action for the driver.
 #[inline(always)]
 fn xdp_action(verdict: Verdict) -> u32 {
-    match verdict.reason.action() {
+    // Most packets are served, and need no table of actions.
+    let action = if verdict.reason == Reason::Served { XdpAction::Transmit } else { verdict.reason.action() };
+    match action {
         XdpAction::Pass => XDP_PASS,
         XdpAction::Drop => XDP_DROP,
         _ if u32::from(verdict.interface) == maps::ingress() => XDP_TX,
@@ -188,7 +192,8 @@ fn xdp_action(verdict: Verdict) -> u32 {
 #[inline(always)]
 fn redirect(number: u32) -> u32 {
     maps::REDIRECT_DEVS.redirect(number, 0).unwrap_or_else(|_| {
-        let ifindex = maps::INTERFACES.get(number).map_or(0, |interface| interface.ifindex);
+        let ifindex =
+            maps::globals().interfaces.get(barrier_index(number as usize)).map_or(0, |interface| interface.ifindex);
         log::record(ErrorKind::InterfaceMissing, ifindex.into());
         XDP_ABORTED
     })
@@ -201,7 +206,9 @@ pub(crate) fn redirector_decap(ctx: XdpContext) -> u32 {
     // SAFETY: as above.
     let heartbeat = unsafe { &mut (*context).heartbeat };
     let reason = decap::run(&mut XdpFrame::new(&ctx), &BackendTables, heartbeat);
-    maps::count(reason);
+    if let Some(counter) = maps::DECAP_REASONS.get(reason as u32) {
+        counter.add(1);
+    }
     match reason.action() {
         XdpAction::Drop => XDP_DROP,
         XdpAction::Transmit => XDP_TX,

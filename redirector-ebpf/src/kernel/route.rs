@@ -8,9 +8,11 @@ use aya_ebpf::helpers::generated::bpf_fib_lookup as fib_lookup;
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::packet::headers::Mac;
-use redirector_ebpf::tables::{NeighbourKey, NextHopUse, Route};
+use redirector_ebpf::tables::cpu_block::CpuBlock;
+use redirector_ebpf::tables::{CachedRoute, NeighbourKey, NextHopUse, ROUTE_CACHE_BITS, Route};
+use redirector_ebpf::verifier::{masked, store_volatile};
 
-use super::maps::{self, CachedRoute, ROUTE_CACHE_BITS};
+use super::maps;
 
 /// How long a route is used without asking the kernel again. A lookup costs more than all the rest of a packet.
 const LIFETIME_NS: u64 = 20_000_000;
@@ -42,7 +44,10 @@ pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Addr
     params.dport = 0;
     params.__bindgen_anon_1.tot_len = 0;
     params.__bindgen_anon_2.flowinfo = 0;
-    params.__bindgen_anon_3.ipv6_src = source.map_or([0; 4], |source| source.words);
+    // SAFETY: all fields of the union are integers.
+    for (index, word) in unsafe { &mut params.__bindgen_anon_3.ipv6_src }.iter_mut().enumerate() {
+        store_volatile(word, source.map_or(0, |source| source.words[index]));
+    }
     params.ifindex = ifindex;
     params.__bindgen_anon_4.ipv6_dst = address.words;
     let size = core::mem::size_of::<bpf_fib_lookup>() as i32;
@@ -72,21 +77,27 @@ pub(super) fn look_up(ctx: &XdpContext, source: Option<&Address>, address: &Addr
 
 /// As [`look_up`], but remembers the routes on which XDP can send. The clients of a range share one entry.
 #[inline(always)]
-pub(super) fn look_up_cached(ctx: &XdpContext, address: &Address, v6: bool, ifindex: u32, now: u64) -> Route {
-    let sample = maps::ROUTE_RANGES.get(v6.into()).and_then(|ranges| ranges.sample(address, now));
-    let address = sample.unwrap_or(address);
+pub(super) fn look_up_cached(
+    ctx: &XdpContext,
+    block: &CpuBlock,
+    address: &Address,
+    v6: bool,
+    ifindex: u32,
+    now: u64,
+) -> Route {
+    let [ranges4, ranges6] = &maps::globals().route_ranges;
+    let address = if v6 { ranges6 } else { ranges4 }.sample(address, now).unwrap_or(address);
     let [a, b, c, d] = address.words;
     // Fibonacci hashing.
     let place = (a ^ b ^ c ^ d).wrapping_mul(0x9e37_79b9) >> (u32::BITS - ROUTE_CACHE_BITS);
-    let Some(cached) = maps::ROUTE_CACHE.get_ptr_mut(place) else { return Route::NONE };
-    // SAFETY: a per-CPU value that only this function uses.
-    let cached = unsafe { &mut *cached };
+    let cell = &block.routes[masked::<{ 1 << ROUTE_CACHE_BITS }>(place as usize)];
+    let cached = cell.get();
     if now < cached.until_ns && cached.v6 == u64::from(v6) && cached.address.same(address) {
         return cached.route;
     }
     let route = look_up(ctx, None, address, v6, ifindex);
     if route.is_direct() {
-        *cached = CachedRoute { address: *address, v6: v6.into(), until_ns: now + LIFETIME_NS, route };
+        cell.set(CachedRoute { address: *address, v6: v6.into(), until_ns: now + LIFETIME_NS, route });
         record_next_hop(route.mac(), now);
     }
     route

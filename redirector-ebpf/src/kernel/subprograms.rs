@@ -6,6 +6,7 @@
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::program;
 use redirector_ebpf::packet::{Frame, Packet};
+use redirector_ebpf::pipeline::fast_path::{Arrival, Framing};
 use redirector_ebpf::pipeline::flow::BucketKind;
 use redirector_ebpf::pipeline::owner::NodeList;
 use redirector_ebpf::pipeline::route::Hop;
@@ -16,6 +17,7 @@ use redirector_ebpf::pipeline::{
 };
 use redirector_ebpf::reason::{Reason, Verdict};
 use redirector_ebpf::tables::eviction::Evictable;
+use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::passive_check::{SampleKey, SampleTarget};
 use redirector_ebpf::tables::trace::switch;
 use redirector_ebpf::tables::{ForwardedBy, Service, Tables, XdpInterface};
@@ -25,7 +27,7 @@ use super::frame::XdpFrame;
 use super::log::{self, ErrorKind};
 use super::repeat::repeat;
 use super::tables::MapTables;
-use super::{maps, trace};
+use super::{counters, fast_path, maps, trace};
 
 /// A null XDP context for the global functions, which access only maps. The verifier rejects any use of it.
 const NO_PACKET: XdpContext = XdpContext { ctx: core::ptr::null_mut() };
@@ -242,7 +244,7 @@ pub(super) fn tail_call(ctx: &XdpContext, program: u32) -> Verdict {
     // SAFETY: the map is an array of programs of this type.
     unsafe { maps::PROGRAMS.tail_call(ctx, program) };
     log::record(ErrorKind::ProgramMissing, 0);
-    maps::count(Reason::TablesMissing);
+    counters::count(Reason::TablesMissing);
     Verdict { reason: Reason::TablesMissing, interface: 0 }
 }
 
@@ -367,6 +369,32 @@ impl Subprograms for MapTables<'_> {
     #[inline(always)]
     fn snat<F: Frame>(&self, _: &mut F, _: &mut PacketContext) -> Verdict {
         tail_call(self.ctx, program::SNAT)
+    }
+
+    #[inline(always)]
+    fn open_flow<F: Frame>(&self, _: &mut F, arrival: Arrival<'_>) -> Option<Verdict> {
+        fast_path::open_flow(self.ctx, arrival)
+    }
+
+    #[inline(always)]
+    fn continue_flow<F: Frame>(
+        &self,
+        _: &mut F,
+        arrival: Arrival<'_>,
+        index: u32,
+        entry: FlowEntry,
+    ) -> Option<Verdict> {
+        fast_path::continue_flow(self.ctx, arrival, index, entry)
+    }
+
+    #[inline(always)]
+    fn leased_request<F: Frame>(&self, _: &mut F, arrival: Arrival<'_>) -> Option<Verdict> {
+        fast_path::leased_request(self.ctx, arrival)
+    }
+
+    #[inline(always)]
+    fn leased_reply<F: Frame>(&self, _: &mut F, framing: Framing) -> Option<Verdict> {
+        fast_path::leased_reply(self.ctx, framing)
     }
 
     #[inline(always)]

@@ -9,24 +9,25 @@ use redirector_ebpf::packet::{Address, Tuple};
 use redirector_ebpf::pipeline::admission;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
+use redirector_ebpf::tables::cpu_block::CpuBlock;
 use redirector_ebpf::tables::eviction::Victim;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, SharedRecord, Timestamp};
-use redirector_ebpf::tables::flow_layout::FlowLayout;
+use redirector_ebpf::tables::flow::{
+    FlowEntry, FlowLayout, FlowRecord, FlowRecord4, FlowRecord6, Search, SharedRecord, Timestamp,
+};
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
 use redirector_ebpf::tables::outage::Outage;
-use redirector_ebpf::tables::path::alive;
 use redirector_ebpf::tables::snat::{Places, PortClaims, PortShare, SavedSyn};
 use redirector_ebpf::tables::{
     Backend, Bucket, ClosedService, DeniedKey, FlowSample, ForwardedBy, FragmentKey, HeartbeatConfig, HeldVip, LinkRx,
     LinkTx, LocalNode, LocalStatus, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet, Path, PathMonitorConfig,
-    PathMonitorRx, PathMonitorTx, Pool, PoolOverride, RateLimit, Route, SegmentId, Service, ServiceCacheSet,
-    ServiceKey, Slot, Tables, Traffic, Vip, XdpInterface,
+    PathMonitorRx, PathMonitorTx, Pool, PoolOverride, RATE_LIMITS, RateLimit, Route, SegmentId, Service,
+    ServiceCacheSet, ServiceKey, Slot, Tables, Vip, XdpInterface,
 };
-use redirector_ebpf::verifier::barrier_index;
+use redirector_ebpf::verifier::{barrier_index, in_register, masked};
 
 use super::flow_table::{self, record4, record6};
-use super::{clock, flow_event, maps, route};
+use super::{clock, counters, flow_event, maps, route};
 
 /// A node's maps.
 pub(crate) struct MapTables<'a> {
@@ -37,15 +38,6 @@ impl<'a> MapTables<'a> {
     #[inline(always)]
     pub(crate) fn new(ctx: &'a XdpContext) -> Self {
         Self { ctx }
-    }
-}
-
-#[inline(always)]
-fn add(traffic: *mut Traffic, bytes: u64) {
-    // SAFETY: a valid pointer into a per-CPU value.
-    unsafe {
-        (*traffic).packets += 1;
-        (*traffic).bytes += bytes;
     }
 }
 
@@ -61,22 +53,6 @@ fn count_denied(key: u32) -> bool {
         // If the table is full, only the reason's own counter counts the packet.
         None => maps::DENIED.insert(key, 1, 0).is_ok(),
     }
-}
-
-/// Counts a new connection. It is a global function, which the verifier checks once for all callers.
-#[inline(never)]
-#[unsafe(no_mangle)]
-extern "C" fn count_connection(service: u32, backend: u32) -> u32 {
-    let count = |traffic: Option<*mut Traffic>| {
-        if let Some(traffic) = traffic {
-            // SAFETY: a valid pointer into a per-CPU value.
-            unsafe { (*traffic).connections += 1 }
-        }
-    };
-    count(maps::SERVICE_TRAFFIC.get_ptr_mut(service));
-    count(maps::SERVICE_TRAFFIC.get_ptr_mut(Traffic::ALL_SERVICES));
-    count(maps::BACKEND_TRAFFIC.get_ptr_mut(backend).map(<*mut _>::cast));
-    0
 }
 
 /// Reads the fragment table. It is a global function, which the verifier checks once for all callers.
@@ -99,17 +75,29 @@ extern "C" fn store_fragment(key: u64, word: u64, owner: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn try_acquire(service: u32, limit: u32, rate: u32) -> u32 {
-    let word = maps::RATE_LIMITS.get(service).and_then(|limits| limits.get(barrier_index(limit as usize)));
-    admission::try_acquire(word, rate, clock::now()).into()
+    let limits = maps::cpu_block().map(|block| rate_limits(block, service as u16));
+    let word = limits.and_then(|limits| limits.get(barrier_index(limit as usize)));
+    admission::try_acquire(word, rate, admission::clock_of(service as u16, clock::now())).into()
 }
 
 /// The same for the limit of a source prefix.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn try_acquire_for_source(service: u32, prefix: u64) -> u32 {
-    let Some(node) = maps::LOCAL_NODE.get(0) else { return 1 };
+    let node = &maps::globals().node;
     let cell = |index| maps::SOURCE_LIMITS.get_ptr_mut(index).map(word);
     admission::try_acquire_for_source(node, service as u16, prefix, clock::now(), cell).into()
+}
+
+/// Returns an element of an array whose length is a power of two. The index wraps.
+#[inline(always)]
+pub(super) fn element<T, const N: usize>(array: &[T; N], index: impl Into<u32>) -> &T {
+    in_register(&array[masked::<N>(index.into() as usize)])
+}
+
+#[inline(always)]
+fn rate_limits(block: &CpuBlock, service: u16) -> &[SharedU64; RATE_LIMITS] {
+    element(&block.rate_limits, service)
 }
 
 /// Converts a map's word into a shared one.
@@ -122,18 +110,18 @@ fn word<'a>(value: *mut u64) -> &'a SharedU64 {
 impl Tables for MapTables<'_> {
     #[inline(always)]
     fn node(&self) -> Option<&LocalNode> {
-        maps::LOCAL_NODE.get(0)
+        Some(&maps::globals().node)
     }
 
     #[inline(always)]
     fn ingress(&self) -> Option<(u8, &XdpInterface)> {
-        let number = maps::ingress();
-        maps::INTERFACES.get(number).map(|interface| (number as u8, interface))
+        let number = maps::ingress() as u8;
+        Some((number, self.interface(number)?))
     }
 
     #[inline(always)]
     fn interface(&self, number: u8) -> Option<&XdpInterface> {
-        maps::INTERFACES.get(u32::from(number))
+        Some(element(&maps::globals().interfaces, number))
     }
 
     #[inline(always)]
@@ -144,12 +132,13 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn service_cache_set(&self, set: u32) -> Option<&ServiceCacheSet> {
-        maps::SERVICE_CACHE.get_value(0, &set)
+        let globals = maps::globals();
+        Some(element(&globals.service_cache, globals.service_cache_start.load() as u32 + set))
     }
 
     #[inline(always)]
     fn vip_filter_word(&self, word: u32) -> Option<u64> {
-        maps::VIP_FILTER.get(word).copied()
+        Some(*element(&maps::globals().vip_filter, word))
     }
 
     #[inline(always)]
@@ -213,7 +202,7 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn pool(&self, id: u16) -> Option<&Pool> {
-        maps::POOLS.get(u32::from(id))
+        Some(element(&maps::globals().pools, id))
     }
 
     #[inline(always)]
@@ -228,12 +217,12 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn alive(&self) -> Option<&NodeSet> {
-        maps::ALIVE_NODES.get(0)
+        Some(&maps::globals().alive)
     }
 
     #[inline(always)]
     fn unfit(&self) -> Option<&NodeSet> {
-        maps::UNFIT_NODES.get(0)
+        Some(&maps::globals().unfit)
     }
 
     #[inline(always)]
@@ -250,22 +239,22 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn backend(&self, id: u16) -> Option<Backend> {
-        maps::BACKENDS.get(u32::from(id)).copied()
+        Some(*element(&maps::globals().backends, id))
     }
 
     #[inline(always)]
     fn path(&self, id: u16) -> Option<&Path> {
-        maps::PATHS.get(u32::from(id))
+        Some(&element(&maps::globals().paths, id).path)
     }
 
     #[inline(always)]
     fn path_alive(&self, id: u16) -> u64 {
-        maps::PATH_ALIVE.get(u32::from(id)).map_or(alive::OFF, |alive| alive.load())
+        element(&maps::globals().paths, id).alive.load()
     }
 
     #[inline(always)]
     fn neighbour(&self, id: u32) -> u64 {
-        maps::NEIGHBOURS.get(id).copied().unwrap_or(0)
+        element(&maps::globals().neighbours, id).load()
     }
 
     #[inline(always)]
@@ -276,9 +265,7 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn set_neighbour_mac(&self, id: u32, mac: u64) {
-        if let Some(value) = maps::NEIGHBOURS.get_ptr_mut(id) {
-            word(value).store(mac);
-        }
+        element(&maps::globals().neighbours, id).store(mac);
     }
 
     #[inline(always)]
@@ -307,8 +294,8 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn client_route(&self, address: &Address, v6: bool) -> Route {
-        let Some((_, interface)) = self.ingress() else { return Route::NONE };
-        route::look_up_cached(self.ctx, address, v6, interface.ifindex, self.now())
+        let (Some(block), Some((_, interface))) = (maps::cpu_block(), self.ingress()) else { return Route::NONE };
+        route::look_up_cached(self.ctx, block, address, v6, interface.ifindex, self.now())
     }
 
     #[inline(always)]
@@ -329,8 +316,8 @@ impl Tables for MapTables<'_> {
     }
 
     #[inline(always)]
-    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> u32 {
-        if v6 { flow_table::search_flows6(flow_bits) } else { flow_table::search_flows4(flow_bits) }
+    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> Search {
+        Search(if v6 { flow_table::search_flows6(flow_bits) } else { flow_table::search_flows4(flow_bits) })
     }
 
     #[inline(always)]
@@ -435,12 +422,12 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn rate_limit(&self, service: u16, limit: RateLimit) -> Option<&SharedU64> {
-        Some(&maps::RATE_LIMITS.get(service.into())?[limit as usize])
+        Some(&rate_limits(maps::cpu_block()?, service)[limit as usize])
     }
 
     #[inline(always)]
     fn shed_relief(&self) -> u8 {
-        maps::SHED_RELIEF.get(0).map_or(0, |relief| *relief as u8)
+        maps::cpu_block().map_or(0, |block| block.shed_relief.load() as u8)
     }
 
     #[inline(always)]
@@ -500,7 +487,7 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn flow_sample(&self, cell: u32) -> Option<&FlowSample> {
-        maps::FLOW_SAMPLES.get(cell)
+        Some(element(&maps::globals().flow_samples, cell))
     }
 
     #[inline(always)]
@@ -516,7 +503,7 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn count(&self, reason: Reason) {
-        maps::count(reason);
+        counters::count(reason);
     }
 
     #[inline(always)]
@@ -526,24 +513,33 @@ impl Tables for MapTables<'_> {
 
     #[inline(always)]
     fn count_service(&self, service: u16, bytes: u64) {
-        if let Some(traffic) = maps::SERVICE_TRAFFIC.get_ptr_mut(u32::from(service)) {
-            add(traffic, bytes);
+        if let Some(block) = maps::cpu_block() {
+            counters::count_service(block, service.into(), bytes);
         }
     }
 
     #[inline(always)]
     fn count_backend(&self, backend: u16, rank: u8, bytes: u64) {
-        if let Some(ranks) = maps::BACKEND_TRAFFIC.get_ptr_mut(u32::from(backend)) {
-            // Older verifiers forget the bounds of a spilled number, so the compiler must keep the mask.
-            let rank = barrier_index(rank.into()) & 3;
-            // SAFETY: the rank is masked to the array's four.
-            add(unsafe { ranks.cast::<Traffic>().add(rank) }, bytes);
+        if let Some(block) = maps::cpu_block() {
+            counters::count_backend(block, backend.into(), rank.into(), bytes);
         }
     }
 
     #[inline(always)]
     fn count_connection(&self, service: u16, backend: u16) {
-        count_connection(service.into(), backend.into());
+        counters::count_connection(service.into(), backend.into());
+    }
+
+    #[inline(always)]
+    fn count_sent(&self, reason: Reason, service: Option<u16>, backend: u16, rank: u8, bytes: u64) {
+        let Some(block) = maps::cpu_block() else { return };
+        counters::count_reason(block, reason);
+        if let Some(service) = service {
+            counters::count_service(block, service.into(), bytes);
+        }
+        if backend != 0 {
+            counters::count_backend(block, backend.into(), rank.into(), bytes);
+        }
     }
 }
 

@@ -7,10 +7,12 @@ use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::path_liveness::{self, PathLivenessTables};
 use redirector_ebpf::peer_liveness::{self, PeerLivenessTables, ROUND};
 use redirector_ebpf::tables::NodeSet;
+use redirector_ebpf::tables::globals::IDS;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell,
 };
 use redirector_ebpf::tables::path_monitor::{PATHS_PER_ROUND, PathMonitorRx, PathMonitorTx};
+use redirector_ebpf::verifier::masked;
 
 use super::log;
 use super::maps::{self, TimerCell};
@@ -37,7 +39,7 @@ impl PeerLivenessTables for MapLiveness {
 
     #[inline(always)]
     fn timer_state(&self) -> Option<&TimerState> {
-        maps::TIMER_STATE.get(0)
+        Some(&maps::globals().timer)
     }
 
     #[inline(always)]
@@ -79,7 +81,7 @@ impl PathLivenessTables for MapLiveness {
 
     #[inline(always)]
     fn path_alive_word(&self, path: u16) -> Option<&SharedU64> {
-        maps::PATH_ALIVE.get(u32::from(path))
+        Some(&maps::globals().paths[masked::<IDS>(path.into())].alive)
     }
 
     #[inline(always)]
@@ -142,16 +144,17 @@ fn check_peers(now: u64) -> Option<()> {
     peer_liveness::decide_round(&MapLiveness, can_suspect)?;
     repeat(peers, |index| update_peer(index));
 
-    let node = maps::LOCAL_NODE.get_ptr_mut(0)?;
-    // SAFETY: the map's value, whose id never changes.
-    let me = unsafe { (*node).id };
+    let me = maps::globals().node.id;
     let is_stale = peer_liveness::check_own_fitness(&MapLiveness, me)?;
     let timer = MapLiveness.timer_state()?;
     peer_liveness::set(&timer.next_alive, me);
-    publish_set(maps::ALIVE_NODES.get_ptr_mut(0)?, &timer.next_alive);
-    publish_set(maps::UNFIT_NODES.get_ptr_mut(0)?, &timer.next_unfit);
-    // SAFETY: a byte of the map's value.
-    unsafe { publish(&raw mut (*node).is_stale, is_stale.into()) };
+    let globals = maps::globals_mut();
+    // SAFETY: fields of the global data.
+    unsafe {
+        publish_set(&raw mut (*globals).alive, &timer.next_alive);
+        publish_set(&raw mut (*globals).unfit, &timer.next_unfit);
+        publish(&raw mut (*globals).node.is_stale, is_stale.into());
+    }
     Some(())
 }
 
@@ -194,9 +197,9 @@ fn wake_agent() -> Option<()> {
 /// Lowers the shed level if the agent has stopped, and begins or ends a drill's simulated outage.
 #[inline(always)]
 fn update_local_node(now: u64) -> Option<()> {
-    let node = maps::LOCAL_NODE.get_ptr_mut(0)?;
-    // SAFETY: the map's value. The agent also writes it, and corrects the level afterwards.
+    // SAFETY: a field of the global data. The agent also writes it, and corrects the level afterwards.
     unsafe {
+        let node = &raw mut (*maps::globals_mut()).node;
         let status = MapLiveness.local_status()?;
         publish(&raw mut (*node).shed_level, peer_liveness::shed_level(&*node, status, now));
         publish(&raw mut (*node).is_in_drill, status.is_in_drill(now).into());

@@ -8,7 +8,6 @@ use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS};
 use aya_ebpf::helpers::{bpf_ktime_get_ns, bpf_ringbuf_query, bpf_xdp_get_buff_len, bpf_xdp_load_bytes};
 use aya_ebpf::programs::XdpContext;
 use redirector_ebpf::abi::UNSENT_REPLY_BYTES;
-use redirector_ebpf::pipeline::admission;
 use redirector_ebpf::tables::{RateLimit, Tables as _, UNSENT_REPLIES_PER_S};
 
 use super::maps;
@@ -25,12 +24,10 @@ pub(super) fn hand_over(ctx: &XdpContext, service: u16) -> u32 {
     let queued =
         unsafe { bpf_ringbuf_query((&raw const maps::UNSENT_REPLIES).cast_mut().cast(), BPF_RB_AVAIL_DATA.into()) };
     // The resets for a flood at one service must leave room for the replies of the others.
-    if queued >= CROWDED_BYTES {
-        let tables = MapTables::new(ctx);
-        let limit = tables.rate_limit(service, RateLimit::UnsentReplies);
-        if !admission::try_acquire(limit, UNSENT_REPLIES_PER_S, tables.now()) {
-            return XDP_PASS;
-        }
+    if queued >= CROWDED_BYTES
+        && !MapTables::new(ctx).try_acquire(service, RateLimit::UnsentReplies, UNSENT_REPLIES_PER_S)
+    {
+        return XDP_PASS;
     }
 
     let Some(record) = maps::UNSENT_SCRATCH.get_ptr_mut(0) else { return XDP_PASS };

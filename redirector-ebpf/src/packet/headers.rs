@@ -16,6 +16,8 @@ unsafe impl Wire for u32 {}
 // SAFETY: as above.
 unsafe impl Wire for u64 {}
 // SAFETY: as above.
+unsafe impl Wire for [u16; 2] {}
+// SAFETY: as above.
 unsafe impl Wire for [u32; 4] {}
 
 macro_rules! wire {
@@ -28,7 +30,7 @@ macro_rules! wire {
 
 wire! {
     Mac = 6, Ethernet = 14, Vlan = 4, Ipv4 = 20, Ipv6 = 40, Ports = 4, Tcp = 20, Udp = 8, Icmp = 8, Extension = 8,
-    Gue = 4, Ipv4Ttl = 4,
+    Gue = 4,
 }
 
 /// Ethernet types.
@@ -143,18 +145,6 @@ pub struct Ipv4 {
     pub src: u32,
     /// Destination.
     pub dst: u32,
-}
-
-/// The part of an IPv4 header that changes with its TTL, from offset 8.
-#[repr(C)]
-#[derive(Clone, Copy, Debug)]
-pub struct Ipv4Ttl {
-    /// Time to live.
-    pub ttl: u8,
-    /// Protocol of the payload.
-    pub protocol: u8,
-    /// Header checksum.
-    pub checksum: u16,
 }
 
 /// The IPv4 flag "don't fragment" in [`Ipv4::fragment`].

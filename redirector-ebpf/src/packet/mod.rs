@@ -125,6 +125,82 @@ impl<const N: usize> HeadMut<'_, N> {
     }
 }
 
+/// The headers of a frame, as a frame of their own. Their length has been checked once, so an access at a constant offset
+/// needs no check. They cannot be resized.
+pub struct Headers<'a> {
+    start: *mut u8,
+    len: usize,
+    frame: PhantomData<&'a mut [u8]>,
+}
+
+impl<'a, const N: usize> From<HeadMut<'a, N>> for Headers<'a> {
+    #[inline(always)]
+    fn from(head: HeadMut<'a, N>) -> Self {
+        Self { start: head.start, len: N, frame: PhantomData }
+    }
+}
+
+impl Headers<'_> {
+    #[inline(always)]
+    fn at(&self, offset: usize, len: usize) -> Option<*mut u8> {
+        (offset + len <= self.len).then(|| self.start.wrapping_add(offset))
+    }
+}
+
+impl Frame for Headers<'_> {
+    #[inline(always)]
+    fn length(&self) -> usize {
+        self.len
+    }
+
+    #[inline(always)]
+    fn linear_length(&self) -> usize {
+        self.len
+    }
+
+    #[inline(always)]
+    fn has_length(&self, len: usize) -> bool {
+        self.len >= len
+    }
+
+    #[inline(always)]
+    fn read<T: Wire>(&self, offset: usize) -> Option<T> {
+        let source = self.at(offset, size_of::<T>())?.cast::<T>();
+        // SAFETY: as in `Head::get`.
+        Some(unsafe { if cfg!(target_arch = "bpf") { source.read() } else { source.read_unaligned() } })
+    }
+
+    #[inline(always)]
+    fn write<T: Wire>(&mut self, offset: usize, header: T) -> Option<()> {
+        let target = self.at(offset, size_of::<T>())?.cast::<T>();
+        // SAFETY: as in `Head::get`.
+        unsafe { if cfg!(target_arch = "bpf") { target.write(header) } else { target.write_unaligned(header) } };
+        Some(())
+    }
+
+    #[inline(always)]
+    fn head<const N: usize>(&self, skipped: u8) -> Option<Head<'_, N>> {
+        // SAFETY: within the headers.
+        self.at(skipped.into(), N).map(|start| unsafe { Head::new(start) })
+    }
+
+    #[inline(always)]
+    fn head_mut<const N: usize>(&mut self, skipped: u8) -> Option<HeadMut<'_, N>> {
+        // SAFETY: within the headers.
+        self.at(skipped.into(), N).map(|start| unsafe { HeadMut::new(start) })
+    }
+
+    #[inline(always)]
+    fn adjust_head(&mut self, _: i32) -> Option<()> {
+        None
+    }
+
+    #[inline(always)]
+    fn truncate(&mut self, _: usize) -> Option<()> {
+        None
+    }
+}
+
 /// Removes the outer headers before the IP packet at offset `inner`. The link-layer addresses stay.
 #[inline(always)]
 pub fn unwrap_to<F: Frame>(frame: &mut F, inner: usize, v6: bool) -> Option<()> {
@@ -309,15 +385,13 @@ impl Packet {
     /// Whether it is the SYN of a new TCP connection.
     #[inline(always)]
     pub fn is_syn(&self) -> bool {
-        self.tuple.protocol == protocol::TCP
-            && self.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN
-            && !matches!(self.kind, PacketKind::Error)
+        self.tcp_flags & (tcp::SYN | tcp::ACK) == tcp::SYN && !matches!(self.kind, PacketKind::Error)
     }
 
     /// Whether it resets a TCP connection.
     #[inline(always)]
     pub fn is_rst(&self) -> bool {
-        self.tuple.protocol == protocol::TCP && self.tcp_flags & tcp::RST != 0
+        self.tcp_flags & tcp::RST != 0
     }
 
     /// Returns the number that acknowledges this TCP segment, in host order.

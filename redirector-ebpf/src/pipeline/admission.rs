@@ -19,6 +19,7 @@ use crate::abi::SOURCE_CELLS;
 use crate::atomic::SharedU64;
 use crate::flow_hash::mix;
 use crate::packet::Packet;
+use crate::tables::cpu_block::SERVICES_PER_CPU;
 use crate::tables::service::option;
 use crate::tables::{DeniedKey, DenyReason, LocalNode, RateLimit, Service, Tables};
 
@@ -114,6 +115,13 @@ pub fn any<T: Tables>(tables: &T, node: &LocalNode, service: &Service, packet: &
 #[inline(always)]
 pub fn is_within_limit<T: Tables>(tables: &T, service: u16, limit: RateLimit, rate: u32) -> bool {
     rate == 0 || tables.try_acquire(service, limit, rate)
+}
+
+/// Returns the time for the rate limits of a service. Services that share their words have clocks that are far apart, so a
+/// time stored by another one looks expired. They restart each other's counts, but cannot use up each other's limits.
+#[inline(always)]
+pub fn clock_of(service: u16, now: u64) -> u64 {
+    now.wrapping_add((u64::from(service) / SERVICES_PER_CPU as u64) << 56)
 }
 
 /// Returns the /24 or the /56 of the packet's source.

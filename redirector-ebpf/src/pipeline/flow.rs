@@ -20,10 +20,10 @@ use crate::flow_hash::FlowHash;
 use crate::packet::{Packet, PacketKind, protocol, tcp};
 use crate::reason::{Reason, StageResult};
 use crate::tables::eviction::Evictable;
-use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Serial, Timestamp, WAYS};
+use crate::tables::flow::{Bucket, FlowEntry, FlowRecord, FlowState, Search, Serial, Timestamp, WAYS, tag_of};
 use crate::tables::snat::Binding;
 use crate::tables::{LocalNode, RateLimit, Service, Tables, eviction};
-use crate::verifier::{barrier_index, barrier_var};
+use crate::verifier::{barrier_index, barrier_var, masked};
 
 /// A change of a flow has reached its copies when its stamp is this many seconds old.
 const REPLICATION_S: u64 = 2;
@@ -32,7 +32,7 @@ const REPLICATION_S: u64 = 2;
 #[derive(Clone, Copy)]
 pub struct FlowLocation<'a> {
     bucket: &'a Bucket,
-    index: u32,
+    search: Search,
     tag: u32,
 }
 
@@ -57,7 +57,7 @@ impl FlowLocation<'_> {
     /// Returns the index of the record of a flow that was found here.
     #[inline(always)]
     pub(super) fn index_of(&self, found: FoundFlow) -> u32 {
-        tuple_index(self.index, found.way)
+        tuple_index(self.search.bucket(), found.way)
     }
 
     /// Runs [`eviction::evict_redundant`] on its bucket. `backend_by_hash` gets the index of a record.
@@ -67,7 +67,7 @@ impl FlowLocation<'_> {
         evictable: Evictable,
         backend_by_hash: impl Fn(u32) -> Option<u16>,
     ) -> Option<usize> {
-        eviction::evict_redundant(self.bucket, evictable, |way| backend_by_hash(tuple_index(self.index, way)))
+        eviction::evict_redundant(self.bucket, evictable, |way| backend_by_hash(tuple_index(self.search.bucket(), way)))
     }
 
     /// Whether a new flow has no room here.
@@ -96,36 +96,35 @@ impl FlowLocation<'_> {
 #[inline(always)]
 pub fn locate<'a, T: Tables>(tables: &'a T, packet: &Packet, hash: FlowHash) -> StageResult<FlowLocation<'a>> {
     let layout = tables.flow_layout(packet.v6);
-    let index = layout.newest().main_bucket(hash.flow_bits());
+    let index = layout.main_bucket(hash.flow_bits());
     let tag = hash.tag();
     if packet.is_syn() {
         // Buckets and record are far apart in memory, and rarely cached. Prefetching overlaps their cache misses.
-        let spare = layout.newest().spare_bucket(hash.flow_bits());
         tables.prefetch_record(packet.v6, tuple_index(index, preferred(tag)));
-        prefetch_bucket(tables, packet.v6, spare);
+        prefetch_bucket(tables, packet.v6, layout.spare_bucket(hash.flow_bits()));
     }
     let bucket = tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?;
-    if FlowEntry(bucket.word(preferred(tag)).load()).tag() == tag || bucket.has_tag(tag) {
-        return Ok(FlowLocation { bucket, index, tag });
+    if FlowEntry(bucket.word(preferred(tag)).load()).tag() == tag {
+        return Ok(FlowLocation { bucket, search: Search::found(index, preferred(tag)), tag });
     }
-    let index = tables.search_flow_table(packet.v6, hash.flow_bits());
-    Ok(FlowLocation { bucket: tables.bucket(packet.v6, index).ok_or(Reason::TablesMissing)?, index, tag })
+    let search = tables.search_flow_table(packet.v6, hash.flow_bits());
+    Ok(FlowLocation { bucket: tables.bucket(packet.v6, search.bucket()).ok_or(Reason::TablesMissing)?, search, tag })
 }
 
-/// Returns the location of the flow in one of its buckets of the newest generation, wherever its entry is.
+/// Returns the location for a new entry in one of a flow's buckets.
 #[inline(always)]
-pub(super) fn locate_newest<'a, T: Tables>(
+pub(super) fn locate_in<'a, T: Tables>(
     tables: &'a T,
     packet: &Packet,
     hash: FlowHash,
     kind: BucketKind,
 ) -> Option<FlowLocation<'a>> {
-    let newest = tables.flow_layout(packet.v6).newest();
+    let layout = tables.flow_layout(packet.v6);
     let index = match kind {
-        BucketKind::Main => newest.main_bucket(hash.flow_bits()),
-        BucketKind::Spare => newest.spare_bucket(hash.flow_bits()),
+        BucketKind::Main => layout.main_bucket(hash.flow_bits()),
+        BucketKind::Spare => layout.spare_bucket(hash.flow_bits()),
     };
-    Some(FlowLocation { bucket: tables.bucket(packet.v6, index)?, index, tag: hash.tag() })
+    Some(FlowLocation { bucket: tables.bucket(packet.v6, index)?, search: Search::missed(index), tag: hash.tag() })
 }
 
 #[inline(always)]
@@ -136,18 +135,19 @@ fn prefetch_bucket<T: Tables>(tables: &T, v6: bool, index: u32) {
 /// Prefetches the likely record of a known flow, so that its cache miss overlaps with that of the bucket.
 #[inline(always)]
 pub(super) fn prefetch_record<T: Tables>(tables: &T, v6: bool, hash: FlowHash) {
-    let index = tables.flow_layout(v6).newest().main_bucket(hash.flow_bits());
+    let index = tables.flow_layout(v6).main_bucket(hash.flow_bits());
     tables.prefetch_record(v6, tuple_index(index, preferred(hash.tag())));
 }
 
 /// Finds the flow's entry. For a SYN the full tuple is compared, so that it cannot take over another flow's entry.
 #[inline(always)]
 pub fn find<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet) -> Option<FoundFlow> {
-    let first = preferred(location.tag);
+    let first = location.search.way()?;
     let entry = FlowEntry(location.bucket.word(first).load());
     if is_of(tables, location, packet, first, entry) {
         return Some(FoundFlow { way: first, entry });
     }
+    // Several flows may share the tag.
     let mut way = 0;
     while way < WAYS {
         let entry = FlowEntry(location.bucket.word(way).load());
@@ -159,12 +159,42 @@ pub fn find<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet)
     None
 }
 
+/// Returns the index of a flow's record and its entry, without reading the record. `None` if the flow is unknown, or shares
+/// its tag with another one.
+#[inline(always)]
+pub(super) fn find_by_tag<T: Tables>(tables: &T, v6: bool, flow_bits: u64) -> Option<(u32, FlowEntry)> {
+    let tag = tag_of(flow_bits);
+    let main = tables.flow_layout(v6).main_bucket(flow_bits);
+    let mut index = tuple_index(main, preferred(tag));
+    let mut entry = FlowEntry(tables.bucket(v6, main)?.word(preferred(tag)).load());
+    if entry.tag() != tag {
+        let search = tables.search_flow_table(v6, flow_bits);
+        index = tuple_index(search.bucket(), search.way()?);
+        entry = FlowEntry(tables.bucket(v6, search.bucket())?.word(index as usize).load());
+    }
+    (entry.tag() == tag && !entry.is_empty() && !entry.ambiguous()).then_some((index, entry))
+}
+
+/// Returns the location of an entry that [`find_by_tag`] has found.
+#[inline(always)]
+pub(super) fn found_at<T: Tables>(
+    tables: &T,
+    v6: bool,
+    index: u32,
+    entry: FlowEntry,
+) -> Option<(FlowLocation<'_>, FoundFlow)> {
+    let (bucket, way) = (index / WAYS as u32, masked::<WAYS>(index as usize));
+    let location =
+        FlowLocation { bucket: tables.bucket(v6, bucket)?, search: Search::found(bucket, way), tag: entry.tag() };
+    Some((location, FoundFlow { way, entry }))
+}
+
 /// Returns the index of the flow's record, and always compares the full tuple. With source NAT, a shared tag would give
 /// one client the replies of another.
 #[inline(always)]
 pub(super) fn find_exactly<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet) -> Option<u32> {
     let FoundFlow { way, entry } = find(tables, location, packet)?;
-    let index = tuple_index(location.index, way);
+    let index = tuple_index(location.search.bucket(), way);
     if tables.is_tuple(packet.v6, index, &packet.tuple) {
         return Some(index);
     }
@@ -180,7 +210,7 @@ fn is_of<T: Tables>(tables: &T, location: &FlowLocation<'_>, packet: &Packet, wa
         return false;
     }
     let compare = entry.ambiguous() || packet.is_syn();
-    !compare || tables.is_tuple(packet.v6, tuple_index(location.index, way), &packet.tuple)
+    !compare || tables.is_tuple(packet.v6, tuple_index(location.search.bucket(), way), &packet.tuple)
 }
 
 /// The way that is searched first, and used for a new entry if it is empty.
@@ -208,7 +238,7 @@ pub fn close<T: Tables>(tables: &T, location: &FlowLocation<'_>, found: FoundFlo
     let closed = entry.refreshed(FlowState::Reset, entry.is_assured(), tables.timestamp());
     let is_stored = !entry.is_closed() && location.bucket.word(way).compare_exchange(entry.0, closed.0);
     if is_stored && node.emit_flow_events != 0 && closed.needs_replication(entry) {
-        tables.emit_flow_event(packet.v6, tuple_index(location.index, way), closed);
+        tables.emit_flow_event(packet.v6, tuple_index(location.search.bucket(), way), closed);
     }
 }
 
@@ -228,7 +258,7 @@ pub(super) fn reopen<T: Tables>(
     let entry = FlowEntry::first(location.tag, new.backend, first_state(packet), old.ambiguous(), now)
         .with_deferred(new.is_deferred && !has_outdated_copies);
     if location.bucket.word(way).compare_exchange(old.0, entry.0)
-        && let Some(record) = tables.shared_record(packet.v6, tuple_index(location.index, way))
+        && let Some(record) = tables.shared_record(packet.v6, tuple_index(location.search.bucket(), way))
     {
         record.renew(now.now);
     }
@@ -309,9 +339,9 @@ pub fn refresh_entry<T: Tables>(
         return;
     }
     if after.needs_replication(before) || after.ends_long_pause(before, &node.idle) {
-        tables.emit_flow_event(packet.v6, tuple_index(location.index, way), after);
+        tables.emit_flow_event(packet.v6, tuple_index(location.search.bucket(), way), after);
     } else if after.is_assured() && !before.is_assured() {
-        tables.defer_flow(packet.v6, tuple_index(location.index, way));
+        tables.defer_flow(packet.v6, tuple_index(location.search.bucket(), way));
     }
 }
 
@@ -367,7 +397,7 @@ pub(super) fn first_state(packet: &Packet) -> FlowState {
 #[inline(always)]
 pub(super) fn has_room<T: Tables>(tables: &T, node: &LocalNode, service: u16, location: &FlowLocation<'_>) -> bool {
     let rate = node.flow_inserts_per_s;
-    let allows = |word| admission::after_event(word, rate, tables.now()).is_some();
+    let allows = |word| admission::after_event(word, rate, admission::clock_of(service, tables.now())).is_some();
     !location.is_full() && (rate == 0 || tables.rate_limit(service, RateLimit::Inserts).is_none_or(allows))
 }
 
@@ -400,7 +430,7 @@ pub(super) fn insert<T: Tables>(
         // Another CPU took the way first. The flow's next packet tries again.
         return false;
     }
-    tables.store_record(packet.v6, tuple_index(location.index, way), &first_record(packet, service.id, now));
+    tables.store_record(packet.v6, tuple_index(location.search.bucket(), way), &first_record(packet, service.id, now));
     tables.count(if old.is_empty() { Reason::FlowInserted } else { Reason::FlowEvicted });
     true
 }
@@ -425,7 +455,7 @@ fn first_record(packet: &Packet, service: u16, now: Timestamp) -> FlowRecord {
 #[inline(always)]
 pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend: u16) -> Option<()> {
     let location = locate(tables, &context.packet, context.hash).ok()?;
-    if location.bucket.has_tag(location.tag) {
+    if location.search.way().is_some() {
         return None;
     }
     let now = tables.timestamp();
@@ -433,8 +463,8 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
-        let is_own =
-            tables.record(context.packet.v6, tuple_index(location.index, way))?.service == context.service_id();
+        let is_own = tables.record(context.packet.v6, tuple_index(location.search.bucket(), way))?.service
+            == context.service_id();
         let entry = FlowEntry(location.bucket.word(way).load());
         let priority =
             if is_replaceable(entry, is_own) { entry.eviction_priority() + u64::from(entry.is_empty()) } else { 0 };
@@ -444,7 +474,8 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
     }
     let way = best as usize & (WAYS - 1);
     let old = FlowEntry(location.bucket.word(way).load());
-    let is_own = tables.record(context.packet.v6, tuple_index(location.index, way))?.service == context.service_id();
+    let is_own =
+        tables.record(context.packet.v6, tuple_index(location.search.bucket(), way))?.service == context.service_id();
     if !is_replaceable(old, is_own) || !is_within_insert_limit(tables, tables.node()?, context.service_id()) {
         return None;
     }
@@ -457,7 +488,7 @@ pub fn replace_handshake<T: Tables>(tables: &T, context: &PacketContext, backend
     let packet = &context.packet;
     tables.store_record(
         packet.v6,
-        tuple_index(location.index, way),
+        tuple_index(location.search.bucket(), way),
         &first_record(packet, service, tables.timestamp()),
     );
     tables.count(Reason::FlowEvicted);
@@ -486,7 +517,7 @@ fn find_free_way<T: Tables>(
     yields_to: impl Fn(u32) -> bool,
 ) -> Option<(usize, FlowEntry, bool)> {
     let first = preferred(location.tag);
-    if FlowEntry(location.bucket.word(first).load()).is_empty() && !location.bucket.has_tag(location.tag) {
+    if FlowEntry(location.bucket.word(first).load()).is_empty() && location.search.way().is_none() {
         return Some((first, FlowEntry(0), false));
     }
     // Nearly all buckets have an empty way. This is its number plus 1; 0: none.
@@ -509,6 +540,6 @@ fn find_free_way<T: Tables>(
     if empty != 0 {
         return Some(((empty - 1) as usize & (WAYS - 1), FlowEntry(0), ambiguous != 0));
     }
-    let (way, entry) = tables.choose_victim(v6, location.index, service.id).confirm(location.bucket)?;
-    (!yields_to(tuple_index(location.index, way))).then_some((way, entry, ambiguous != 0))
+    let (way, entry) = tables.choose_victim(v6, location.search.bucket(), service.id).confirm(location.bucket)?;
+    (!yields_to(tuple_index(location.search.bucket(), way))).then_some((way, entry, ambiguous != 0))
 }

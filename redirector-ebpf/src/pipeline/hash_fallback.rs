@@ -72,14 +72,14 @@ pub fn evict_redundant_flow<T: Subprograms>(
     evictable: Evictable,
 ) -> Option<()> {
     let opens_no_flow = matches!(context.packet.kind, PacketKind::Error | PacketKind::LaterFragment);
-    if opens_no_flow || !flow::locate_newest(tables, &context.packet, context.hash, BucketKind::Main)?.overflows() {
+    if opens_no_flow || !flow::locate_in(tables, &context.packet, context.hash, BucketKind::Main)?.overflows() {
         return None;
     }
     // Only an empty way counts as room in the spare bucket: other services' unassured entries stay, except in a flood.
-    if flow::locate_newest(tables, &context.packet, context.hash, BucketKind::Spare)?.has_empty_way() {
+    if flow::locate_in(tables, &context.packet, context.hash, BucketKind::Spare)?.has_empty_way() {
         return None;
     }
-    let location = flow::locate_newest(tables, &context.packet, context.hash, bucket)?;
+    let location = flow::locate_in(tables, &context.packet, context.hash, bucket)?;
     location.evict_redundant(evictable, |index| tables.backend_by_hash(context, index))?;
     // From this counter, drains and migrations learn that an open connection has no entry.
     tables.count(Reason::FlowBucketFull);

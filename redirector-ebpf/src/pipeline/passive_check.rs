@@ -12,7 +12,7 @@
 use super::context::PacketContext;
 use super::destination::Destination;
 use super::subprograms::Subprograms;
-use crate::packet::headers::{Ipv6, Tcp};
+use crate::packet::headers::Tcp;
 use crate::packet::tcp::{ACK, FIN, PSH, RST, SYN};
 use crate::packet::{Frame, Packet, PacketKind, Tuple, protocol};
 use crate::tables::passive_check::{SampleKey, SampleProgress, SampleTarget, state};
@@ -47,35 +47,35 @@ pub(super) fn record_request<F: Frame, T: Subprograms>(frame: &F, tables: &T, pa
     if !matches!(packet.kind, PacketKind::Unfragmented) {
         return;
     }
+    // Most flows have no sample.
+    let key = SampleKey::new(&packet.tuple, target.backend());
+    if !is_first(packet.tcp_flags) && tables.flow_sample(key.cell()).is_none_or(|sample| sample.key() != key) {
+        return;
+    }
     let number = match frame.read::<Tcp>(packet.l4.into()) {
         Some(header) if packet.tcp_flags & SYN != 0 => header.seq,
         Some(header) => header.ack,
         // A short datagram. Its number is not used.
         None => 0,
     };
-    let mut tuple = packet.tuple;
-    // Keeping the VIP on the stack until here costs a fifth more verified instructions on Linux 6.1.
-    if packet.v6 {
-        let Some(header) = frame.read::<Ipv6>(packet.l3.into()) else { return };
-        tuple.dst.words = header.dst;
-    }
-    tables.update_sample(SampleKey::new(&tuple, target.backend()), target, packet.tcp_flags, number);
+    tables.update_sample(key, target, packet.tcp_flags, number);
 }
 
-/// Applies a client's packet to its cell. A datagram has no flags. For `number`, see [`SampleProgress::number`].
+/// Whether a packet with these flags may begin a sample: it is a SYN or a datagram.
+#[inline(always)]
+fn is_first(tcp_flags: u8) -> bool {
+    tcp_flags & (SYN | ACK) == SYN || tcp_flags == 0
+}
+
+/// Applies a client's packet to its cell, if it is the first one or the cell has its flow. A datagram has no flags. For `number`, see [`SampleProgress::number`].
 #[inline(always)]
 pub fn update_sample<T: Tables>(tables: &T, key: SampleKey, target: SampleTarget, tcp_flags: u8, number: u32) {
     let Some(sample) = tables.flow_sample(key.cell()) else { return };
     let is_syn = tcp_flags & (SYN | ACK) == SYN;
-    let is_first = is_syn || tcp_flags == 0;
-    if !is_first && sample.key() != key {
-        return;
-    }
-
     let now_ms = tables.timestamp().milliseconds;
     let delay_ms = now_ms.saturating_sub(sample.began_at_ms());
     let before = sample.progress();
-    if !is_first {
+    if !is_first(tcp_flags) {
         let next = next_state(before, tcp_flags, number);
         if next != before.state() {
             sample.set_progress(SampleProgress::new(next, number, delay_ms));

@@ -66,7 +66,8 @@ pub(super) fn select_target<'a, T: Tables>(
     {
         return None;
     }
-    let choice = first_alive(tables, &backend)?;
+    // Read again, so that the paths take no registers during the checks.
+    let choice = first_alive(tables, &tables.backend(id)?)?;
     Some(Target { path: tables.path(choice.path)?, backend: id, rank: choice.rank })
 }
 

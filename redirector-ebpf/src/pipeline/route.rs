@@ -33,7 +33,7 @@ use crate::tables::flow::FlowEntry;
 use crate::tables::path::alive;
 use crate::tables::service::option;
 use crate::tables::snat::Binding;
-use crate::tables::{BackendState, LocalNode, NodeSet, RateLimit, Service, Tables};
+use crate::tables::{BackendState, LocalNode, NodeSet, RateLimit, Service, Slot, Tables};
 
 /// Rounds that one CPU starts in a second for a service's unknown segments. Each costs a hop for each node, so without
 /// a limit a flood of ACKs would multiply.
@@ -205,9 +205,25 @@ pub fn keeps_its_ports(list: NodeList, unfit: &NodeSet, member: u8) -> bool {
     list.owner() == member || list.contains(member) && !unfit.contains(member)
 }
 
+/// Whether this node opens the flows of stable Maglev entries, whatever the other nodes do. That is the usual case, and
+/// needs no list.
+#[inline(always)]
+pub(super) fn is_fit_opener<T: Tables>(
+    tables: &T,
+    slot: &Slot,
+    me: u8,
+    service: &Service,
+    packet: &Packet,
+) -> Option<bool> {
+    let is_any_rank_enough = packet.is_syn() && !service.is_opened_by_owner();
+    let ranks = NodeList(u32::from_le_bytes(slot.ranks).into());
+    let is_fit = tables.alive()?.contains(me) && !tables.unfit()?.contains(me);
+    Some(is_fit && (ranks.owner() == me || is_any_rank_enough && ranks.contains(me)))
+}
+
 /// Whether this node opens the flow of a client's packet that it does not know.
 #[inline(always)]
-pub(super) fn opens_here<T: Tables>(
+fn opens_here<T: Tables>(
     tables: &T,
     node: &LocalNode,
     service: &Service,

@@ -2,12 +2,14 @@
 //! subprogram, or a tail call, which returns only if its program is missing. On the host they are plain calls.
 
 use super::context::PacketContext;
+use super::fast_path::{Arrival, Framing};
 use super::flow::BucketKind;
 use super::owner::NodeList;
 use super::route::Hop;
 use crate::packet::{Frame, Packet};
 use crate::reason::Verdict;
 use crate::tables::eviction::Evictable;
+use crate::tables::flow::FlowEntry;
 use crate::tables::passive_check::{SampleKey, SampleTarget};
 use crate::tables::{ForwardedBy, Service, Tables, XdpInterface};
 
@@ -62,6 +64,20 @@ pub trait Subprograms: Tables {
     fn translate<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
     /// [`snat::run`](super::snat::run), as a tail call.
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict;
+    /// [`open_flow`](super::fast_path::tracking::open_flow).
+    fn open_flow<F: Frame>(&self, frame: &mut F, arrival: Arrival<'_>) -> Option<Verdict>;
+    /// [`continue_flow`](super::fast_path::tracking::continue_flow).
+    fn continue_flow<F: Frame>(
+        &self,
+        frame: &mut F,
+        arrival: Arrival<'_>,
+        index: u32,
+        entry: FlowEntry,
+    ) -> Option<Verdict>;
+    /// [`leased_request`](super::fast_path::snat::leased_request).
+    fn leased_request<F: Frame>(&self, frame: &mut F, arrival: Arrival<'_>) -> Option<Verdict>;
+    /// [`leased_reply`](super::fast_path::snat::leased_reply).
+    fn leased_reply<F: Frame>(&self, frame: &mut F, framing: Framing) -> Option<Verdict>;
     /// [`fast_path::snat::request`](super::fast_path::snat::request), as a tail call.
     fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict>;
     /// [`fast_path::snat::reply`](super::fast_path::snat::reply), as a tail call.

@@ -3,7 +3,7 @@
 use super::context::{PacketContext, Summation};
 use crate::packet::Frame;
 use crate::packet::checksum::{fold, halves};
-use crate::verifier::barrier_ref;
+use crate::verifier::{barrier_index, barrier_ref};
 
 /// Bytes that one round adds.
 const CHUNK: u32 = 32;
@@ -13,11 +13,12 @@ const CHUNK: u32 = 32;
 #[inline(always)]
 pub(super) fn finish<F: Frame, const LEN_MAX: u32>(frame: &mut F, context: &mut PacketContext) -> Option<()> {
     let sum_of = |words: [u32; 4]| halves(words[0]) + halves(words[1]) + halves(words[2]) + halves(words[3]);
-    let mut round = 0;
-    while round < LEN_MAX / CHUNK
+    // A whole word, since older verifiers lose count when half of one is spilled.
+    let mut round = 0_usize;
+    while round < (LEN_MAX / CHUNK) as usize
         && add(context, CHUNK, |at| Some(sum_of(frame.read(at)?) + sum_of(frame.read(at + 16)?)))?
     {
-        round += 1;
+        round = barrier_index(round + 1);
     }
 
     // The rest is shorter than a chunk, so each power of two fits at most once.

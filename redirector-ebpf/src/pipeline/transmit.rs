@@ -5,37 +5,22 @@
 
 use super::mark::{self, Mark};
 use crate::flow_hash::FlowHash;
-use crate::forward_header::{self, ForwardHeader};
-use crate::packet::headers::{DONT_FRAGMENT, Gue, Ipv4Ttl, Vlan, ethertype};
-use crate::packet::{Address, Frame, HeadMut, Packet, checksum, protocol};
+use crate::forward_header::ForwardHeader;
+use crate::packet::headers::{DONT_FRAGMENT, Gue, Vlan, ethertype};
+use crate::packet::{Frame, HeadMut, Packet, checksum, protocol};
 use crate::reason::{Reason, StageResult};
 use crate::tables::path::{RESOLVED, kind};
 use crate::tables::{Path, Tables};
-
-/// TTL of outer headers.
-const OUTER_TTL: u8 = 64;
 
 /// Length of a link-layer header without tags.
 const ETHERNET: u16 = 14;
 
 const MAC_MASK: u64 = 0xffff_ffff_ffff;
 
-/// Bytes that a path adds before the IP packet, without the link-layer header.
-#[inline(always)]
-fn overhead(path: &Path) -> usize {
-    let ip = if path.outer_v6 != 0 { 40 } else { 20 };
-    match path.kind {
-        kind::IPIP => ip,
-        kind::GUE => ip + 12,
-        kind::HOP => ip + forward_header::OVERHEAD,
-        _ => 0,
-    }
-}
-
 /// Maximum length of an IP packet on this path. Its sender gets it as the MTU.
 #[inline(always)]
 pub fn max_packet_len(path: &Path) -> u16 {
-    path.mtu.saturating_sub(overhead(path) as u16)
+    path.mtu.saturating_sub(path.overhead)
 }
 
 /// Destination and source MAC address of the outgoing frame, in the lower 48 bits.
@@ -70,7 +55,7 @@ impl Link {
             return Err(Reason::TtlExceeded);
         }
         // XDP cannot fragment, and the link would drop the frame without an ICMP error.
-        if usize::from(packet.l3_len) + overhead(path) > usize::from(path.mtu) {
+        if usize::from(packet.l3_len) + usize::from(path.overhead) > usize::from(path.mtu) {
             return Err(Reason::MtuExceeded);
         }
         Ok(Self::new(neighbour, interface.mac))
@@ -134,7 +119,8 @@ pub(super) fn send_any<F: Frame, T: Tables>(
     forward: ForwardHeader,
 ) -> StageResult<()> {
     let link = Link::of(tables, packet, path)?;
-    send(frame, packet, path, &link, hash, packet.v6, Some(forward)).ok_or(Reason::ResizeFailed)?;
+    decrement_ttl(frame, packet).ok_or(Reason::ResizeFailed)?;
+    add_headers(frame, packet, path, &link, || hash.entropy(), Some(forward)).ok_or(Reason::ResizeFailed)?;
     let mark = match path.kind {
         kind::L2 if mark > Mark::FIRST => mark,
         kind::NODE => Mark::DELIVER,
@@ -149,44 +135,43 @@ pub(super) fn write_mark<F: Frame>(frame: &mut F, path: &Path, v6: bool, mark: M
     mark::write(frame, tag_len(path.vlan), v6, mark)
 }
 
-/// Rewrites the packet for its path. None if the frame cannot be resized.
+/// Gives the packet the headers for its path. `entropy` returns [that](FlowHash::entropy) of its flow, which few paths need.
+/// None if the frame cannot be resized.
 #[inline(always)]
-pub(super) fn send<F: Frame>(
+pub(super) fn add_headers<F: Frame>(
     frame: &mut F,
     packet: &Packet,
     path: &Path,
     link: &Link,
-    hash: FlowHash,
-    v6: bool,
+    entropy: impl Fn() -> u16 + Copy,
     forward: Option<ForwardHeader>,
 ) -> Option<()> {
     if !path.is_tunnel() {
-        return send_without_tunnel(frame, packet, link, path.vlan, v6);
+        return link.replace(frame, packet, path.vlan, packet.v6);
     }
-    decrement_ttl(frame, packet, v6)?;
-    let inner = if v6 { protocol::IPV6 } else { protocol::IPIP };
+    let inner = if packet.v6 { protocol::IPV6 } else { protocol::IPIP };
     // The constants add up the headers: Ethernet 14, IPv4 20 or IPv6 40, UDP 8, and GUE 4 or the forward header 24.
     match (path.kind, path.outer_v6, forward) {
-        (kind::IPIP, 0, _) => _ = outer4::<F, 34>(frame, packet, path, hash, inner)?,
-        (kind::IPIP, ..) => _ = outer6::<F, 54>(frame, packet, path, hash, inner)?,
+        (kind::IPIP, 0, _) => _ = outer4::<F, 34>(frame, packet, path, entropy, inner)?,
+        (kind::IPIP, ..) => _ = outer6::<F, 54>(frame, packet, path, entropy, inner)?,
         (kind::HOP, 0, Some(header)) => {
-            let mut head = outer4::<F, 66>(frame, packet, path, hash, protocol::UDP)?;
-            head.put::<34, _>(udp(packet, path, hash, 32));
+            let mut head = outer4::<F, 66>(frame, packet, path, entropy, protocol::UDP)?;
+            head.put::<34, _>(udp(packet, path, entropy, 32));
             head.put::<42, _>(header);
         }
         (kind::HOP, _, Some(header)) => {
-            let mut head = outer6::<F, 86>(frame, packet, path, hash, protocol::UDP)?;
-            head.put::<54, _>(udp(packet, path, hash, 32));
+            let mut head = outer6::<F, 86>(frame, packet, path, entropy, protocol::UDP)?;
+            head.put::<54, _>(udp(packet, path, entropy, 32));
             head.put::<62, _>(header);
         }
         (_, 0, _) => {
-            let mut head = outer4::<F, 46>(frame, packet, path, hash, protocol::UDP)?;
-            head.put::<34, _>(udp(packet, path, hash, 12));
+            let mut head = outer4::<F, 46>(frame, packet, path, entropy, protocol::UDP)?;
+            head.put::<34, _>(udp(packet, path, entropy, 12));
             head.put::<42, _>(Gue { variant: 0, protocol: inner, flags: 0 });
         }
         _ => {
-            let mut head = outer6::<F, 66>(frame, packet, path, hash, protocol::UDP)?;
-            head.put::<54, _>(udp(packet, path, hash, 12));
+            let mut head = outer6::<F, 66>(frame, packet, path, entropy, protocol::UDP)?;
+            head.put::<54, _>(udp(packet, path, entropy, 12));
             head.put::<62, _>(Gue { variant: 0, protocol: inner, flags: 0 });
         }
     }
@@ -202,19 +187,20 @@ pub(super) fn send_without_tunnel<F: Frame>(
     vlan: u16,
     v6: bool,
 ) -> Option<()> {
-    decrement_ttl(frame, packet, v6)?;
+    decrement_ttl(frame, packet)?;
     link.replace(frame, packet, vlan, v6)
 }
 
+/// Counts this node as a hop.
 #[inline(always)]
-fn decrement_ttl<F: Frame>(frame: &mut F, packet: &Packet, v6: bool) -> Option<()> {
+pub(super) fn decrement_ttl<F: Frame>(frame: &mut F, packet: &Packet) -> Option<()> {
     let l3 = usize::from(packet.l3);
-    if v6 {
+    if packet.v6 {
         return frame.write(l3 + 7, packet.ttl - 1);
     }
-    frame.update(l3 + 8, |ip: &mut Ipv4Ttl| {
-        ip.ttl = packet.ttl - 1;
-        ip.checksum = checksum::after_ttl_decrement(ip.checksum);
+    frame.update(l3 + 8, |[ttl_and_protocol, sum]: &mut [u16; 2]| {
+        *ttl_and_protocol -= u16::from_ne_bytes([1, 0]);
+        *sum = checksum::after_ttl_decrement(*sum);
     })
 }
 
@@ -241,22 +227,22 @@ fn outer4<'a, F: Frame, const N: usize>(
     frame: &'a mut F,
     packet: &Packet,
     path: &Path,
-    hash: FlowHash,
+    entropy: impl Fn() -> u16,
     protocol: u8,
 ) -> Option<HeadMut<'a, N>> {
     const VERSION_IHL: u8 = 0x45;
     let mut head = tunnel_room(frame, packet, path)?;
     let len = packet.l3_len + (N as u16 - ETHERNET);
-    let src = tunnel_source(path, hash.entropy()).words[0];
+    let varying = varying_bits(path, entropy);
+    let src = path.local.words[0] | varying;
     let dst = path.remote.words[0];
     let start = u16::from_ne_bytes([VERSION_IHL, packet.tos]);
-    let ttl_and_protocol = u16::from_ne_bytes([OUTER_TTL, protocol]);
-    let sum = u32::from(start)
+    let ttl_and_protocol = u16::from_ne_bytes([Path::OUTER_TTL, protocol]);
+    let sum = path.outer_sum
+        + u32::from(u16::from_ne_bytes([0, packet.tos]))
         + u32::from(len.to_be())
-        + u32::from(DONT_FRAGMENT)
-        + u32::from(ttl_and_protocol)
-        + checksum::halves(src)
-        + checksum::halves(dst);
+        + u32::from(u16::from_ne_bytes([0, protocol]))
+        + checksum::halves(varying);
     let sum = !checksum::fold(sum);
     head.put::<14, _>(pack_4x16([start, len.to_be(), 0, DONT_FRAGMENT]));
     head.put::<22, _>(pack_2x32([pack_2x16([ttl_and_protocol, sum]), src]));
@@ -269,18 +255,19 @@ fn outer6<'a, F: Frame, const N: usize>(
     frame: &'a mut F,
     packet: &Packet,
     path: &Path,
-    hash: FlowHash,
+    entropy: impl Fn() -> u16,
     protocol: u8,
 ) -> Option<HeadMut<'a, N>> {
     let mut head = tunnel_room(frame, packet, path)?;
-    let label = u32::from(hash.entropy());
+    let entropy = entropy();
+    let label = u32::from(entropy);
     let start = (6 << 28 | u32::from(packet.tos) << 20 | label).to_be();
     let len = packet.l3_len + (N as u16 - 54);
-    let rest = pack_2x16([len.to_be(), u16::from_ne_bytes([protocol, OUTER_TTL])]);
-    let local = tunnel_source(path, hash.entropy());
+    let rest = pack_2x16([len.to_be(), u16::from_ne_bytes([protocol, Path::OUTER_TTL])]);
+    let local = &path.local;
     head.put::<14, _>(pack_2x32([start, rest]));
     head.put::<22, _>(pack_2x32([local.words[0], local.words[1]]));
-    head.put::<30, _>(pack_2x32([local.words[2], local.words[3]]));
+    head.put::<30, _>(pack_2x32([local.words[2], local.words[3] | varying_bits(path, || entropy)]));
     head.put::<38, _>(pack_2x32([path.remote.words[0], path.remote.words[1]]));
     head.put::<46, _>(pack_2x32([path.remote.words[2], path.remote.words[3]]));
     Some(head)
@@ -290,22 +277,19 @@ fn outer6<'a, F: Frame, const N: usize>(
 ///
 /// It has no checksum, which is also allowed over IPv6 (RFC 6935, RFC 6936): the inner packet has its own.
 #[inline(always)]
-fn udp(packet: &Packet, path: &Path, hash: FlowHash, overhead: u16) -> u64 {
+fn udp(packet: &Packet, path: &Path, entropy: impl Fn() -> u16, overhead: u16) -> u64 {
     // A dynamic port (RFC 6335) that varies by flow, so that ECMP and RSS spread the tunnel's packets.
-    let source = (0xc000 | hash.entropy() & 0x3fff).to_be();
+    let source = (0xc000 | entropy() & 0x3fff).to_be();
     pack_4x16([source, path.remote_port, (packet.l3_len + overhead).to_be(), 0])
 }
 
-/// The tunnel's source address, with the bits that vary by flow.
+/// The bits that vary by flow in the last word of the tunnel's source address, in network order.
 #[inline(always)]
-fn tunnel_source(path: &Path, entropy: u16) -> Address {
-    let mut local = path.local;
-    if path.source_bits != 0 {
-        let mask = (1u32 << (path.source_bits & 31)) - 1;
-        let last = if path.outer_v6 != 0 { 3 } else { 0 };
-        local.words[last] = (u32::from_be(local.words[last]) & !mask | u32::from(entropy) & mask).to_be();
+fn varying_bits(path: &Path, entropy: impl Fn() -> u16) -> u32 {
+    if path.source_bits == 0 {
+        return 0;
     }
-    local
+    (u32::from(entropy()) & ((1 << (path.source_bits & 31)) - 1)).to_be()
 }
 
 /// Packs four 16-bit values into a word, in the packet's order.

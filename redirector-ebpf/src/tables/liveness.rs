@@ -418,9 +418,9 @@ impl TimerState {
     /// The time of the last round; None before the first round.
     #[inline(always)]
     pub fn timestamp(&self) -> Option<Timestamp> {
-        let now = self.now.load();
-        let seconds = self.seconds.load();
-        let milliseconds = self.milliseconds.load();
+        let now = self.now.peek();
+        let seconds = self.seconds.peek();
+        let milliseconds = self.milliseconds.peek();
         if seconds == 0 { None } else { Some(Timestamp { now, seconds, milliseconds }) }
     }
 }

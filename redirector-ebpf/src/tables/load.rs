@@ -10,6 +10,9 @@ use crate::atomic::SharedU64;
 /// Flow entries for each word of counted backends.
 pub const ENTRIES_PER_WORD: u32 = 4;
 
+/// The backends for which the entries of one bucket are counted.
+pub type CountedBackends = [SharedU64; super::flow::WAYS / ENTRIES_PER_WORD as usize];
+
 /// The virtual time that a turn takes at weight 1.
 const LONGEST_TURN: u64 = 1 << 32;
 /// Resolution of [`PoolClocks::debt`]: its units for one connection.
@@ -64,6 +67,11 @@ impl BackendLoad {
     pub fn open(&self) -> u64 {
         // One CPU may count the end of a connection before another one has counted its start.
         (self.open.load() as i64).max(0) as u64
+    }
+
+    /// Counts no open connection any more, as for an empty flow table.
+    pub fn forget_connections(&self) {
+        self.open.store(0);
     }
 
     /// Returns the number of handshakes under way. It halves each second, since no packet shows that one has failed.

@@ -9,12 +9,13 @@
 //! half of a change.
 
 pub mod client_sequence;
+pub mod cpu_block;
 pub mod deferred_flows;
 pub mod eviction;
 pub mod flow;
 pub mod flow_event;
-pub mod flow_layout;
 pub mod fragment;
+pub mod globals;
 pub mod held_vip;
 pub mod liveness;
 pub mod load;
@@ -39,7 +40,7 @@ pub use outage::Outage;
 pub use passive_check::FlowSample;
 pub use path::{Backend, BackendState, ClosedService, NeighbourKey, Path, SegmentId, XdpInterface};
 pub use path_monitor::{PathMonitorConfig, PathMonitorRx, PathMonitorTx};
-pub use route::{NextHopUse, Route, RouteRange, RouteRanges};
+pub use route::{CachedRoute, NextHopUse, ROUTE_CACHE_BITS, Route, RouteRange, RouteRanges};
 pub use service::{MaglevEntry, Pool, PoolOverride, Service, ServiceKey, Vip};
 pub use service_cache::ServiceCacheSet;
 
@@ -49,7 +50,7 @@ use crate::flow_hash::HashKey;
 use crate::packet::Address;
 use crate::pipeline::mark::Mark;
 use crate::reason::Reason;
-use crate::verifier::barrier_index;
+use crate::verifier::masked;
 
 /// The tables that the stages read. The XDP programs implement it with maps, tests and `why` with ordinary memory.
 pub trait Tables {
@@ -130,10 +131,10 @@ pub trait Tables {
     }
     /// A bucket of the flow table.
     fn bucket(&self, v6: bool, index: u32) -> Option<&Bucket>;
-    /// The generations of the flow table.
-    fn flow_layout(&self, v6: bool) -> flow_layout::FlowLayout;
-    /// The result of [`SharedLayout::search`](flow_layout::SharedLayout::search); [`u32::MAX`]: none.
-    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> u32;
+    /// The size of the flow table.
+    fn flow_layout(&self, v6: bool) -> flow::FlowLayout;
+    /// The result of [`FlowLayout::search`](flow::FlowLayout::search).
+    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> flow::Search;
     /// The result of [`Eviction::choose`](eviction::Eviction::choose).
     fn choose_victim(&self, v6: bool, index: u32, service: u16) -> eviction::Victim;
     /// Stores the record of a flow beside its entry.
@@ -210,6 +211,14 @@ pub trait Tables {
     fn count_backend(&self, backend: u16, rank: u8, bytes: u64);
     /// Counts a new connection for its service and its backend, and for [`Traffic::ALL_SERVICES`].
     fn count_connection(&self, service: u16, backend: u16);
+    /// Counts the verdict of a packet that is sent, and the packet for its service and its backend; 0: none.
+    fn count_sent(&self, reason: Reason, service: Option<u16>, backend: u16, rank: u8, bytes: u64) {
+        self.count(reason);
+        service.into_iter().for_each(|service| self.count_service(service, bytes));
+        if backend != 0 {
+            self.count_backend(backend, rank, bytes);
+        }
+    }
 }
 
 /// Rate limits of each service on each CPU.
@@ -330,13 +339,19 @@ pub struct LocalNode {
     pub is_in_drill: u8,
     /// Zero.
     pub pad: [u8; 6],
-    /// This node's first source address for IPv4 and for IPv6; zero: none. Replies to it skip the service lookup.
-    pub first_sources: [Address; 2],
+    /// This node's source addresses for IPv4 and for IPv6; zero: none. Replies to the first skip the service lookup.
+    pub own_sources: [[Address; snat::ADDRESSES]; 2],
     /// The members' addresses for [source NAT](crate::pipeline::snat).
     pub snat_sources: snat::SnatSources,
 }
 
 impl LocalNode {
+    /// Returns this node's source address with this number; zero: it has none.
+    #[inline(always)]
+    pub fn own_source(&self, number: u8, v6: bool) -> Address {
+        self.own_sources[usize::from(v6)][masked::<{ snat::ADDRESSES }>(number.into())].in_family(v6)
+    }
+
     /// Whether new flows need admission control.
     #[inline(always)]
     pub fn limits_new_flows(&self) -> bool {
@@ -376,7 +391,7 @@ impl NodeSet {
     /// Returns the bit of a node.
     #[inline(always)]
     pub fn bit(&self, node: u8) -> u64 {
-        self.words[barrier_index(usize::from(node >> 6)) % (NODES / 64)] >> (node & 63) & 1
+        self.words[masked::<{ NODES / 64 }>((node >> 6).into())] >> (node & 63) & 1
     }
 
     /// Sets or clears a node's bit.
@@ -477,7 +492,7 @@ macro_rules! no_padding {
 pub(crate) use no_padding;
 
 no_padding! {
-    LocalNode = 96 + 16 + 32 + 4 * 6 + 32 + 8 + 8 + 32 + size_of::<snat::SnatSources>(),
+    LocalNode = 96 + 16 + 32 + 4 * 6 + 32 + 8 + 8 + 2 * 16 * snat::ADDRESSES + size_of::<snat::SnatSources>(),
     Slot = 16,
     NodeSet = 32,
     Traffic = 24,

@@ -5,7 +5,6 @@
 //! sample, and no decision rests on a single sample.
 
 use crate::atomic::SharedU64;
-use crate::flow_hash::mix;
 use crate::packet::Tuple;
 
 /// Number of cells; a power of two.
@@ -34,10 +33,11 @@ impl SampleKey {
     /// Creates the key from the tuple of the client's packets.
     #[inline(always)]
     pub fn new(tuple: &Tuple, backend: u16) -> Self {
-        let network = hash(tuple.src.pair(0));
-        let flow = hash(network ^ host_in_site(tuple)) << 32 | u64::from(tuple.sport) << 16;
-        let port = u64::from(backend) << 32 | u64::from(tuple.dport) << 16 | u64::from(tuple.protocol) << 8;
-        let cell = hash(port | (network % CLIENT_GROUPS)).wrapping_add(hash(flow) % CELLS_PER_GROUP);
+        let network = spread(tuple.src.pair(0));
+        let flow = spread(network ^ host_in_site(tuple)) >> 32 << 32 | u64::from(tuple.sport) << 16;
+        let port = u64::from(backend) | u64::from(tuple.dport) << 16 | u64::from(tuple.protocol) << 32;
+        let group = spread(port * CLIENT_GROUPS + highest(network, CLIENT_GROUPS));
+        let cell = highest(group, SAMPLE_CELLS as u64) + highest(spread(flow), CELLS_PER_GROUP);
         Self(flow | (cell % SAMPLE_CELLS as u64))
     }
 
@@ -63,10 +63,16 @@ fn host_in_site(tuple: &Tuple) -> u64 {
     if is_in_site { tuple.src.pair(1) } else { 0 }
 }
 
-/// The multipliers are those of SplitMix64.
+/// Makes the highest bits depend on all others, by one multiplication (Fibonacci hashing).
 #[inline(always)]
-fn hash(word: u64) -> u64 {
-    mix(word, 0xbf58_476d_1ce4_e5b9, 0x94d0_49bb_1331_11eb)
+fn spread(word: u64) -> u64 {
+    word.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// Returns the highest bits of a word as a number below `count`, which is a power of two.
+#[inline(always)]
+fn highest(word: u64, count: u64) -> u64 {
+    word >> (u64::BITS - count.ilog2())
 }
 
 /// Where a flow was sent, in one word.

@@ -2,7 +2,10 @@
 
 use super::{Service, Tables, no_padding};
 use crate::abi::PATHS;
+use crate::forward_header;
 use crate::packet::Address;
+use crate::packet::checksum::halves;
+use crate::packet::headers::DONT_FRAGMENT;
 
 /// Set in a neighbour's word if the operator has set its MAC address. XDP does not learn another one then.
 pub const PERMANENT: u64 = 1 << 49;
@@ -220,8 +223,8 @@ pub mod kind {
     pub const SNAT: u8 = 7;
 }
 
-/// An immutable path to a backend or to another node: one cache line.
-#[repr(C, align(64))]
+/// An immutable path to a backend or to another node.
+#[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Path {
     /// A constant of [`kind`].
@@ -240,17 +243,37 @@ pub struct Path {
     pub source_bits: u8,
     /// Destination port of the tunnel's UDP header, in network order. With NAT the backend's port; 0: that of the VIP.
     pub remote_port: u16,
-    /// Zero.
-    pub pad: u16,
-    /// Tunnel source.
+    /// Bytes that it adds before the IP packet. Set by [`Self::with_outer_header`].
+    pub overhead: u16,
+    /// Tunnel source. The bits that vary by flow are zero.
     pub local: Address,
     /// Tunnel destination. With NAT the backend's address.
     pub remote: Address,
+    /// The sum of the fixed fields in an outer IPv4 header, for its checksum. Set by [`Self::with_outer_header`].
+    pub outer_sum: u32,
     /// Zero.
-    pub pad2: [u64; 2],
+    pub pad: u32,
 }
 
 impl Path {
+    /// TTL of outer headers.
+    pub const OUTER_TTL: u8 = 64;
+
+    /// Returns the same path, with the parts of its outer header that are equal for all packets.
+    #[must_use]
+    pub fn with_outer_header(self) -> Self {
+        let ip = if self.outer_v6 != 0 { 40 } else { 20 };
+        let overhead = match self.kind {
+            kind::IPIP => ip,
+            kind::GUE => ip + 12,
+            kind::HOP => ip + forward_header::OVERHEAD as u16,
+            _ => return self,
+        };
+        let fixed = [u16::from_ne_bytes([0x45, 0]), DONT_FRAGMENT, u16::from_ne_bytes([Self::OUTER_TTL, 0])];
+        let addresses = halves(self.local.words[0]) + halves(self.remote.words[0]);
+        Self { overhead, outer_sum: fixed.map(u32::from).iter().sum::<u32>() + addresses, ..self }
+    }
+
     /// Whether packets get outer headers.
     #[inline(always)]
     pub const fn is_tunnel(&self) -> bool {
@@ -276,4 +299,4 @@ impl Path {
     }
 }
 
-no_padding! { XdpInterface = 16, SegmentId = 4, NeighbourKey = 16 + 4 + 4, Backend = 32, ClosedService = 4, Path = 64 }
+no_padding! { XdpInterface = 16, SegmentId = 4, NeighbourKey = 16 + 4 + 4, Backend = 32, ClosedService = 4, Path = 56 }

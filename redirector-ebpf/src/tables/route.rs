@@ -3,6 +3,7 @@
 use super::no_padding;
 use crate::abi::INTERFACES_MAX;
 use crate::packet::Address;
+use crate::verifier::{barrier_var, masked};
 
 /// A route in one word: the next hop's MAC address (48 bits), the interface (4), and the VLAN (12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +62,23 @@ impl Route {
     }
 }
 
+/// Bits of an index into the cache of routes.
+pub const ROUTE_CACHE_BITS: u32 = 10;
+
+/// A route that was looked up.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct CachedRoute {
+    /// Its destination.
+    pub address: Address,
+    /// 1 for IPv6.
+    pub v6: u64,
+    /// It is valid until this monotonic time.
+    pub until_ns: u64,
+    /// The result.
+    pub route: Route,
+}
+
 /// The last use of a next hop for a translated reply.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,8 +127,9 @@ impl RouteRanges {
             return None;
         }
         let position = RouteRange::position(address);
-        let range = self.ranges.iter().find(|range| position.wrapping_sub(range.first) < range.count)?;
-        Some(&range.sample)
+        let at = self.ranges.iter().position(|range| position.wrapping_sub(range.first) < range.count)?;
+        // Hidden from the verifier, which would check all following code once for each range.
+        Some(&self.ranges[masked::<16>(barrier_var(now, at as u64) as usize)].sample)
     }
 }
 

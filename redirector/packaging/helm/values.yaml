@@ -50,8 +50,8 @@ podMonitor:
   interval: 15s
   labels: {}
 
-# Set no CPU limit: throttling delays failover. The pod pays for the BPF maps, which grow by 1.7 MiB for each possible
-# CPU of the Node. This request covers 128 of them. With `agents: 0`, the pods have no maps, and 128Mi are plenty.
+# Set no CPU limit: throttling delays failover. The pod pays for the BPF maps. This request covers the default flow
+# tables, source NAT for TCP, and 128 possible CPUs. With `agents: 0`, the pods have no maps, and 128Mi are plenty.
 resources:
   requests:
     cpu: 50m

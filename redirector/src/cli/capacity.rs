@@ -53,7 +53,7 @@ fn notify_agent(config: &Config) -> String {
 /// Reads the packet counters and CPU times.
 fn read(maps: &Maps) -> Result<Reading> {
     let verdicts = Reason::ALL.iter().copied().filter(|reason| !reason.is_note());
-    let packets = ReasonCounts::read(maps)?.sum(verdicts);
+    let packets = ReasonCounts::read(maps).sum(verdicts);
     let cpus = CpuTime::per_cpu().context("cannot read /proc/stat")?;
     Ok(Reading { at: Time::now(), packets, cpus })
 }

@@ -50,10 +50,7 @@ fn damaged_tables_are_repaired_and_logged() -> Result<()> {
     let mut slots = maps.slots()?;
     slots.iter_mut().step_by(100).for_each(|slot| slot.ranks.swap(0, 1));
     let damaged = format!("{} slots differ from the committed state", slots.len().div_ceil(100));
-    let id = (1..64)
-        .find(|id| maps.pools.get(id, 0).is_ok_and(|pool| pool.maglev_entries > 0))
-        .context("no pool has entries")?;
-    let pool = maps.pools.get(&id, 0)?;
+    let pool = maps.pools.iter().find(|pool| pool.maglev_entries > 0).context("no pool has entries")?;
     let mut maglev_entries = maps.maglev_table(&pool)?;
     let other = maglev_entries
         .iter()

@@ -74,16 +74,16 @@ fn missing_program_is_logged_with_a_rate_limit_by_each_agent(cluster: &Cluster) 
 
 fn table_that_was_missing_without_an_agent_is_logged_by_the_next(cluster: &Cluster) -> Result<()> {
     cluster.lab.kill_agent("n1")?;
-    let mut maps = cluster.maps("n1")?;
+    let maps = cluster.maps("n1")?;
     let unused_table = u16::try_from(maps.pool_tables.len() - 1)?;
-    let pools = maps.pools.iter().take(cluster.config.pool.len() + 1).collect::<Result<Vec<_>, _>>()?;
-    for (id, mut pool) in (0..).zip(pools.clone()) {
+    let pools: Vec<_> = maps.pools.iter().take(cluster.config.pool.len() + 1).collect();
+    for (id, mut pool) in (0_u32..).zip(pools.clone()) {
         pool.table = unused_table;
-        maps.pools.set(id, pool, 0)?;
+        maps.pools.set(id, pool);
     }
     send(cluster, ECHO_PORT, Reason::TablesMissing)?;
-    for (id, pool) in (0..).zip(pools) {
-        maps.pools.set(id, pool, 0)?;
+    for (id, pool) in (0_u32..).zip(pools) {
+        maps.pools.set(id, pool);
     }
     cluster.lab.start_agent("n1")?;
     wait_until("the log has all dropped packets", || {

@@ -136,7 +136,7 @@ fn floods_break_no_connection_and_block_no_new_one() -> Result<()> {
         ensure!(users.ok * 100 >= users.sent * 99 && users.sent > 0, "{kind:?}: {users:#?}");
         ensure_replies(&format!("{kind:?}, new"), &new?)?;
         for node in cluster.lab.nodes() {
-            let level = cluster.maps(&node)?.node.get(&0, 0)?.shed_level;
+            let level = cluster.maps(&node)?.node.get().shed_level;
             ensure!(level == 0, "{kind:?}: {node} sheds at level {level}");
         }
     }

@@ -85,9 +85,10 @@ fn with_flood(
 /// Whole requests would show little, since the lab's backends share the overloaded CPU.
 fn send_syns_on(cluster: &Cluster, cpu: usize) -> Result<[u64; 2]> {
     let maps = cluster.maps("n1")?;
-    let count = |reason: Reason| anyhow::Ok(maps.reasons.get(&(reason as u32), 0)?[cpu]);
-    let served = count(Reason::Served)?;
-    let denied = count(Reason::ShedNewFlow)?;
+    let block = maps.counters.cpus().nth(cpu).context("the CPU has no counters")?;
+    let count = |reason: Reason| block.reasons[reason as usize].load();
+    let served = count(Reason::Served);
+    let denied = count(Reason::ShedNewFlow);
     cluster.lab.client().run(|| {
         pin(cpu)?;
         for _ in 0..SYNS {
@@ -95,7 +96,7 @@ fn send_syns_on(cluster: &Cluster, cpu: usize) -> Result<[u64; 2]> {
         }
         anyhow::Ok(())
     })??;
-    Ok([count(Reason::Served)? - served, count(Reason::ShedNewFlow)? - denied])
+    Ok([count(Reason::Served) - served, count(Reason::ShedNewFlow) - denied])
 }
 
 #[test]

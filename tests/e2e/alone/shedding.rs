@@ -152,11 +152,11 @@ fn measured_capacity_is_used_by_the_agent() -> Result<()> {
         "get health does not say when the capacity was measured"
     );
     cluster.lab.kill_agent("n1")?;
-    let mut maps = cluster.maps("n1")?;
-    let mut node = maps.node.get(&0, 0)?;
+    let maps = cluster.maps("n1")?;
+    let mut node = maps.node.get();
     node.shed_level = 3;
-    maps.node.set(0, node, 0)?;
-    wait_until("the shed level ends with its agent", || Ok(maps.node.get(&0, 0)?.shed_level == 0))?;
+    maps.node.set(node);
+    wait_until("the shed level ends with its agent", || Ok(maps.node.get().shed_level == 0))?;
     cluster.lab.start_agent("n1")?;
     ensure!(health()?["load"]["capacity"].as_f64() == Some(capacity), "the capacity is lost after the agent's restart");
     Ok(())

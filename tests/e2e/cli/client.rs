@@ -74,7 +74,7 @@ fn peer_is_traced(cluster: &Cluster, target: SocketAddr) -> Result<()> {
     let decisions: Vec<Value> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     ensure!(decisions.len() == 3 && decisions.iter().any(|decision| decision["node"] == "n1"), "{log}");
     ensure!(fs::metadata(&pcap)?.len() > PCAP_HEADER, "no packet of n1 was written");
-    ensure!(cluster.maps("n1")?.node.get(&0, 0)?.trace == 0, "n1 is still traced");
+    ensure!(cluster.maps("n1")?.node.get().trace == 0, "n1 is still traced");
     Ok(())
 }
 

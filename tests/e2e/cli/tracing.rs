@@ -38,7 +38,7 @@ pub(super) fn trace_shows_both_paths_and_survives_agent_restart(cluster: &Cluste
     cluster.lab.steer(VIPS4, &["n1"])?;
     let vip = cluster.config.targets(HTTP_PORT)[0];
     let trace = cluster.lab.spawn("n1", "trace", cluster.lab.redirector("n1", &["trace", "-o", "json"])?)?;
-    let is_on = || Ok(cluster.maps("n1")?.node.get(&0, 0)?.trace != 0);
+    let is_on = || Ok(cluster.maps("n1")?.node.get().trace != 0);
     wait_until("the trace is on", || {
         ensure!(trace.alive(), "the trace has ended: {}", trace.log_tail());
         is_on()

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 use aya::maps::MapData;
+use redirector_dataplane::maps::Maps;
 use redirector_dataplane::program::load;
 
 use super::next_file;
@@ -15,16 +16,16 @@ use crate::harness::Cluster;
 /// Prefixes of maps that XDP, the timer or packets change, and of pins that are no maps.
 const VOLATILE: &[&str] = &[
     "FLOWS",
-    "FLOW_LAYOUTS",
+    "RECORDS",
+    "COUNTED",
     "PEER_EVENTS",
     "FRAGMENTS",
     "PACKET_CONTEXT",
-    "RATE_LIMITS",
+    "CPU_BLOCKS",
     "SNAT_PORTS",
     "BACKEND_LOADS",
     "POOL_CLOCKS",
     "SOURCE_LIMITS",
-    "REASONS",
     "SERVICE_TRAFFIC",
     "BACKEND_TRAFFIC",
     "TRACE_RECORD",
@@ -35,13 +36,11 @@ const VOLATILE: &[&str] = &[
     "LOCAL_STATUS",
     "LINK_TX",
     "LINK_RX",
-    "TIMER_STATE",
+    "GLOBALS",
     "MONITOR_TX",
     "MONITOR_RX",
     "CLIENT_SEQS",
-    "ROUTE_RANGES",
     "NEXT_HOP_USE",
-    "FLOW_SAMPLES",
     "link-",
     "program-",
 ];
@@ -50,6 +49,7 @@ const VOLATILE: &[&str] = &[
 pub(super) fn rejected_configuration_changes_nothing(cluster: &Cluster) -> Result<()> {
     let good = fs::read_to_string(cluster.lab.config_file("n1"))?;
     let before = dump(&load::directory(&cluster.pins("n1")?))?;
+    let globals_before = globals(&cluster.maps("n1")?);
     ensure!(before.len() > 20 && before.values().any(|values| values.len() > 1), "the dump has too few maps");
     let version = cluster.run_ok("n1", &["apply", "--dry-run", &next_file(cluster, &good)?])?;
 
@@ -74,11 +74,27 @@ pub(super) fn rejected_configuration_changes_nothing(cluster: &Cluster) -> Resul
     for (map, values) in &before {
         ensure!(after.get(map) == Some(values), "{map} was changed");
     }
+    ensure!(globals(&cluster.maps("n1")?) == globals_before, "the global data was changed");
     ensure!(
         cluster.run_ok("n1", &["apply", "--dry-run", &next_file(cluster, &good)?])? == version,
         "the version was changed"
     );
     Ok(())
+}
+
+/// Returns the global data, without the timer's state, the samples of flows and the ranges of routes.
+fn globals(maps: &Maps) -> impl PartialEq + use<> {
+    (
+        maps.node.get(),
+        maps.alive.get(),
+        maps.service_cache(),
+        Vec::from_iter(maps.vip_filter.iter()),
+        Vec::from_iter(maps.interfaces.iter()),
+        Vec::from_iter(maps.neighbours.iter()),
+        Vec::from_iter(maps.pools.iter()),
+        Vec::from_iter(maps.backends.iter()),
+        Vec::from_iter(maps.paths.iter().zip(maps.path_alive.iter())),
+    )
 }
 
 type Values = BTreeMap<Vec<u8>, Vec<u8>>;

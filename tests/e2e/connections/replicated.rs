@@ -29,7 +29,7 @@ const DEFERRED_COPY_TIME: Duration = Duration::from_millis(200);
 /// Returns how many nodes have an entry of each connection.
 fn count_entries(cluster: &Cluster, connections: &[(SocketAddr, SocketAddr)]) -> Result<Vec<usize>> {
     let nodes = [cluster.maps("n1")?, cluster.maps("n2")?, cluster.maps("n3")?];
-    let key = nodes[0].node.get(&0, 0)?.hash_key;
+    let key = nodes[0].node.get().hash_key;
     let count = |(source, target): &(SocketAddr, SocketAddr)| {
         let tuple = node::tuple((source.ip(), source.port()), (target.ip(), target.port()), protocol::TCP);
         nodes.iter().filter_map(|maps| maps.flows.find(&key, &tuple, target.is_ipv6())).count()

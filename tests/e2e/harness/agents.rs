@@ -45,7 +45,7 @@ pub(crate) type Flows = Vec<(SocketAddr, SocketAddr, u16)>;
 
 pub(crate) fn assured_flows(cluster: &Cluster, node: &str) -> Result<Flows> {
     let maps = cluster.maps(node)?;
-    let key = maps.node.get(&0, 0)?.hash_key;
+    let key = maps.node.get().hash_key;
     let flows = maps.flows.iter(&key).filter(|flow| flow.entry.is_assured());
     Ok(flows.map(|flow| (flow.source(), flow.destination(), flow.entry.backend())).collect())
 }

@@ -22,11 +22,11 @@ pub(crate) fn send_new_flows_to(config: &mut Config, backend: &str) {
 /// Returns a node's flows that are on another backend than their Maglev entry.
 pub(crate) fn flows_off_maglev_choice(cluster: &Cluster, node: &str) -> Result<BTreeSet<(SocketAddr, SocketAddr)>> {
     let maps = cluster.maps(node)?;
-    let key = maps.node.get(&0, 0)?.hash_key;
+    let key = maps.node.get().hash_key;
     let registry = maps.registry()?;
     let mut moved = BTreeSet::new();
     for (id, _) in registry.of(kind::POOL) {
-        let maglev_entries = maps.maglev_table(&maps.pools.get(&id, 0)?)?;
+        let maglev_entries = maps.maglev_table(&maps.pools.get(id))?;
         let of_pool = |backend: u16| registry.backends.get(&backend).is_some_and(|entry| u32::from(entry.pool) == id);
         for flow in maps.flows.iter(&key).filter(|flow| of_pool(flow.entry.backend())) {
             let index =

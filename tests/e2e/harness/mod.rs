@@ -199,7 +199,7 @@ impl Cluster {
         let maps = self.maps(node)?;
         let registry = maps.registry()?;
         let pools = registry.of(kind::POOL).into_iter();
-        pools.map(|(id, name)| Ok((name.to_owned(), maps.maglev_entries(&maps.pools.get(&id, 0)?)?))).collect()
+        pools.map(|(id, name)| Ok((name.to_owned(), maps.maglev_entries(&maps.pools.get(id))?))).collect()
     }
 
     /// Returns the id of the XDP program on a node's eth0.
@@ -211,7 +211,7 @@ impl Cluster {
 
     /// Returns a node's packet counter for a reason.
     pub(crate) fn count(&self, node: &str, reason: Reason) -> Result<u64> {
-        Ok(self.maps(node)?.reasons.get(&(reason as u32), 0)?.iter().sum())
+        Ok(self.maps(node)?.counters.reason(reason))
     }
 
     /// Returns the sum of that counter over all nodes.

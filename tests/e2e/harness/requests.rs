@@ -35,7 +35,7 @@ fn count_hops_of_requests(cluster: &Cluster) -> Result<usize> {
     let mut recorded: BTreeMap<(SocketAddr, SocketAddr), BTreeSet<String>> = BTreeMap::new();
     for node in cluster.lab.nodes() {
         let maps = cluster.maps(&node)?;
-        let key = maps.node.get(&0, 0)?.hash_key;
+        let key = maps.node.get().hash_key;
         for flow in maps.flows.iter(&key) {
             recorded.entry((flow.source(), flow.destination())).or_default().insert(node.clone());
         }

@@ -126,7 +126,7 @@ pub(crate) fn tables(cluster: &Cluster, node: &str) -> Result<SeenTables> {
     let suspicions = seen.map(|measured| measured.peer.suspicions).sum();
     let maglev_entries = cluster.maglev_entries(node)?;
     let unfit = maps.liveness.unfit();
-    Ok(SeenTables { slots: maps.slots()?, maglev_entries, alive: maps.alive.get(&0, 0)?, unfit, suspicions })
+    Ok(SeenTables { slots: maps.slots()?, maglev_entries, alive: maps.alive.get(), unfit, suspicions })
 }
 
 fn compare_why_with_packets(cluster: &Cluster, at: &str) -> Result<()> {

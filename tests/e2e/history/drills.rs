@@ -32,7 +32,7 @@ fn drill_reports_the_gap_of_a_client_and_ends_by_itself() -> Result<()> {
 }
 
 fn is_in_drill(cluster: &Cluster, node: &str) -> Result<bool> {
-    Ok(cluster.maps(node)?.node.get(&0, 0)?.is_in_drill != 0)
+    Ok(cluster.maps(node)?.node.get().is_in_drill != 0)
 }
 
 fn other_than(cluster: &Cluster, node: &str) -> Result<String> {

@@ -79,7 +79,7 @@ fn tunnels_keep_their_source(cluster: &mut Cluster) -> Result<()> {
 fn permanent_entry_wins(cluster: &mut Cluster) -> Result<()> {
     let node = cluster.lab.host("n1")?;
     let backend = Role::Backend(1);
-    let has_permanent = || Ok(cluster.maps("n1")?.neighbours.iter().flatten().any(|word| word & PERMANENT != 0));
+    let has_permanent = || Ok(cluster.maps("n1")?.neighbours.iter().any(|word| word & PERMANENT != 0));
     node.ip(&[format!("neighbour replace {} lladdr {} dev eth0 nud permanent", backend.v4(), backend.mac())])?;
     wait_until("the maps have the permanent entry", has_permanent)?;
     // A running agent would repair the entry.

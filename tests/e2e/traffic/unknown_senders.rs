@@ -60,7 +60,7 @@ fn unexpected_tunnel_packets_are_not_decapsulated() -> Result<()> {
 fn count(cluster: &Cluster, reason: Reason) -> Result<u64> {
     let namespace = fs::metadata(format!("/run/netns/{}", cluster.lab.host("b1")?.namespace()))?.ino();
     let pins = PathBuf::from(format!("/sys/fs/bpf/redirector-decap-{namespace}-eth0"));
-    let map = MapData::from_pin(load::directory(&pins).join("REASONS")).context("the decapsulator's counters")?;
+    let map = MapData::from_pin(load::directory(&pins).join("DECAP_REASONS")).context("the decapsulator's counters")?;
     let reasons: PerCpuArray<_, u64> = Map::PerCpuArray(map).try_into()?;
     Ok(reasons.get(&(reason as u32), 0)?.iter().sum())
 }

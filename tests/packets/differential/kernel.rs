@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use aya::Ebpf;
 use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::maps::{Array, Map, MapData, PerCpuArray, RingBuf};
+use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
 use aya::programs::{TestRun as _, TestRunOptions, Xdp};
 use fixtures::backend::Backend;
 use redirector_base::namespace;
@@ -18,7 +18,7 @@ use redirector_dataplane::maps::in_memory::MemoryTables;
 use redirector_dataplane::maps::install::GcStats;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::LivenessMaps;
-use redirector_dataplane::maps::{self, Maps, install};
+use redirector_dataplane::maps::{Globals, Maps, install};
 use redirector_dataplane::program::load;
 use redirector_dataplane::program::loader;
 use redirector_dataplane::program::shared::ProgramSet;
@@ -30,7 +30,7 @@ use redirector_ebpf::tables::FlowSample;
 use redirector_ebpf::tables::flow_event::FlowEvent;
 use redirector_ebpf::tables::liveness::link;
 use redirector_ebpf::tables::path::RESOLVED;
-use redirector_ebpf::tables::{DenyReason, NodeSet, Pool};
+use redirector_ebpf::tables::{DenyReason, Pool};
 use redirector_tables::address::{address, mapped};
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::desired::{DesiredTables, compile};
@@ -108,14 +108,12 @@ impl Kernel {
         let mut maps = Maps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let liveness = LivenessMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
         let paths = PathMaps::open(&directory).unwrap_or_else(|error| panic!("{error:?}"));
-        let mut unfit: Array<MapData, NodeSet> = maps::open(&directory, "UNFIT_NODES", Map::Array).expect("a map");
-        unfit.set(0, host.unfit, 0).expect("set the unfit nodes");
+        Globals::open(&directory).expect("the global data").unfit().set(host.unfit);
         let opened = open(&directory);
         std::fs::remove_dir_all(&pins).expect("remove the pins; the maps stay open");
         install::install(&mut maps, &host.desired).unwrap_or_else(|error| panic!("{error:?}"));
-        maps.flows.grow_fully(&host.desired.table_needs).expect("grow the flow tables");
         // Only the timer makes a node stale, and it does not run here.
-        maps.node.set(0, host.desired.node, 0).expect("set the node");
+        maps.node.set(host.desired.node);
         let mut kernel = Self { ebpf, maps, liveness, paths, hash_key: host.desired.node.hash_key };
         kernel.copy_changes(host);
         (kernel, opened)
@@ -139,13 +137,13 @@ impl Kernel {
             set.expect("hold a VIP");
         }
         for (path, word) in &host.paths_off {
-            maps.path_alive.set(u32::from(*path), word, 0).expect("clear a path's alive bit");
+            maps.path_alive.set(*path, *word);
         }
         for (&id, pool) in &host.pools {
             let maglev_entries = batch::new_array(&host.tables[&pool.table], "MAGLEV_TABLES").expect("make a table");
-            let table = maps.pools.get(&u32::from(id), 0).expect("the pool was installed").table;
+            let table = maps.pools.get(id).table;
             maps.pool_tables.set(table.into(), &maglev_entries, 0).expect("put a table in place");
-            maps.pools.set(u32::from(id), Pool { table, ..*pool }, 0).expect("set a pool");
+            maps.pools.set(id, Pool { table, ..*pool });
         }
         self.paths.set_monitor_config(&host.monitor_rules).expect("configure the path monitors");
         self.copy_heartbeat_state(host);
@@ -209,7 +207,7 @@ impl Kernel {
 
     /// The counter of a reason, summed over all CPUs.
     pub(crate) fn counted(&self, reason: Reason) -> u64 {
-        self.maps.reasons.get(&(reason as u32), 0).expect("read a counter").iter().sum()
+        self.maps.counters.reason(reason)
     }
 
     /// Denied packets by service, priority and reason.
@@ -263,7 +261,7 @@ impl Decap {
         let mut map =
             Array::<_, DecapParams>::try_from(ebpf.map_mut("DECAP_CONFIG").expect("a map")).expect("an array");
         map.set(0, config, 0).expect("set the configuration");
-        let reasons = ebpf.take_map("REASONS").expect("a map").try_into().expect("a per-CPU array");
+        let reasons = ebpf.take_map("DECAP_REASONS").expect("a map").try_into().expect("a per-CPU array");
         Self { ebpf, reasons }
     }
 

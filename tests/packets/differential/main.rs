@@ -3,6 +3,7 @@
 //! Both get the same tables and the same packets, and must give the same results. Both keep their flow tables during a
 //! seed, so the effects of a packet on later packets are compared as well.
 
+mod counters;
 mod decapsulation;
 mod flow_events;
 mod full_table;

@@ -40,8 +40,6 @@ impl SmallTable {
         drop(load::open(load::OBJECT, &directory, &config)?);
         let node = node::desired(&config).node;
         let maps = Maps::open(&directory)?;
-        maps.flows.grow(false, config.map_sizes.flows4)?;
-        maps.flows.grow(true, config.map_sizes.flows6)?;
         std::fs::remove_dir_all(pins)?;
         Ok(Self { maps, hash_key: node.hash_key, idle: node.idle, vip, now: now() + SECOND })
     }

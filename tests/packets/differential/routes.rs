@@ -8,11 +8,11 @@ use fixtures::node;
 use fixtures::node::mac;
 use fixtures::packet::{echo, tcp, udp};
 use redirector_base::clock::now;
+use redirector_dataplane::maps::Globals;
 use redirector_dataplane::maps::in_memory::MemoryTables;
-use redirector_dataplane::maps::open_array;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_ebpf::reason::Reason;
-use redirector_ebpf::tables::{Route, RouteRanges, SegmentId, XdpInterface};
+use redirector_ebpf::tables::{Route, SegmentId, XdpInterface};
 use redirector_tables::address::{address, mac_word};
 
 use super::kernel::Kernel;
@@ -105,12 +105,12 @@ fn wait_until(condition: impl Fn() -> bool) {
 fn clients_share_a_route_lookup_until_a_route_or_rule_divides_them() {
     let config = node::parse(include_str!("sites.toml"));
     let (kernel, (watch, ranges)) = Kernel::load_and(&config, &node::tables(&config), |pins| {
-        (RangeWatch::start(pins).unwrap(), open_array::<RouteRanges>(pins, "ROUTE_RANGES").unwrap())
+        (RangeWatch::start(pins).unwrap(), Globals::open(pins).unwrap().route_ranges())
     });
     routes();
     let sample = |client: &str| {
         let client: IpAddr = client.parse().unwrap();
-        ranges.get(&client.is_ipv6().into(), 0).unwrap().sample(&address(client), now()).copied()
+        ranges.get(client.is_ipv6()).sample(&address(client), now()).copied()
     };
     let share = |one, other| sample(one).is_some() && sample(one) == sample(other);
     let next_hop = |client: &str| {

@@ -1,5 +1,6 @@
 //! Random conversations with source NAT, through the slow path, the fast path and the kernel's programs. All three have
-//! the same clock, and flow tables that overflow and grow. At times a peer owns the slots.
+//! the same clock, and flow tables that overflow. At times a peer owns the slots. Packets come in bursts, so that many
+//! find a lease in their line.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,20 +14,20 @@ use redirector_dataplane::flows::FlowTables;
 use redirector_dataplane::maps::in_memory::{MemoryFrame, MemoryTables};
 use redirector_ebpf::pipeline::fast_path;
 use redirector_ebpf::reason::{Reason, XdpAction};
+use redirector_ebpf::tables::Tables as _;
 use redirector_tables::committed::ClusterTables as _;
-use redirector_tables::desired::DesiredTables;
 use redirector_tables::flows::Flow;
 
 use crate::kernel::Kernel;
 use crate::sites::{ENDS, Site, socket};
 
-const SEEDS: u64 = 3;
+/// The size of the flow tables, for each seed.
+const FLOWS: [u32; 3] = [16, 32, 64];
 const PACKETS: u32 = 16_000;
-const PACKETS_PER_GROWTH: u32 = 4_000;
 /// The ranks rotate after this many packets. A peer comes first in one of four turns.
 const PACKETS_PER_TURN: u32 = 500;
 const CLIENTS: u16 = 64;
-const INITIAL_FLOWS: u32 = 8;
+const BURST: usize = 4;
 
 /// One client's flow, with the next sequence numbers of the client and of the backend.
 struct Conversation {
@@ -88,12 +89,14 @@ impl Conversation {
     }
 }
 
-/// Describes all flows with their claims.
-fn state(tables: &FlowTables, desired: &DesiredTables) -> Vec<String> {
-    let node = &desired.node;
+/// Describes all flows with their claims. The numbers include what only the line of a flow has seen.
+fn state(tables: &FlowTables, host: &MemoryTables) -> Vec<String> {
+    let node = &host.desired.node;
+    let ports = tables.ports(&node.hash_key, &node.idle, host.now.get());
     let claim = |flow: &Flow| {
-        let place = flow.port_place(&node.hash_key, &node.snat_sources, &desired.registry)?;
-        tables.port_claims(place)?.of(node.id).map(|claim| (claim.state(), claim.numbers()))
+        let place = flow.port_place(&node.hash_key, &node.snat_sources, &host.desired.registry)?;
+        let claim = tables.port_claims(place)?.of(node.id)?;
+        Some((claim.state(), ports.numbers_of(flow, place).unwrap_or(claim.numbers())))
     };
     let describe = |flow: Flow| {
         format!(
@@ -106,6 +109,20 @@ fn state(tables: &FlowTables, desired: &DesiredTables) -> Vec<String> {
         )
     };
     tables.iter(&node.hash_key).map(describe).collect()
+}
+
+/// Counts the lines of a client's flow that are in use: that of requests if it is ahead of the claim, and that of replies if
+/// it has a lease.
+fn count_lines(host: &MemoryTables, client: SocketAddr, taken: &mut BTreeMap<&'static str, u32>) -> Option<()> {
+    let node = &host.desired.node;
+    let flow = host.flows.iter(&node.hash_key).find(|flow| flow.source() == client)?;
+    let place = flow.port_place(&node.hash_key, &node.snat_sources, &host.desired.registry)?;
+    let numbers = host.flows.ports(&node.hash_key, &node.idle, host.now.get()).numbers_of(&flow, place)?;
+    let claims = host.flows.port_claims(place)?;
+    let has_lease = claims.reply.read(flow.record.tuple.protocol, flow.v6, host.timestamp().seconds).is_some();
+    *taken.entry("request line").or_default() += u32::from(numbers != claims.of(node.id)?.numbers());
+    *taken.entry("reply line").or_default() += u32::from(has_lease);
+    Some(())
 }
 
 /// Returns the reason and the frame if the fast path takes the packet. Otherwise the slow path gets it.
@@ -130,8 +147,8 @@ fn rotate_ranks(hosts: [&mut MemoryTables; 2], kernel: &mut Kernel) {
 fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
     let random = &mut Random::new(seed);
     let mut config = node::snat_configuration(1);
-    config.map_sizes.flows4 = INITIAL_FLOWS;
-    config.map_sizes.flows6 = INITIAL_FLOWS;
+    config.map_sizes.flows4 = FLOWS[seed as usize];
+    config.map_sizes.flows6 = FLOWS[seed as usize];
     config.limits.replies_per_second = 0;
     for service in &mut config.services {
         service.one_reply = seed == 1 && service.name.starts_with("udp");
@@ -140,23 +157,20 @@ fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
     let Site { host: mut slow, mut kernel } = Site::of(&config);
     let mut fast = Site::tables(&config);
     let mut conversations: Vec<_> = (0..CLIENTS).map(Conversation::new).collect();
+    let mut speaker = 0;
     for at in 0..PACKETS {
         let pause_ms = if random.once_in(1_000) { 40_000 } else { random.pick(&[0, 1, 50]) };
         slow.now.update(|now| now + pause_ms * 1_000_000);
         fast.now.set(slow.now.get());
         kernel.liveness.timer_state().tick(slow.now.get());
-        for tables in [&*slow.flows, &*fast.flows, &kernel.maps.flows] {
-            tables.grow(at % 2 == 0, INITIAL_FLOWS << (at / PACKETS_PER_GROWTH)).unwrap();
-        }
-        // The slow path searches all generations.
-        if at % 500 == 250 {
-            [&*fast.flows, &kernel.maps.flows].iter().for_each(|tables| tables.update_filters(tables.layouts()));
-        }
         if at % PACKETS_PER_TURN == 0 {
             rotate_ranks([&mut slow, &mut fast], &mut kernel);
         }
 
-        let conversation = &mut conversations[random.below(CLIENTS.into())];
+        if random.once_in(BURST) {
+            speaker = random.below(CLIENTS.into());
+        }
+        let conversation = &mut conversations[speaker];
         let packet = conversation.packet(random).tags(random.pick(&[&[][..], &[], &[7]]));
         let expected = node::send(&slow, &packet.bytes());
         let reason = expected.verdict.reason;
@@ -168,26 +182,33 @@ fn compare(seed: u64, taken: &mut BTreeMap<&'static str, u32>) {
             let is_of_peer = reason == Reason::Served && slow.desired.slots[0].ranks[0] == 2;
             *taken.entry(if is_of_peer { "slot of a peer" } else { reason.name() }).or_default() += 1;
         }
+        count_lines(&fast, conversation.client, taken);
         let counted = kernel.counted(reason);
         let (_, bytes) = kernel.run(&packet.bytes());
         assert_eq!(kernel.counted(reason), counted + 1, "seed {seed}, packet {at}: {reason:?}");
         assert!(reason.action() == XdpAction::Drop || bytes == expected.bytes, "seed {seed}, packet {at}");
         assert_eq!(fast.flow_events.take(), slow.flow_events.take(), "seed {seed}, packet {at}");
         if at % 16 == 0 {
-            let expected = state(&slow.flows, &slow.desired);
-            assert_eq!(state(&fast.flows, &slow.desired), expected, "seed {seed}, packet {at}");
-            assert_eq!(state(&kernel.maps.flows, &slow.desired), expected, "seed {seed}, packet {at}");
+            let expected = state(&slow.flows, &slow);
+            assert_eq!(state(&fast.flows, &slow), expected, "seed {seed}, packet {at}");
+            assert_eq!(state(&kernel.maps.flows, &slow), expected, "seed {seed}, packet {at}");
         }
     }
 }
 
 #[test]
 #[ignore = "needs root"]
-fn snat_fast_path_equals_the_slow_path_while_the_tables_grow() {
+fn snat_fast_path_equals_the_slow_path() {
     let mut taken = BTreeMap::new();
     // Each thread gets a network namespace of its own.
-    (0..SEEDS).for_each(|seed| in_new_thread(|| compare(seed, &mut taken)));
-    for (kind, least) in [(Reason::Served.name(), 2_000), (Reason::NatReply.name(), 2_000), ("slot of a peer", 100)] {
+    (0..FLOWS.len() as u64).for_each(|seed| in_new_thread(|| compare(seed, &mut taken)));
+    for (kind, least) in [
+        (Reason::Served.name(), 2_000),
+        (Reason::NatReply.name(), 2_000),
+        ("slot of a peer", 100),
+        ("request line", 100),
+        ("reply line", 500),
+    ] {
         assert!(taken[kind] > least, "the fast path took too few packets: {taken:?}");
     }
 }

@@ -6,6 +6,7 @@
 //! The model is sequentially consistent: it does not reorder the accesses of one thread, as an Arm CPU may.
 
 mod explore;
+mod lines;
 mod node;
 
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -10,6 +10,7 @@ use fixtures::packet::{Packet, ROUTER, tcp_between, udp_between};
 use redirector_dataplane::flows::scan::{FlowScan, ScanTask};
 use redirector_dataplane::flows::{FlowInsert, InsertResult};
 use redirector_dataplane::maps::in_memory::MemoryTables;
+use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::packet::protocol;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, WAYS};
@@ -37,6 +38,10 @@ impl Client {
         Self { protocol: protocol::UDP, ..Self::tcp(number) }
     }
 
+    pub(crate) fn is_tcp(self) -> bool {
+        self.protocol == protocol::TCP
+    }
+
     /// The same client with IPv6. Both words of its address differ from those of other clients.
     pub(crate) fn v6(self) -> Self {
         let port = self.address.port();
@@ -52,7 +57,7 @@ impl Client {
 
     /// Builds a packet without data. Both ends of a connection start at the same number, far from other clients'.
     fn packet(self, from: SocketAddr, to: SocketAddr) -> Packet {
-        let build = if self.protocol == protocol::TCP { tcp_between } else { udp_between };
+        let build = if self.is_tcp() { tcp_between } else { udp_between };
         let next = u32::from(self.address.port()) << 26 | 1;
         build(from, to).sized(0).flags(|tcp| (tcp.sequence_number, tcp.acknowledgment_number) = (next, next))
     }
@@ -133,17 +138,39 @@ impl Cpu {
     /// Sends a backend's packet, and returns whether it has reached the client. Panics if it has reached another one.
     #[track_caller]
     pub(crate) fn reply(&self, client: Client, packet: &Packet) -> bool {
-        let tables = &mut *self.tables();
-        // The fast path needs a route. Each client has one, so that a leak would not be left to the slow path.
-        for other in [Client::tcp(1), Client::tcp(2), Client::tcp(1).v6(), Client::tcp(2).v6(), client] {
-            tables.routes.insert(address(other.address.ip()), Route::new(0, 0, mac_word(ROUTER)));
-        }
-        let (reason, frame) = node::send_fast(tables, &packet.bytes());
-        if !matches!(reason, Reason::NatReply | Reason::NatReplyUnresolved | Reason::NatReplyViaKernel) {
-            return false;
-        }
-        assert_eq!(decode(&frame).inner().ends().1, client.address, "a reply has leaked");
+        self.add_route(client);
+        let Some(receiver) = self.receiver_of(packet) else { return false };
+        assert_eq!(receiver, client.address, "a reply has leaked");
         true
+    }
+
+    /// Sends a backend's packet, and returns the client that gets it.
+    pub(crate) fn receiver_of(&self, packet: &Packet) -> Option<SocketAddr> {
+        // The fast path needs a route. Each client has one, so that a leak would not be left to the slow path.
+        for client in [Client::tcp(1), Client::tcp(2), Client::tcp(1).v6(), Client::tcp(2).v6()] {
+            self.add_route(client);
+        }
+        let (reason, frame) = node::send_fast(&self.tables(), &packet.bytes());
+        let is_translated = matches!(reason, Reason::NatReply | Reason::NatReplyUnresolved | Reason::NatReplyViaKernel);
+        is_translated.then(|| decode(&frame).inner().ends().1)
+    }
+
+    fn add_route(&self, client: Client) {
+        self.tables().routes.insert(address(client.address.ip()), Route::new(0, 0, mac_word(ROUTER)));
+    }
+
+    /// Returns another IPv4 client whose requests have the same line.
+    pub(crate) fn rival_for_line(&self, client: Client) -> Client {
+        let key = self.tables().desired.node.hash_key;
+        let vip = client.ends()[0];
+        let line_of = |Client { address, protocol }| {
+            let tuple = node::tuple((address.ip(), address.port()), (vip.ip(), vip.port()), protocol);
+            Places::of_request(protocol, FlowHash::of(&key, &tuple, false).flow_bits())
+        };
+        let line = line_of(client);
+        let hosts = Ipv4Addr::new(100, 64, 0, 0)..=Ipv4Addr::new(100, 127, 255, 255);
+        let mut others = hosts.map(|host| Client { address: (host, client.address.port() + 1).into(), ..client });
+        others.find(|other| line_of(*other) == line).expect("there are more hosts than lines")
     }
 
     /// Sends a client's first packet and the reply to it. Returns its source if both have passed.
@@ -213,7 +240,7 @@ impl Cpu {
             return false;
         }
         let stored = tables.flows.find(&node.hash_key, &replica.record.tuple, replica.v6);
-        stored.is_some_and(|flow| ports.take(&flow, place, &node.snat_sources, seen))
+        stored.is_some_and(|flow| ports.take(&flow, place, node, seen))
     }
 
     /// Sets the allocator of a client's ports back to its first port, as after a full circle.
@@ -316,6 +343,14 @@ impl Node {
     pub(crate) fn connect(&self, client: Client) -> SocketAddr {
         let source = self.0.open(client).expect("the flow opens");
         assert!(self.0.assure(client));
+        source
+    }
+
+    /// Opens a flow of either protocol, and lets it last until it is established. Returns its source.
+    pub(crate) fn establish(&self, client: Client) -> SocketAddr {
+        let source = self.0.open(client).expect("the flow opens");
+        self.advance_s(2);
+        assert!(self.0.has_flow(client, source));
         source
     }
 

@@ -63,7 +63,7 @@ pub fn run<F: Frame, T: Tables>(frame: &mut F, tables: &T, context: &mut PacketC
 /// Whether the packet goes to a member's address for source NAT. If this node has no such address, it skips the lookup.
 #[inline(always)]
 fn is_for_source_address<T: Tables>(tables: &T, packet: &Packet) -> Option<bool> {
-    let [v4, v6] = &tables.node()?.first_sources;
+    let [[v4, ..], [v6, ..]] = &tables.node()?.own_sources;
     let has_source = v4.words[0] | v6.words[0] != 0;
     Some(has_source && tables.vip(&packet.tuple.dst, packet.v6).is_some_and(|vip| vip.unmatched == unmatched::SNAT))
 }

@@ -4,14 +4,14 @@
 //! Other CPUs and the agent may evict the flow or take its port at any time. So each step reads them again, and each
 //! write is a compare-and-swap.
 
+use super::request_line;
 use crate::atomic::SharedU64;
 use crate::packet::protocol;
 use crate::pipeline::context::PacketContext;
 use crate::pipeline::snat_context::{Action, Update};
 use crate::pipeline::{connection_count, flow};
 use crate::reason::{Reason, StageResult};
-use crate::tables::flow::{FlowEntry, FlowState, SharedRecord, Timestamp, WAYS};
-use crate::tables::flow_layout::tag_of;
+use crate::tables::flow::{FlowEntry, FlowState, SharedRecord, Timestamp, WAYS, tag_of};
 use crate::tables::snat::{Binding, Claim, ClaimState, Phase, REST_S};
 use crate::tables::{LocalNode, Tables};
 use crate::verifier::barrier_ref;
@@ -99,14 +99,19 @@ pub(super) fn claim<'a, T: Tables>(tables: &'a T, context: &PacketContext) -> Op
     tables.port_claims(context.snat.place)?.of(context.snat.member)
 }
 
-/// Starts the update of the packet's flow. `None` unless the port in the context still belongs to this flow.
+/// Starts the update of the packet's flow, and ends the leases of its [lines](crate::tables::snat::RequestLine). `None`
+/// unless the port in the context still belongs to this flow.
 #[inline(always)]
 pub(super) fn start_update<T: Tables>(tables: &T, context: &mut PacketContext, binding: Binding) -> Option<()> {
-    let claim = claim(tables, context)?;
+    let place = tables.port_claims(context.snat.place)?;
+    let claim = place.of(context.snat.member)?;
     let state = claim.state();
     if !is_own(claim, state, context) || state.remaining_s(tables.timestamp().seconds) == 0 {
         return None;
     }
+    place.reply.revoke();
+    request_line(tables, context.packet.tuple.protocol, context.snat.fingerprint)?.write_back(claim, binding);
+
     let numbers = claim.numbers();
     let update = &mut context.snat.update;
     update.action = Action::Refresh;

@@ -125,7 +125,7 @@ pub fn try_next_identification<T: Tables>(tables: &T, context: &mut PacketContex
 #[inline(always)]
 fn try_claim<T: Tables>(tables: &T, context: &PacketContext) -> Option<()> {
     let node = tables.node()?;
-    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, &node.snat_sources)?;
+    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, node)?;
     let now_s = tables.timestamp().seconds;
     let old = claim.state();
     let unused = ClaimState::new(node.id, now_s);

@@ -23,6 +23,7 @@
 mod bound_flow;
 mod fragments;
 mod identification;
+pub(super) mod lines;
 pub(super) mod mtu;
 pub(super) mod open_claim;
 mod ports;
@@ -39,9 +40,10 @@ use super::context::PacketContext;
 use super::destination::Destination;
 use super::subprograms::Subprograms;
 use super::{syn_data, verdict};
-use crate::packet::{Frame, Packet, PacketKind};
+use crate::packet::{Address, Frame, Packet, PacketKind, Tuple};
 use crate::reason::{Reason, StageResult, Verdict};
 use crate::tables::path::kind;
+use crate::tables::snat::{Binding, Places, RequestLine};
 use crate::tables::{Path, Tables};
 use crate::verifier::barrier_ref;
 
@@ -59,6 +61,24 @@ pub(super) fn is_needed<T: Tables>(tables: &T, context: &PacketContext) -> bool 
 #[inline(always)]
 fn path_to<T: Tables>(tables: &T, backend: u16) -> Option<&Path> {
     tables.path(tables.backend(backend)?.paths[0]).filter(|path| path.kind == kind::SNAT)
+}
+
+/// Returns the line for the requests of the flow with this fingerprint. It may hold another flow.
+#[inline(always)]
+fn request_line<T: Tables>(tables: &T, protocol: u8, fingerprint: u64) -> Option<&RequestLine> {
+    Some(&tables.port_claims(Places::of_request(protocol, fingerprint))?.request)
+}
+
+/// Returns the tuple that a request gets on this path, with the source address and the port of its binding.
+#[inline(always)]
+fn request_tuple(packet: &Packet, source: Address, binding: Binding, path: &Path) -> Tuple {
+    Tuple {
+        src: source,
+        dst: path.remote.in_family(packet.v6),
+        sport: binding.port().to_be(),
+        dport: path.backend_port(packet.tuple.dport),
+        protocol: packet.tuple.protocol,
+    }
 }
 
 /// Whether this backend is in mode `snat`.

@@ -1,13 +1,13 @@
 //! Source NAT on the fast path, for established flows. Like the [full stage](super), it
 //! checks that the tuple, the flow record and the [`Claim`] on the source port belong to one flow. But it handles only
-//! connections that are open and stay open.
+//! connections that are open and stay open, and gives their [lines](super::lines) a lease.
 
-use super::{reply, tcp};
+use super::{reply, request_line, request_tuple, tcp};
 use crate::flow_hash::FlowHash;
 use crate::packet::{Frame, Packet, Tuple, protocol};
 use crate::pipeline::established::EstablishedFlow;
 use crate::tables::flow::{FlowRecord, FlowState};
-use crate::tables::snat::{Binding, CHECK_PORTS, Claim, ClaimState, Phase};
+use crate::tables::snat::{Binding, CHECK_PORTS, CachedReply, Claim, ClaimState, Lease, Phase};
 use crate::tables::{LocalNode, Path, Tables};
 use crate::verifier::{barrier_ref, store_volatile};
 
@@ -15,8 +15,7 @@ use crate::verifier::{barrier_ref, store_volatile};
 pub(in crate::pipeline) struct OpenClaim<'a> {
     claim: &'a Claim,
     state: ClaimState,
-    /// The member whose source address the flow has.
-    pub(in crate::pipeline) member: u8,
+    pub(in crate::pipeline) binding: Binding,
 }
 
 impl<'a> OpenClaim<'a> {
@@ -36,13 +35,8 @@ impl<'a> OpenClaim<'a> {
         if !recorded.same(&packet.tuple) {
             return None;
         }
-        let tuple = Tuple {
-            src: node.snat_sources.address_of(binding, packet.v6)?.in_family(packet.v6),
-            dst: path.remote.in_family(packet.v6),
-            sport: binding.port().to_be(),
-            dport: path.backend_port(packet.tuple.dport),
-            protocol: packet.tuple.protocol,
-        };
+        let source = node.snat_sources.address_of(binding, packet.v6)?.in_family(packet.v6);
+        let tuple = request_tuple(packet, source, binding, path);
         copy_tuple(translated, &tuple);
         let claim = tables.port_claims(reply::place_of(node, &tuple.reversed()))?.of(binding.member())?;
         Self::held_by(claim, packet.v6, flow, binding, hash)
@@ -60,7 +54,7 @@ impl<'a> OpenClaim<'a> {
         if u16::from_be(tuple.dport) < CHECK_PORTS.end {
             return None;
         }
-        let is_own = node.first_sources[usize::from(*v6)].in_family(*v6).same(&tuple.dst);
+        let is_own = node.own_source(0, *v6).same(&tuple.dst);
         let member = if is_own { node.id } else { node.snat_sources.member_of(&tuple.dst, *v6)? };
         if member != node.id && reply::is_serving(tables, member) == Some(true) {
             return None;
@@ -86,21 +80,24 @@ impl<'a> OpenClaim<'a> {
         let state = claim.state();
         let is_held = state.is_of(v6, flow.index) && claim.has_fingerprint(hash.flow_bits());
         let is_open = is_held && state.phase().answered() == Phase::OPEN && binding.end_flags() == 0;
-        is_open.then_some(Self { claim, state, member: binding.member() })
+        is_open.then_some(Self { claim, state, binding })
     }
 
-    /// Follows a packet of the client. `None`: nothing has changed, and the full stage must decide.
+    /// Follows a packet of the client. `None`: the full stage must decide.
     #[inline(always)]
-    pub(in crate::pipeline) fn track_request<F: Frame>(
+    pub(in crate::pipeline) fn track_request<F: Frame, T: Tables>(
         &self,
         frame: &F,
-        node: &LocalNode,
+        tables: &T,
         packet: &Packet,
-        now_s: u64,
+        hash: FlowHash,
     ) -> Option<()> {
+        let node = tables.node()?;
+        let now_s = tables.timestamp().seconds;
         if packet.tuple.protocol != protocol::TCP {
             return self.hold_for_datagram(node, now_s);
         }
+        request_line(tables, protocol::TCP, hash.flow_bits())?.write_back(self.claim, self.binding);
         let segment = tcp::read_without_options(frame, packet)?;
         self.hold_for_segment(node, Phase::OPEN, now_s)?;
         let known = self.claim.numbers();
@@ -112,13 +109,14 @@ impl<'a> OpenClaim<'a> {
 
     /// Follows a packet of the backend, likewise.
     #[inline(always)]
-    pub(in crate::pipeline) fn track_reply<F: Frame>(
+    pub(in crate::pipeline) fn track_reply<F: Frame, T: Tables>(
         &self,
         frame: &F,
-        node: &LocalNode,
+        tables: &T,
         packet: &Packet,
-        now_s: u64,
     ) -> Option<()> {
+        let node = tables.node()?;
+        let now_s = tables.timestamp().seconds;
         if packet.tuple.protocol != protocol::TCP {
             return self.hold_for_datagram(node, now_s);
         }
@@ -130,6 +128,48 @@ impl<'a> OpenClaim<'a> {
         let phase = if tcp::is_retransmission(known, &segment) { Phase::OPEN.unanswered() } else { Phase::OPEN };
         self.hold_for_segment(node, phase, now_s)?;
         self.claim.replace_numbers(known, numbers);
+        if phase.is_unanswered() {
+            // The client's answer must reach the claim.
+            request_line(tables, protocol::TCP, self.claim.fingerprint())?.write_back(self.claim, self.binding);
+        }
+        Some(())
+    }
+
+    /// Lets the flow's requests use their line for the rest of this second.
+    #[inline(always)]
+    pub(in crate::pipeline) fn lease_request<T: Tables>(
+        &self,
+        tables: &T,
+        packet: &Packet,
+        hash: FlowHash,
+        translated: &Tuple,
+        flow: &EstablishedFlow,
+    ) -> Option<()> {
+        let line = request_line(tables, packet.tuple.protocol, hash.flow_bits())?;
+        line.fill(&packet.tuple, packet.v6, self.binding, self.claim.numbers());
+        let new_hash = FlowHash::of(&tables.node()?.hash_key, translated, packet.v6);
+        let lease = Lease::new(flow.entry.backend(), hash.flow_bits(), new_hash, flow.now.seconds);
+        // Another CPU may have ended the connection since its checks.
+        let state = self.claim.state();
+        (state.is_of(packet.v6, flow.index) && state.phase() == Phase::OPEN).then(|| line.grant(lease))
+    }
+
+    /// The same for its replies.
+    #[inline(always)]
+    pub(in crate::pipeline) fn lease_reply<T: Tables>(
+        &self,
+        tables: &T,
+        packet: &Packet,
+        translated: &Tuple,
+        flow: &EstablishedFlow,
+    ) -> Option<()> {
+        let place = tables.port_claims(reply::place_of(tables.node()?, &packet.tuple))?;
+        let cached = CachedReply {
+            client: translated.reversed(),
+            backend: flow.entry.backend(),
+            address: self.binding.address(),
+        };
+        place.reply.fill(&cached, packet.v6, flow.now.seconds);
         Some(())
     }
 

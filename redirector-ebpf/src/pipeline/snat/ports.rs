@@ -185,7 +185,7 @@ fn take_best_port<T: Tables>(tables: &T, node: &LocalNode, context: &mut PacketC
     context.snat.place = context.snat.search.places.of(context.snat.search.best_port);
     context.snat.member = node.id;
     let context = barrier_ref(context);
-    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, &node.snat_sources)?;
+    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, node)?;
     let old = claim.state();
     let best = context.snat.search.best;
     // The claim may have changed since the search, or a peer's replica may have taken an unused one.

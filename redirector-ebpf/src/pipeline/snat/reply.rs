@@ -277,7 +277,7 @@ fn leave_to_peer<T: Subprograms>(
 /// Keeps a UDP port from new flows for as long as its backend sends to it.
 #[inline(always)]
 fn quarantine_port<T: Tables>(tables: &T, node: &LocalNode, context: &PacketContext) -> Option<()> {
-    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, &node.snat_sources)?;
+    let claim = tables.port_claims(context.snat.place)?.for_member(node.id, node)?;
     let now_s = tables.timestamp().seconds;
     let old = claim.state();
     let kept = if old.member() != node.id {

@@ -22,8 +22,7 @@ use crate::packet::{Frame, Packet, PacketKind, protocol, quoted_header_length};
 use crate::pipeline::snat_context::{Action, Segment, Update};
 use crate::tables::snat::{Binding, Phase, SequenceNumbers};
 
-/// A sequence number is plausible if it differs by less than this from the expected one.
-const WINDOW: u32 = 1 << 24;
+const WINDOW: u32 = SequenceNumbers::WINDOW;
 
 /// A backend's FIN counts even if it follows up to this many bytes that the node has not seen.
 const FIN_GAP_MAX: i32 = 1 << 15;
@@ -211,6 +210,13 @@ pub(super) fn after_client_data(known: SequenceNumbers, segment: &Segment) -> Op
     let is_in_order = known.client.wrapping_sub(segment.seq) <= segment.end.wrapping_sub(segment.seq);
     let has_valid_ack = segment.has(ACK) && known.backend.wrapping_sub(segment.ack) < WINDOW;
     (known.are_known() && is_in_order && has_valid_ack).then_some(SequenceNumbers { client: segment.end, ..known })
+}
+
+/// As [`after_client_data`], for numbers that the backend's segments do not update. The client's ACKs stand in for those.
+#[inline(always)]
+pub(super) fn after_client_data_alone(known: SequenceNumbers, segment: &Segment) -> Option<SequenceNumbers> {
+    let is_ahead = segment.ack.wrapping_sub(known.backend) < WINDOW && known.are_known();
+    after_client_data(SequenceNumbers { backend: if is_ahead { segment.ack } else { known.backend }, ..known }, segment)
 }
 
 #[inline(always)]

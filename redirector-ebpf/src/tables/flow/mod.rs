@@ -9,16 +9,17 @@
 //! many spare buckets as main ones. Without them, a table that is 80 % full has no room for 7 % of its flows.
 
 mod entry;
+mod layout;
 mod record;
 
 pub use entry::{
     COARSE_RANGE_S, FINE_TIMEOUT_MAX_S, FlowEntry, FlowState, MIDSTREAM_MIN_AGE_MS, REQUEST_DELAY_S, TAG_MAX,
     TIMEOUT_MAX_S, Timestamp, seconds_between,
 };
+pub use layout::{FlowLayout, Search, tag_of};
 pub use record::{FlowRecord, FlowRecord4, FlowRecord6, Serial, SharedRecord};
 
 use crate::atomic::SharedU64;
-use crate::verifier::barrier_var;
 
 /// Entries per bucket. As in a set-associative cache, a position in a bucket is a *way*.
 pub const WAYS: usize = 8;
@@ -41,17 +42,10 @@ impl Bucket {
         &self.entries[way & (WAYS - 1)]
     }
 
-    /// Whether an entry has this tag. Without a branch, since the CPU cannot predict which ways are in use.
+    /// Returns the first way whose entry has this tag.
     #[inline(always)]
-    pub fn has_tag(&self, tag: u32) -> bool {
-        let mut borrows = 0;
-        let mut way = 0;
-        while way < WAYS {
-            // Only 0 minus 1 sets the highest bit, and the difference is 0 only for an equal tag.
-            borrows |= ((self.word(way).load() ^ u64::from(tag)) & u64::from(TAG_MAX)).wrapping_sub(1);
-            way += 1;
-        }
-        barrier_var(u64::from(tag), borrows) >> 63 != 0
+    pub fn way_of(&self, tag: u32) -> Option<usize> {
+        self.entries.iter().position(|word| FlowEntry(word.load()).tag() == tag)
     }
 
     /// Whether all entries are assured.

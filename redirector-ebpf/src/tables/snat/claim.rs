@@ -1,9 +1,10 @@
 //! Claims: the reservations of source NAT ports. A claim names the flow that has a port, its phase and its deadline.
 
-use super::sources::{SOURCES, SnatSources, find};
+use super::lines::{ReplyLine, RequestLine};
+use super::sources::{SOURCES, find};
 use crate::atomic::SharedU64;
-use crate::tables::LocalStatus;
 use crate::tables::flow::TIMEOUT_MAX_S;
+use crate::tables::{LocalNode, LocalStatus};
 use crate::verifier::barrier_var;
 
 /// How long the port of a finished flow stays unused if others are free, in seconds: TIME_WAIT of Linux.
@@ -18,13 +19,19 @@ const REPLICA_SKEW_S: u64 = 4;
 /// No claim is held for longer, in seconds. A later deadline is an old one that has wrapped.
 const HOLD_MAX_S: u64 = TIMEOUT_MAX_S + REST_S;
 
-/// The claims at one index of the port table: one for each member, in any order.
-#[repr(C)]
+/// One place of the port table: three cache lines.
+#[repr(C, align(64))]
 #[derive(Default)]
 pub struct PortClaims {
-    /// Each claim names its member; see [`Self::of`].
+    /// For the flow that has this node's claim. It shares its cache line with the first claim.
+    pub reply: ReplyLine,
+    /// One for each member, in any order. Each claim names its member; see [`Self::of`].
     pub claims: [Claim; SOURCES],
+    /// For any flow whose hash [selects](super::Places::of_request) this place.
+    pub request: RequestLine,
 }
+
+const _: () = assert!(size_of::<ReplyLine>() + size_of::<Claim>() == 64 && size_of::<PortClaims>() == 3 * 64);
 
 impl PortClaims {
     /// Returns the claim of a member.
@@ -35,12 +42,19 @@ impl PortClaims {
         Some(&self.claims[barrier_var(self.claims[0].state.load(), position as u64) as usize % SOURCES])
     }
 
-    /// Returns the claim of a member, or else an unused one for it.
+    /// Returns the claim of a member, or else an unused one for it. The first one is left to this node if possible.
     #[inline(always)]
-    pub fn for_member(&self, member: u8, sources: &SnatSources) -> Option<&Claim> {
+    pub fn for_member(&self, member: u8, node: &LocalNode) -> Option<&Claim> {
         // Another CPU may just have taken an unused claim for this member, which must not get a second one.
-        let is_usable = |other: u8| other == member || sources.of(other).is_none();
-        self.of(member).or_else(|| find(&self.claims, |claim| is_usable(claim.state().member())))
+        let is_usable = |claim: &Claim| {
+            let other = claim.state().member();
+            other == member || node.snat_sources.of(other).is_none()
+        };
+        if member == node.id {
+            self.of(member).or_else(|| find(&self.claims, is_usable))
+        } else {
+            self.of(member).or_else(|| self.claims.iter().rfind(|claim| is_usable(claim)))
+        }
     }
 }
 
@@ -68,17 +82,22 @@ impl Claim {
         self.state.compare_exchange(old.0, new.0)
     }
 
-    /// Whether it belongs to the client with this fingerprint, or did last.
+    /// Returns the fingerprint of the client to which it belongs, or did last.
+    #[inline(always)]
+    pub fn fingerprint(&self) -> u64 {
+        self.fingerprint.load()
+    }
+
+    /// Whether that is this one.
     #[inline(always)]
     pub fn has_fingerprint(&self, fingerprint: u64) -> bool {
-        self.fingerprint.load() == fingerprint
+        self.fingerprint() == fingerprint
     }
 
     /// Returns the sequence numbers of its connection.
     #[inline(always)]
     pub fn numbers(&self) -> SequenceNumbers {
-        let word = self.numbers.load();
-        SequenceNumbers { client: word as u32, backend: (word >> 32) as u32 }
+        SequenceNumbers::of(self.numbers.load())
     }
 
     /// Replaces the sequence numbers, unless another packet has. The next packet then corrects them.
@@ -124,6 +143,9 @@ pub struct SequenceNumbers {
 }
 
 impl SequenceNumbers {
+    /// A sequence number is plausible if it differs by less than this from the expected one.
+    pub const WINDOW: u32 = 1 << 24;
+
     /// Whether this node has learnt them.
     #[inline(always)]
     pub const fn are_known(self) -> bool {
@@ -131,7 +153,12 @@ impl SequenceNumbers {
     }
 
     #[inline(always)]
-    const fn word(self) -> u64 {
+    pub(super) const fn of(word: u64) -> Self {
+        Self { client: word as u32, backend: (word >> 32) as u32 }
+    }
+
+    #[inline(always)]
+    pub(super) const fn word(self) -> u64 {
         self.client as u64 | (self.backend as u64) << 32
     }
 }

@@ -7,15 +7,20 @@
 //!
 //! The [`Claim`] alone decides who has a port, and for how long. It outlives the flow entry, so an eviction cannot hand
 //! the port to another client.
+//!
+//! An established flow takes these steps once a second. In between, each direction uses one cache line of its own: the
+//! [`RequestLine`], and the [`ReplyLine`] with the claim.
 
 mod binding;
 mod claim;
+mod lines;
 mod ports;
 mod saved_syn;
 mod sources;
 
 pub use binding::{ADDRESSES, Binding};
 pub use claim::{Claim, ClaimState, Phase, PortClaims, REST_S, SequenceNumbers};
+pub use lines::{CachedReply, Lease, ReplyLine, RequestLine};
 pub use ports::{
     BOOT_RANGES, CHECK_MAC_PREFIX, CHECK_PORTS, ONE_WAY_PORTS, PORT_TABLE_SIZE, Places, PortRange, PortShare, ReplyKey,
 };

@@ -226,12 +226,14 @@ impl ReplyKey {
         let tuple = Tuple { src: backend, dst: source, sport: backend_port, dport: 0, protocol };
         // The unused words of an IPv4 address are zero, so the hash needs no family.
         let bits = FlowHash::of(hash_key, &tuple, true).position_bits();
-        Places {
-            region: if protocol == protocol::TCP { 0 } else { UDP_REGION },
-            offset: bits as u32,
-            stride: (bits >> 32) as u32 | 1,
-        }
+        Places { region: region_of(protocol), offset: bits as u32, stride: (bits >> 32) as u32 | 1 }
     }
+}
+
+/// Returns the first place of a protocol.
+#[inline(always)]
+const fn region_of(protocol: u8) -> u32 {
+    if protocol == protocol::TCP { 0 } else { UDP_REGION }
 }
 
 /// The places of the ports of one [`ReplyKey`].
@@ -267,6 +269,12 @@ impl Places {
         } else {
             first + BOOT_COMMON_PLACES + scattered % BOOT_RESERVE_PLACES
         }
+    }
+
+    /// Returns the place that has the [`RequestLine`](super::RequestLine) for the flow with this fingerprint.
+    #[inline(always)]
+    pub const fn of_request(protocol: u8, fingerprint: u64) -> u32 {
+        region_of(protocol) + ((fingerprint as u32 as u64 * PROTOCOL_PLACES as u64) >> 32) as u32
     }
 
     /// Returns the place of the allocator's cursor. Several keys may share it.

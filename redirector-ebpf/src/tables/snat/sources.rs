@@ -102,6 +102,11 @@ impl SnatSources {
         source.addresses[usize::from(v6)].get(..source.count(v6).into()).unwrap_or_default()
     }
 
+    /// Returns a member's source addresses for IPv4, then for IPv6. Unused ones are zero.
+    pub fn all_of(&self, member: u8) -> [[Address; ADDRESSES]; 2] {
+        self.of(member).map(|source| source.addresses).unwrap_or_default()
+    }
+
     /// Returns the source address of a binding. `None` if its member no longer has it.
     #[inline(always)]
     pub fn address_of(&self, binding: Binding, v6: bool) -> Option<&Address> {

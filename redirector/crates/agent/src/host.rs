@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use redirector_base::breaker::{Breaker, BreakerState, Breakers};
 use redirector_base::clock::TimeExt as _;
-use redirector_base::error::with_causes;
 use redirector_config::Config;
 use redirector_health::host::interface_stats::InterfaceStats;
 use redirector_health::host::interfaces::InterfaceStates;
@@ -118,8 +117,7 @@ impl HostHealth {
     fn sample_load(&mut self, data_plane: &DataPlane, messaging: Option<&PeerMessaging>, now: Time) -> Option<Sample> {
         let queue = messaging.and_then(PeerMessaging::queue).unwrap_or_default();
         let has_receive_drops = self.collector.has_receive_drops().unwrap_or(false);
-        let sample = self.load_shedder.sample(&data_plane.maps, queue, has_receive_drops, now);
-        sample.inspect_err(|error| tracing::error!("cannot measure the load: {}", with_causes(error))).ok()?
+        self.load_shedder.sample(&data_plane.maps, queue, has_receive_drops, now)
     }
 
     fn read_metrics(&mut self, now: Time) -> Vec<MetricValue> {

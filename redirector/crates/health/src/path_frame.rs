@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use aya::maps::{Array, MapData};
 use etherparse::UdpHeader;
 use etherparse::checksum::Sum16BitWords;
+use redirector_dataplane::maps::Table;
 use redirector_ebpf::abi::HEARTBEAT_PORT;
 use redirector_ebpf::heartbeat::{BYTES, Heartbeat};
 use redirector_ebpf::packet::headers::ethertype;
@@ -94,8 +94,8 @@ const GUE_BYTES: u16 = 12;
 const GUE_SOURCE: u16 = 0xc000;
 
 /// Returns the MAC address of the next hop with this index, if it is resolved.
-pub(crate) fn next_hop_mac(neighbours: &Array<MapData, u64>, index: u32) -> Option<[u8; 6]> {
-    let word = neighbours.get(&index, 0).ok()?;
+pub(crate) fn next_hop_mac(neighbours: &Table<u64>, index: u32) -> Option<[u8; 6]> {
+    let word = neighbours.get(index);
     (word & RESOLVED != 0).then(|| mac_bytes(word))
 }
 

@@ -119,16 +119,11 @@ impl Measurement {
     /// Measures in the maps. Returns the result and its CPU time.
     fn run(&self, Scanned { maps, flows }: &Scanned) -> (Usage, Duration) {
         let started = clock::thread_cpu_time();
-        let usage = match maps.node.get(&0, 0) {
-            Ok(node) => {
-                let estimate = |key: &ReplyKey, share| {
-                    maps.flows.port_usage(&node, maps.liveness.local_status(), key, share, clock::now())
-                };
-                self.measure(|backend| flows.on(backend) > 0, estimate)
-            }
-            // The next measurement tries again.
-            Err(_) => Usage::clone(&self.last),
+        let node = maps.node.get();
+        let estimate = |key: &ReplyKey, share| {
+            maps.flows.port_usage(&node, maps.liveness.local_status(), key, share, clock::now())
         };
+        let usage = self.measure(|backend| flows.on(backend) > 0, estimate);
         (usage, clock::thread_cpu_time().saturating_sub(started))
     }
 

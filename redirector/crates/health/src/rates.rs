@@ -51,45 +51,51 @@ pub struct ServedRates {
     pub is_complete: bool,
 }
 
-/// Adds a sample if one is due. If the map cannot be read, the next sample covers this time too.
+/// Adds a sample if one is due.
 pub fn sample(history: &mut RateHistory, maps: &Maps, load: u8) {
     if !history.is_due(Time::now()) {
         return;
     }
-    let Ok(counts) = ReasonCounts::read(maps) else { return };
+    let counts = ReasonCounts::read(maps);
     let dropped = counts.sum(Reason::ALL.iter().copied().filter(|reason| is_loss(*reason)));
-    let Ok(cpus) = maps.service_traffic.get(&Traffic::ALL_SERVICES, 0) else { return };
-    let connections = Traffic::sum(cpus.iter().copied()).connections;
+    let connections = maps.counters.service(Traffic::ALL_SERVICES as u16).connections;
     history.record(Time::now(), [counts.sum([Reason::Served, Reason::Delivered]), dropped, connections], load);
 }
 
 /// The counters of all services and backends, by id.
 struct Reading {
     at: Time,
-    services: Vec<Traffic>,
-    backends: Vec<Traffic>,
+    services: BTreeMap<u16, Traffic>,
+    backends: BTreeMap<u16, Traffic>,
 }
 
 impl Reading {
-    fn of(maps: &Maps) -> Result<Self, MapsError> {
-        let total = |cpus: &[Traffic]| Traffic::sum(cpus.iter().copied());
-        // A backend has a counter for each of its three paths. The fourth counts NAT replies, and is left out.
-        let sent = |cpus: &[[Traffic; 4]]| Traffic::sum(cpus.iter().flat_map(|[by_path @ .., _]| *by_path));
-        let backends = maps.backend_traffic.sums(|cpus| [sent(cpus); 4])?;
-        let services = maps.all_service_traffic.sums(total)?;
-        Ok(Self { at: Time::now(), services, backends: backends.into_iter().map(|[all, ..]| all).collect() })
+    fn of(maps: &Maps, registry: &Registry) -> Self {
+        let ids = |kind| registry.of(kind).into_iter().map(|(id, _)| id as u16);
+        let sent_to = |backend| {
+            let [by_path @ .., _replies] = maps.counters.backend(backend);
+            Traffic::sum(by_path)
+        };
+        Self {
+            at: Time::now(),
+            services: ids(kind::SERVICE).map(|id| (id, maps.counters.service(id))).collect(),
+            backends: ids(kind::BACKEND).map(|id| (id, sent_to(id))).collect(),
+        }
     }
 }
 
 /// Returns the rates of the counters that have grown, by id.
-fn rates(counts: &[Traffic], before: &[Traffic], span: Duration) -> Vec<(u16, Rate)> {
-    let grown = (0..=u16::MAX).zip(counts.iter().zip(before)).filter(|(_, (now, before))| now.packets > before.packets);
-    let rate = |now: &Traffic, before: &Traffic| Rate {
-        packets: per_second(now.packets, before.packets, span),
-        bytes: per_second(now.bytes, before.bytes, span),
-        connections: per_second(now.connections, before.connections, span),
+fn rates(counts: &BTreeMap<u16, Traffic>, before: &BTreeMap<u16, Traffic>, span: Duration) -> Vec<(u16, Rate)> {
+    let rate = |id: u16, now: &Traffic| {
+        // The counters of a new id have started at zero.
+        let before = before.get(&id).copied().unwrap_or_default();
+        (now.packets > before.packets).then(|| Rate {
+            packets: per_second(now.packets, before.packets, span),
+            bytes: per_second(now.bytes, before.bytes, span),
+            connections: per_second(now.connections, before.connections, span),
+        })
     };
-    grown.map(|(id, (now, before))| (id, rate(now, before))).collect()
+    counts.iter().filter_map(|(&id, now)| Some((id, rate(id, now)?))).collect()
 }
 
 /// Removes double counting: a packet that this node passes on to another is in the service's counter on both nodes.
@@ -116,20 +122,24 @@ impl RateMeter {
         if let Some((_, rates)) = last.as_ref().filter(|(reading, _)| reading.at.elapsed() < SPAN_MIN) {
             return Ok(rates.clone());
         }
+        let registry = maps.registry()?;
         let before = match last.take() {
             Some((reading, _)) if reading.at.elapsed() < SPAN_MAX => reading,
-            _ => Reading::of(maps).inspect(|_| thread::sleep(SPAN_MIN))?,
+            _ => {
+                let first = Reading::of(maps, &registry);
+                thread::sleep(SPAN_MIN);
+                first
+            }
         };
-        let now = Reading::of(maps)?;
-        let rates = between(&before, &now, maps)?;
+        let now = Reading::of(maps, &registry);
+        let rates = between(&before, &now, maps, &registry)?;
         *last = Some((now, rates.clone()));
         Ok(rates)
     }
 }
 
-fn between(before: &Reading, now: &Reading, maps: &Maps) -> Result<ServedRates, MapsError> {
+fn between(before: &Reading, now: &Reading, maps: &Maps, registry: &Registry) -> Result<ServedRates, MapsError> {
     let span = now.at - before.at;
-    let registry = maps.registry()?;
     let mut services = rates(&now.services, &before.services, span);
     let backends = rates(&now.backends, &before.backends, span);
     let mut served: HashMap<u16, f32> = HashMap::new();
@@ -141,8 +151,8 @@ fn between(before: &Reading, now: &Reading, maps: &Maps) -> Result<ServedRates, 
     let pool_of = maps.services()?.into_iter().map(|service| (service.id, service.pool)).collect();
     scale_to_served(&mut services, &pool_of, &served);
     let is_complete = services.len().max(backends.len()) <= BUSIEST_MAX;
-    let services = busiest(&registry, kind::SERVICE, services);
-    Ok(ServedRates { services, backends: busiest(&registry, kind::BACKEND, backends), is_complete })
+    let services = busiest(registry, kind::SERVICE, services);
+    Ok(ServedRates { services, backends: busiest(registry, kind::BACKEND, backends), is_complete })
 }
 
 /// Returns the highest rates by name.

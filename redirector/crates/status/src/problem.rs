@@ -92,7 +92,7 @@ kinds! {
     NodeUnhealthy "node-unhealthy" Other "A node gives slots away because of its health score.";
     NodeOverloaded "node-overloaded" Clients "A node denies new flows because of its load.";
     NodeDrops "node-drops" Clients "A node keeps dropping packets, since it lacks a table, a path or an address.";
-    FlowTableFull "flow-table-full" Other "The flow table of a node is almost full, or cannot grow.";
+    FlowTableFull "flow-table-full" Other "The flow table of a node is almost full.";
     SnatExhausted "snat-exhausted" Clients "A node rejects new flows in mode `snat`, for lack of source ports or flow entries.";
     BackendsFull "backends-full" Clients "New flows wait or are rejected, since all backends of a pool have their `max_connections`.";
     VipExposed "vip-exposed" Other "A node's kernel accepts packets to a VIP that the configuration forbids.";

@@ -18,9 +18,4 @@ pub enum MapsError {
     /// No setting makes the map larger.
     #[error("{needed} {what} are needed, but at most {size} are possible: {remedy}")]
     Limit { what: &'static str, needed: usize, size: usize, remedy: &'static str },
-    /// A flow table has grown too often, or its generations would be too large together.
-    #[error(
-        "a flow table of {size} flows cannot grow to {flows} any more: drain the node, and run `redirector unload`"
-    )]
-    GrowthLimit { flows: u32, size: usize },
 }

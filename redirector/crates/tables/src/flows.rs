@@ -71,13 +71,9 @@ impl Flow {
     }
 }
 
-/// The flow and port tables that a configuration needs.
+/// The port tables that a configuration needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableNeeds {
-    /// The size to which the IPv4 flow table may grow; 0: no service has this family.
-    pub flows4: u32,
-    /// The size to which the IPv6 flow table may grow; 0: no service has this family.
-    pub flows6: u32,
     /// Whether a TCP service may use source NAT.
     pub tcp_ports: bool,
     /// Whether a UDP service may use source NAT.

@@ -24,8 +24,8 @@ pub trait PathTables {
     /// Returns all cells of the passive check.
     fn flow_samples(&self) -> impl Iterator<Item = &FlowSample>;
 
-    /// Returns how many replies this node has translated, by the id of their backend.
-    fn reply_counts(&self) -> Result<Vec<u64>, MapsError>;
+    /// Returns how many replies of a backend this node has translated.
+    fn reply_count(&self, backend: u16) -> u64;
 
     /// Returns the capacity of the list of tracked paths.
     fn rows(&self) -> usize;

@@ -16,12 +16,10 @@ pub(crate) use peer::{PeerTrace, TraceAction, TraceRequest};
 pub(crate) use record::TraceRecord;
 use records::Records;
 use redirector_base::clock::{TimeExt as _, now};
-use redirector_base::error::with_causes;
-use redirector_dataplane::maps::{Maps, read, written};
+use redirector_dataplane::maps::{Maps, written};
 use redirector_dataplane::program::attach;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::trace::{CAPTURE_BYTES, CapturedPacket, PackedTrace, TraceFilter, switch};
-use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
@@ -105,7 +103,7 @@ impl Tracer {
     pub(crate) fn start(directory: &Path, options: &TraceOptions) -> Result<Self> {
         let mut maps = Maps::open(directory)?;
         let names = Names::read(&maps)?;
-        let local = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+        let local = maps.node.get();
         let node = names.node(NodeId(local.id));
         if local.trace != switch::OFF && !options.force {
             bail!("another trace is running on {node}, or was killed: add --force to replace it");
@@ -117,16 +115,16 @@ impl Tracer {
         let decisions = Records::open(directory, "TRACE_RECORD")?;
         let packets = options.captures.then(|| Records::open(directory, "CAPTURED")).transpose()?;
         maps.trace.set(0, options.filter, 0).map_err(written("TRACE_FILTER"))?;
-        let mut tracer = Self { maps, names, node, decisions, packets, refreshed_at: Time::now() };
-        tracer.set_flag(tracer.mode())?;
+        let tracer = Self { maps, names, node, decisions, packets, refreshed_at: Time::now() };
+        tracer.set_flag(tracer.mode());
         Ok(tracer)
     }
 
     /// Returns what XDP has recorded since the last call. Call it every [`READ_INTERVAL`].
-    pub(crate) fn read(&mut self) -> Result<Traced, MapsError> {
+    pub(crate) fn read(&mut self) -> Traced {
         if self.refreshed_at.elapsed() >= REFRESH_INTERVAL {
             self.refreshed_at = Time::now();
-            self.set_flag(self.mode())?;
+            self.set_flag(self.mode());
         }
 
         let time = SystemTime::now();
@@ -139,7 +137,7 @@ impl Tracer {
             length: captured.length,
             bytes: captured.bytes[..CAPTURE_BYTES.min(captured.captured_len as usize)].to_vec(),
         });
-        Ok(Traced { decisions, packets: packets.collect() })
+        Traced { decisions, packets: packets.collect() }
     }
 
     /// Returns the value of the flag while the trace runs, one of [`switch`].
@@ -147,20 +145,17 @@ impl Tracer {
         if self.packets.is_some() { switch::CAPTURE } else { switch::LOG }
     }
 
-    fn set_flag(&mut self, wanted: u8) -> Result<(), MapsError> {
-        let mut node = self.maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    fn set_flag(&self, wanted: u8) {
+        let mut node = self.maps.node.get();
         if node.trace != wanted {
             node.trace = wanted;
-            self.maps.node.set(0, node, 0).map_err(written("LOCAL_NODE"))?;
+            self.maps.node.set(node);
         }
-        Ok(())
     }
 }
 
 impl Drop for Tracer {
     fn drop(&mut self) {
-        if let Err(error) = self.set_flag(switch::OFF) {
-            eprintln!("redirector: cannot stop tracing: {}", with_causes(&error));
-        }
+        self.set_flag(switch::OFF);
     }
 }

@@ -94,7 +94,7 @@ impl PeerTrace {
 impl RunningTrace {
     fn read(&mut self) -> Result<()> {
         anyhow::ensure!(self.polled_at.elapsed() < POLL_TIMEOUT, "its command has stopped polling");
-        let Traced { decisions, packets } = self.tracer.read()?;
+        let Traced { decisions, packets } = self.tracer.read();
         // A response must fit into one message, so the rest is lost, as in a full ring buffer.
         self.unsent.decisions.extend(decisions);
         self.unsent.decisions.truncate(READ_MAX);

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::shares::{Share, new_flow_percents};
-use super::{LocalMaps, Source, backend_traffic, while_asking};
+use super::{LocalMaps, Source, while_asking};
 use crate::api::Problem;
 
 /// A backend of a pool.
@@ -132,8 +132,6 @@ pub(crate) fn backends_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Result
     let services = local.maps.services()?;
     let tracked_pools: HashSet<u16> =
         services.iter().filter(|service| service.is_stateful()).map(|service| service.pool).collect();
-    let path_words = local.maps.alive_paths()?;
-    let traffic = backend_traffic(&local.maps)?;
     let mut names: Vec<_> = rows.iter().map(|(id, row)| (local.names.backend(*id), id, row)).collect();
     names.sort_by(|(one, ..), (other, ..)| one.cmp(other));
 
@@ -142,10 +140,10 @@ pub(crate) fn backends_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Result
         let Share { current, leaving } = shares.get(id).copied().unwrap_or_default();
         let current = if row.rejects_new_flows() { 0 } else { current };
         let paths: Vec<u16> = row.paths.into_iter().filter(|path| *path != 0).collect();
-        let [by_path @ .., replies] = traffic.get(usize::from(*id)).copied().unwrap_or_default();
+        let [by_path @ .., replies] = local.maps.counters.backend(*id);
         let traffic = Traffic::sum(by_path);
         let open = local.maps.flows.open_connections(*id);
-        let paths_alive = paths.iter().filter(|path| path_words.get(usize::from(**path)) == Some(&alive::ON)).count();
+        let paths_alive = paths.iter().filter(|path| local.maps.path_alive.get(**path) == alive::ON).count();
         let backend = Backend {
             pool,
             name,

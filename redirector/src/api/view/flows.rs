@@ -17,7 +17,6 @@ use redirector_ebpf::tables::snat::Phase;
 use redirector_ebpf::tables::{NodeSet, Slot};
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::ids::word;
-use redirector_tables::error::MapsError;
 use redirector_tables::flows::Flow as TrackedFlow;
 use redirector_tables::liveness::LivenessTables as _;
 use redirector_types::node::NodeId;
@@ -208,7 +207,7 @@ impl FlowReader {
             slots: local.maps.slots()?,
             alive: local.maps.liveness.alive(),
             unfit: local.maps.liveness.unfit(),
-            backends: backends(&local)?,
+            backends: backends(&local),
             services,
             shared_slots: sharing.map(|service| (service.id, service)).collect(),
             nodes: (0..=u8::MAX).map(|id| local.names.node(NodeId(id))).collect(),
@@ -318,20 +317,20 @@ impl FlowReader {
 }
 
 /// Returns the backends, each with the rank of the path that XDP currently selects.
-fn backends(local: &LocalMaps) -> Result<HashMap<u16, FlowBackend>, MapsError> {
+fn backends(local: &LocalMaps) -> HashMap<u16, FlowBackend> {
     let registry = &local.names.registry;
     let mut tables = MemoryTables::new(DesiredTables::default(), 1);
     let mut backends = HashMap::new();
     for (&id, row) in registry.backends.iter() {
         tables.paths_off.clear();
         for path in row.paths.into_iter().filter(|path| *path != 0) {
-            tables.paths_off.insert(path, local.path_word(path)?);
+            tables.paths_off.insert(path, local.maps.path_alive.get(path));
         }
         let (pool, name) = local.names.backend(id);
         let rank = path::choose(&tables, row).map_or(0, |choice| choice.rank + 1);
         backends.insert(id, FlowBackend { pool, name, rank });
     }
-    Ok(backends)
+    backends
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use aya::maps::MapError;
 use redirector_dataplane::maps::{Maps, read};
-use redirector_ebpf::tables::{LocalNode, Path, Traffic};
+use redirector_ebpf::tables::{LocalNode, Path};
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::FlowCounts;
 use redirector_types::node::NodeId;
@@ -35,7 +35,7 @@ impl fmt::Debug for LocalMaps {
 impl LocalMaps {
     pub(crate) fn read(maps: Arc<Maps>) -> Result<Self, Problem> {
         let names = Arc::new(Names::read(&maps)?);
-        let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+        let node = maps.node.get();
         Ok(Self { maps, names, node, shares: KnownShares::default(), recent_flows: None })
     }
 
@@ -55,20 +55,9 @@ impl LocalMaps {
     }
 
     /// Returns the MAC address of a next hop, if it is resolved.
-    pub(super) fn mac(&self, neighbour: u32) -> Result<Option<String>, MapsError> {
-        let word = self.maps.neighbours.get(&neighbour, 0).map_err(read("NEIGHBOURS"))?;
-        Ok(names::mac(word))
+    pub(super) fn mac(&self, neighbour: u32) -> Option<String> {
+        names::mac(self.maps.neighbours.get(neighbour))
     }
-
-    /// Returns a path's state, one of [`redirector_ebpf::tables::path::alive`].
-    pub(super) fn path_word(&self, path: u16) -> Result<u64, MapsError> {
-        self.maps.path_alive.get(&u32::from(path), 0).map_err(read("PATH_ALIVE"))
-    }
-}
-
-/// Returns the traffic of all backends by id: that of each path, and then its translated replies.
-pub(crate) fn backend_traffic(maps: &Maps) -> Result<Vec<[Traffic; 4]>, MapsError> {
-    maps.backend_traffic.sums(|cpus| std::array::from_fn(|rank| Traffic::sum(cpus.iter().map(|cpu| cpu[rank]))))
 }
 
 /// Collects all entries of a map.

@@ -42,7 +42,7 @@ pub(crate) use groups::groups;
 pub(crate) use history::History;
 pub use history::Revision;
 pub(crate) use incidents::{AvailabilityOptions, availability, incidents};
-pub(crate) use local_maps::{LocalMaps, backend_traffic, entries_of};
+pub(crate) use local_maps::{LocalMaps, entries_of};
 use names::Names;
 pub(crate) use nodes::nodes;
 pub use nodes::{Link, Measured, MeasuredLink, Node, Sender};

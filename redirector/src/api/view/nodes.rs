@@ -230,7 +230,7 @@ fn nodes_in_maps(local: &LocalMaps, consensus: Option<&ConsensusStatus>) -> Resu
             forward: is_peer.then(|| if path.kind == kind::HOP { "udp" } else { "l2" }.to_owned()),
             interface: is_peer.then(|| local.names.interface(path.interface)),
             next_hop: is_peer.then(|| local.names.neighbour(path.neighbour)),
-            mac: if is_peer { local.mac(path.neighbour)? } else { None },
+            mac: if is_peer { local.mac(path.neighbour) } else { None },
             primary_slots: slots.iter().filter(|slot| slot.ranks[0] == id.0).count(),
             sees_alive: NodeId::all()
                 .filter(|node| sees_alive.is_alive(node.0))

@@ -7,12 +7,11 @@ use std::net::IpAddr;
 use redirector_agent::PathStatus;
 use redirector_ebpf::tables::path::alive;
 use redirector_tables::address::ip;
-use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::names::mode;
-use super::{LocalMaps, PoolFilter, Source, backend_traffic, while_asking};
+use super::{LocalMaps, PoolFilter, Source, while_asking};
 use crate::api::Problem;
 
 /// A path to a backend.
@@ -43,7 +42,7 @@ pub struct Path {
 pub(crate) fn paths(source: &dyn Source, filter: &PoolFilter) -> Result<Vec<Path>, Problem> {
     let local = source.local_maps()?;
     let (mut statuses, paths) = while_asking(|| path_statuses(source, filter), || paths_in_maps(&local, filter));
-    Ok(paths?.into_iter().map(|(id, path)| Path { health: statuses.remove(&id), ..path }).collect())
+    Ok(paths.into_iter().map(|(id, path)| Path { health: statuses.remove(&id), ..path }).collect())
 }
 
 /// Asks the agent for its checks of paths, by path id. Returns an empty map if it does not respond.
@@ -53,20 +52,18 @@ pub(in crate::api) fn path_statuses(source: &dyn Source, filter: &PoolFilter) ->
 }
 
 /// Returns the paths with their ids, from the maps alone. `health` is `None`.
-pub(crate) fn paths_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Result<Vec<(u16, Path)>, MapsError> {
+pub(crate) fn paths_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Vec<(u16, Path)> {
     let registry = &local.names.registry;
-    let alive_words = local.maps.alive_paths()?;
-    let traffic = backend_traffic(&local.maps)?;
     let mut next_hops = HashMap::new();
     let mut paths = Vec::new();
     for (id, row) in filter.rows(local) {
         let (pool, backend) = local.names.backend(id);
-        let traffic = traffic.get(usize::from(id)).copied().unwrap_or_default();
+        let traffic = local.maps.counters.backend(id);
         for (rank, path_id) in row.paths.into_iter().enumerate() {
             let Some(path) = registry.paths.get(&path_id).filter(|_| path_id != 0) else { continue };
             let (next_hop, mac) = match next_hops.entry(path.neighbour) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(new) => new.insert((local.names.neighbour(path.neighbour), local.mac(path.neighbour)?)),
+                Entry::Vacant(new) => new.insert((local.names.neighbour(path.neighbour), local.mac(path.neighbour))),
             };
             let path = Path {
                 pool: pool.clone(),
@@ -79,8 +76,8 @@ pub(crate) fn paths_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Result<Ve
                 mac: mac.clone(),
                 remote: (path.is_tunnel() || path.is_translated()).then(|| ip(&path.remote, path.outer_v6 != 0)),
                 mtu: path.mtu,
-                alive: alive_words.get(usize::from(path_id)) == Some(&alive::ON),
-                has_carrier: alive_words.get(usize::from(path_id)) != Some(&alive::UNPLUGGED),
+                alive: local.maps.path_alive.get(path_id) == alive::ON,
+                has_carrier: local.maps.path_alive.get(path_id) != alive::UNPLUGGED,
                 health: None,
                 packets: traffic[rank].packets,
                 bytes: traffic[rank].bytes,
@@ -89,5 +86,5 @@ pub(crate) fn paths_in_maps(local: &LocalMaps, filter: &PoolFilter) -> Result<Ve
         }
     }
     paths.sort_by(|(_, a), (_, b)| (&a.pool, &a.backend, a.rank).cmp(&(&b.pool, &b.backend, b.rank)));
-    Ok(paths)
+    paths
 }

@@ -5,7 +5,7 @@ use redirector_config::{PortRange, Prefix, Scheduler};
 use redirector_dataplane::maps::{Maps, read};
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, option};
-use redirector_ebpf::tables::{Service as MapService, ServiceKey, Traffic};
+use redirector_ebpf::tables::{Service as MapService, ServiceKey};
 use redirector_tables::address::ip;
 use redirector_tables::error::MapsError;
 use serde::{Deserialize, Serialize};
@@ -77,10 +77,9 @@ pub(crate) fn services_in_maps(maps: &Maps, names: &Names) -> Result<Vec<Service
     let mut services = Vec::new();
     for ranges in entries.chunk_by(|(one, _), (next, _)| one == next) {
         let ((vip, number, service), _) = ranges[0];
-        let traffic = maps.service_traffic.get(&u32::from(service.id), 0).map_err(read("SERVICE_TRAFFIC"))?;
-        let traffic = Traffic::sum(traffic.iter().copied());
+        let traffic = maps.counters.service(service.id);
         let protocol = protocol(number);
-        let pool = maps.pools.get(&u32::from(service.pool), 0).map_err(read("POOLS"))?;
+        let pool = maps.pools.get(service.pool);
         services.push(Service {
             is_up: None,
             name: names.service(service.id),

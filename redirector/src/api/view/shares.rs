@@ -35,7 +35,7 @@ impl KnownShares {
         let mut all = HashMap::new();
         let mut scratch = Vec::new();
         for id in pools {
-            let pool = maps.pools.get(&id.into(), 0).map_err(read("POOLS"))?;
+            let pool = maps.pools.get(id);
             let Some(table) = maps.maglev_table_id(&pool)? else { continue };
             // If the agent replaces the table now, the new one is cached under the old id. That id is never reused.
             if known.get(&id).is_none_or(|(counted, _)| *counted != table) {

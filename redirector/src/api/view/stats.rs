@@ -61,7 +61,7 @@ pub struct Fill {
 
 pub(crate) fn stats(source: &dyn Source) -> Result<Stats, Problem> {
     let local = source.local_maps()?;
-    let counts = ReasonCounts::read(&local.maps)?;
+    let counts = ReasonCounts::read(&local.maps);
     let reasons = Reason::ALL.iter().map(|reason| (reason.name().to_owned(), counts.sum([*reason]))).collect();
     let interfaces = local.names.registry.names().filter(|(key, _)| key.kind == kind::INTERFACE);
     let driver_drops = interfaces.map(|(_, name)| (name.to_owned(), driver_drops(name))).collect();

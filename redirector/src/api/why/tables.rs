@@ -34,7 +34,7 @@ pub(super) fn read(
     tables.unfit = maps.liveness.unfit();
     tables.ingress = tables.desired.interfaces.iter().position(|interface| interface.ifindex != 0).unwrap_or(0) as u8;
     for (id, _) in names.registry.of(kind::NEIGHBOUR) {
-        let word = maps.neighbours.get(&id, 0).map_err(reading("NEIGHBOURS"))?;
+        let word = maps.neighbours.get(id);
         tables.neighbours.borrow_mut().insert(id, word);
     }
 
@@ -55,14 +55,14 @@ pub(super) fn read(
     let mut pools = vec![service.pool, pool_override.previous_pool];
     pools.extend((pool_override.canary_pool != 0).then_some(pool_override.canary_pool));
     for &id in &pools {
-        let pool = maps.pools.get(&u32::from(id), 0).map_err(reading("POOLS"))?;
+        let pool = maps.pools.get(id);
         tables.tables.insert(pool.table, maps.maglev_table(&pool)?);
         tables.pools.insert(id, pool);
     }
     let backends = names.registry.backends.iter();
     let backends = backends.filter(|(id, backend)| pools.contains(&backend.pool) || tracked_backends.contains(id));
     for path in backends.flat_map(|(_, backend)| backend.paths).filter(|path| *path != 0) {
-        let word = maps.path_alive.get(&u32::from(path), 0).map_err(reading("PATH_ALIVE"))?;
+        let word = maps.path_alive.get(path);
         tables.paths_off.insert(path, word);
     }
     Ok(tables)
@@ -88,14 +88,14 @@ fn copy_flow(maps: &Maps, names: &Names, key: &HashKey, query: &Query, tables: &
         && maps.flows.ports(key, idle, now()).is_held_by(&flow, place)
         && let Some(copy) = tables.flows.find(key, &query.tuple(), v6)
     {
-        tables.flows.ports(key, idle, now()).take(&copy, place, snat_sources, None);
+        tables.flows.ports(key, idle, now()).take(&copy, place, &tables.desired.node, None);
     }
     backends
 }
 
 /// Reads the tables that do not depend on the flow.
 pub(super) fn desired(maps: &Maps, names: &Names, node: LocalNode) -> Result<DesiredTables, MapsError> {
-    let interfaces = maps.interfaces.iter().collect::<Result<_, _>>().map_err(reading("INTERFACES"))?;
+    let interfaces = maps.interfaces.iter().collect();
     let services = maps.services.iter().collect::<Result<_, _>>().map_err(reading("SERVICES"))?;
     let mut peers = BTreeMap::new();
     for id in NodeId::all() {

@@ -31,7 +31,7 @@ pub(super) struct JoinedBackend {
 pub(super) fn read_all(local: &LocalMaps) -> Result<Vec<JoinedBackend>> {
     let LocalMaps { maps, names, .. } = local;
     let closed = entries_of(maps.closed_services.keys(), "CLOSED_SERVICES")?;
-    let mut paths: HashMap<u16, Path> = paths_in_maps(local, &PoolFilter::ALL)?.into_iter().collect();
+    let mut paths: HashMap<u16, Path> = paths_in_maps(local, &PoolFilter::ALL).into_iter().collect();
     let backends = backends_in_maps(local, &PoolFilter::ALL)?.into_iter().filter_map(|(id, mut backend)| {
         let row = names.registry.backends.get(&id)?;
         let path: Vec<Path> = row.paths.iter().filter_map(|path| paths.remove(path)).collect();

@@ -1,4 +1,5 @@
-//! The catalog of all pinned BPF maps, grouped by purpose: the name, a description and the decoder of each.
+//! The catalog of all maps, grouped by purpose: the name, a description and the decoder of each. To the user, each table
+//! is a map, whichever [pins](super::storage) hold it.
 
 use anyhow::{Result, bail};
 
@@ -67,7 +68,6 @@ const PATH_HEALTH: &[Map] = &[
 const FLOWS: &[Map] = &[
     map("FLOWS4", "tracked IPv4 flows: backend and state", flows::table::<false>),
     map("FLOWS6", "tracked IPv6 flows: backend and state", flows::table::<true>),
-    map("FLOW_LAYOUTS", "the sizes of both tables, and how they have grown", flows::layouts),
     map("BACKEND_LOADS", "open connections and handshakes of backends", backends::loads),
     map("POOL_CLOCKS", "virtual time of the schedulers", backends::pool_clocks),
     map("SNAT_PORTS", "source ports that flows have for source NAT", flows::snat_ports),
@@ -106,6 +106,7 @@ const INTERFACES: &[Map] = &[
     map("NEIGHBOURS", "MAC addresses of next hops", interfaces::neighbours),
     map("NEIGHBOUR_IDS", "next hops by address, for learning from ARP and ND", interfaces::neighbour_ids),
     map("ROUTE_RANGES", "clients that share a route, for NAT replies", interfaces::route_ranges),
+    map("ROUTE_CACHE", "recent routes of NAT replies on each CPU", interfaces::route_cache),
     map("NEXT_HOP_USE", "next hops of NAT replies: MAC address and last use", interfaces::next_hop_use),
     map("UNSENT_REPLIES", "queue of replies that the agent must send", |decoder| decoder.ring("UNSENT_REPLIES")),
 ];
@@ -156,17 +157,24 @@ pub(super) fn find(name: &str) -> Result<&'static Map> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use redirector_dataplane::program::load::PINNED;
 
     use super::*;
+    use crate::cli::maps::storage::{FIELDS, Field, own_pins};
 
     #[test]
-    fn each_pinned_map_is_listed_once() {
-        let mut listed: Vec<&str> = all().map(|map| map.name).collect();
+    fn each_pin_and_each_field_is_counted_once() {
+        let shared = FIELDS.iter().map(|field| field.pin).collect::<BTreeSet<_>>();
+        let mut counted: Vec<&str> = all().flat_map(|map| own_pins(map.name)).chain(shared).collect();
         let mut pinned = PINNED.to_vec();
-        listed.sort_unstable();
+        counted.sort_unstable();
         pinned.sort_unstable();
-        assert_eq!(listed, pinned);
+        assert_eq!(counted, pinned);
+
+        assert!(all().all(|map| !own_pins(map.name).is_empty() || Field::of(map.name).is_some()));
+        assert!(FIELDS.iter().all(|field| all().filter(|map| map.name == field.map).count() == 1));
     }
 
     #[test]

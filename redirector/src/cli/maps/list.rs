@@ -8,7 +8,8 @@ use aya::maps::{MapData, MapType};
 use serde::Serialize;
 
 use super::catalog::{GROUPS, Map};
-use super::decode::{Decoder, Scope};
+use super::decode::{Decoder, Fill, Scope};
+use super::storage::{Field, own_pins};
 use crate::cli::output::{Output, Table, bytes, cell, cells};
 use crate::cli::target::Target;
 
@@ -20,6 +21,8 @@ struct MapRow {
     name: &'static str,
     group: &'static str,
     meaning: &'static str,
+    /// The pin that holds it, or its first part.
+    pin: &'static str,
     #[serde(rename = "type")]
     kind: String,
     key_bytes: u32,
@@ -28,7 +31,7 @@ struct MapRow {
     used: Option<usize>,
     /// Room for entries. For a ring buffer, in bytes.
     max_entries: usize,
-    /// Memory as the kernel reports it, with the tables that the map holds.
+    /// Its memory, with the tables that it holds. Of a shared pin, only its own part counts.
     memory_bytes: Option<u64>,
 }
 
@@ -44,7 +47,7 @@ pub(super) fn show(target: &Target, output: Output) -> Result<()> {
 }
 
 fn text(rows: &[MapRow], output: Output) -> String {
-    let mut table = Table::new("MAP [TYPE] [KEY] [VALUE] USED MAX MEMORY MEANING", output.is_wide());
+    let mut table = Table::new("MAP [PIN] [TYPE] [KEY] [VALUE] USED MAX MEMORY MEANING", output.is_wide());
     for group in rows.chunk_by(|one, next| one.group == next.group) {
         table.text(format!("\n{}", group[0].group));
         group.iter().for_each(|row| table.row(row.cells()));
@@ -57,34 +60,40 @@ fn text(rows: &[MapRow], output: Output) -> String {
 
 impl MapRow {
     fn read(decoder: &Decoder, group: &'static str, map: &Map) -> Result<Self> {
-        let pinned = decoder.pin(map.name)?;
-        let info = pinned.info()?;
         let fill = (map.decode)(decoder)?.fill;
-        let own_bytes = match info.map_type() {
-            // Older kernels report a prefix map as if it were full, although only its entries take memory.
-            Ok(MapType::LpmTrie) => {
-                fill.used.map(|used| used as u64 * u64::from(TRIE_NODE_BYTES + info.key_size() + info.value_size()))
-            }
-            _ => memlock(&pinned),
-        };
+        let pins = own_pins(map.name);
+        let field = Field::of(map.name);
+        let mut bytes = vec![Some(fill.inner_bytes as u64)];
+        for pin in &pins {
+            bytes.push(pin_bytes(&decoder.pin(pin)?, &fill)?);
+        }
+        if let Some(field) = field {
+            let copies = decoder.pin(field.pin)?.info()?.max_entries();
+            bytes.push(Some(field.bytes() as u64 * u64::from(copies)));
+        }
+
+        let field = field.filter(|_| pins.is_empty());
+        let pin = field.map_or(map.name, |field| field.pin);
+        let info = decoder.pin(pin)?.info()?;
         Ok(Self {
             name: map.name,
             group,
             meaning: map.meaning,
+            pin,
             kind: info.map_type().map_or_else(|_| "unknown".to_owned(), kind),
             key_bytes: info.key_size(),
-            value_bytes: info.value_size(),
+            value_bytes: field.map_or(info.value_size(), |field| field.value_bytes as u32),
             used: fill.used,
-            max_entries: fill.capacity.unwrap_or(info.max_entries() as usize),
-            memory_bytes: own_bytes.map(|own| own + fill.inner_bytes as u64),
+            max_entries: fill.capacity.or(field.map(|field| field.values)).unwrap_or(info.max_entries() as usize),
+            memory_bytes: bytes.into_iter().sum(),
         })
     }
 
     fn cells(&self) -> Vec<String> {
-        let Self { name, kind, key_bytes, value_bytes, max_entries, meaning, .. } = self;
+        let Self { name, pin, kind, key_bytes, value_bytes, max_entries, meaning, .. } = self;
         let used = self.used.map_or_else(|| ">0".to_owned(), |used| used.to_string());
         let memory = cell(self.memory_bytes.map(bytes));
-        cells![format!("  {name}"), kind, key_bytes, value_bytes, used, max_entries, memory, meaning]
+        cells![format!("  {name}"), pin, kind, key_bytes, value_bytes, used, max_entries, memory, meaning]
     }
 }
 
@@ -99,6 +108,18 @@ fn kind(kind: MapType) -> String {
         text.push(letter.to_ascii_lowercase());
     }
     text
+}
+
+/// Returns the memory of a pin that holds only a map with this fill.
+fn pin_bytes(pinned: &MapData, fill: &Fill) -> Result<Option<u64>> {
+    let info = pinned.info()?;
+    Ok(match info.map_type() {
+        // Older kernels report a prefix map as if it were full, although only its entries take memory.
+        Ok(MapType::LpmTrie) => {
+            fill.used.map(|used| used as u64 * u64::from(TRIE_NODE_BYTES + info.key_size() + info.value_size()))
+        }
+        _ => memlock(pinned),
+    })
 }
 
 /// Returns the bytes that the kernel charges for a map.

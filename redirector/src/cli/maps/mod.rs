@@ -9,6 +9,7 @@ mod dump;
 mod entry;
 mod key;
 mod list;
+mod storage;
 mod view;
 
 use anyhow::Result;

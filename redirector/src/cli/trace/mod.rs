@@ -93,13 +93,13 @@ impl Trace {
                 _ = signals.next() => break,
                 () = &mut end => break,
                 _ = read.tick() => {
-                    printer.print(tracer.read()?)?;
+                    printer.print(tracer.read())?;
                     from_peers.try_iter().try_for_each(|traced| printer.print(traced))?;
                 }
             }
         }
         // XDP records a packet after its decision, so the packet of the last line may not have been read yet.
-        printer.print(tracer.read()?)
+        printer.print(tracer.read())
     }
 }
 

@@ -211,7 +211,7 @@ fn flow_with_source_nat_shows_what_its_backend_sees() {
     let key = ReplyKey { source, backend: remote, backend_port: 8080u16.to_be(), protocol: protocol::TCP };
     let flow = tables.flows.find(&node.hash_key, &web(false).tuple(), false).unwrap();
     let ports = tables.flows.ports(&node.hash_key, &[3600; 8], tables.now.get());
-    assert!(ports.take(&flow, key.places(&node.hash_key).of(40_000), &node.snat_sources, None));
+    assert!(ports.take(&flow, key.places(&node.hash_key).of(40_000), node, None));
     assert_says(
         &ask(&tables, &web(false)),
         &["forwarded to n2", "from the flow table", "source becomes 10.77.3.2:40000"],

@@ -50,7 +50,7 @@ fn flows_are_listed_and_migrations_do_not_stall_the_agent() -> Result<()> {
     wait_until("all pools migrate", || Ok(migrating()? == POOLS))?;
 
     let maps = cluster.maps("n1")?;
-    let key = maps.node.get(&0, 0)?.hash_key;
+    let key = maps.node.get().hash_key;
     let started = Instant::now();
     ensure!(maps.flows.iter(&key).count() >= FLOWS, "flows are missing");
     let walk = started.elapsed();
@@ -74,7 +74,7 @@ fn loop_delay(cluster: &Cluster) -> Result<Duration> {
 /// Inserts the flows directly into the flow table, since packets would take too long.
 fn fill(cluster: &Cluster, service: &str, backend: &str, vip: Ipv4Addr) -> Result<()> {
     let maps = cluster.maps("n1")?;
-    let node = maps.node.get(&0, 0)?;
+    let node = maps.node.get();
     let registry = maps.registry()?;
     let service = registry.id(kind::SERVICE, service).context("no such service")? as u16;
     let backend = registry.id(kind::BACKEND, backend).context("no such backend")? as u16;

@@ -116,7 +116,7 @@ fn heal_with_a_late_agent(cluster: &Cluster) -> Result<()> {
 /// Returns the backends of a node's assured flows.
 fn backends_at(cluster: &Cluster, node: &str) -> Result<BTreeMap<FlowKey, String>> {
     let maps = cluster.maps(node)?;
-    let key = maps.node.get(&0, 0)?.hash_key;
+    let key = maps.node.get().hash_key;
     let registry = maps.registry()?;
     let name = |id: u16| registry.name(kind::BACKEND, u32::from(id)).unwrap_or("none").to_owned();
     let assured = maps.flows.iter(&key).filter(|flow| flow.entry.is_assured());

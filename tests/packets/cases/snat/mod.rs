@@ -1,9 +1,10 @@
 //! Source NAT: which flows keep a port, who gets a backend's packets, and which node translates.
 
 mod fragments;
-mod growth;
+mod lines;
 mod ports;
 mod replicas;
+mod resize;
 mod routes;
 mod tcp;
 mod udp;
@@ -176,7 +177,7 @@ impl Node {
 
     fn store_claim(&self, flow: &Flow) {
         let replica = self.flow(flow.source()).unwrap();
-        assert!(self.ports().take(&replica, self.place(&replica), &self.0.desired.node.snat_sources, None));
+        assert!(self.ports().take(&replica, self.place(&replica), &self.0.desired.node, None));
     }
 
     /// Sends a packet from more clients than there are ports. Returns the sources that they got.

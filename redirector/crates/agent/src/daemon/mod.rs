@@ -21,10 +21,8 @@ pub use event_loop::run;
 pub use start::{Loaded, load_alone};
 
 use redirector_base::clock::TimeExt as _;
-use redirector_base::error::with_causes;
 use redirector_base::netlink;
 use redirector_config::ConfigVersion;
-use redirector_dataplane::flows::growth_watch::TableGrowth;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_dataplane::network::unsent_replies::ReplySender;
 use redirector_health::diagnosis::HostWatch;
@@ -86,7 +84,6 @@ struct Agent {
     /// `None` until the maps have the committed state that this node knows at its start.
     vips: Option<vip::Vips>,
     host_repair: HostRepair,
-    table_growth: TableGrowth,
     /// The status that the API returns while the agent is busy, and when it is refreshed next.
     status_cache: StatusCache,
     status_cache_due: Time,
@@ -131,9 +128,6 @@ impl Agent {
         report.version = self.unchecked_since.unwrap_or(self.config.saved.running_version());
         report.cannot_vote = disk.is_some() || self.cluster.consensus.is_none();
         report.problem = report.problem.or(disk).or_else(|| self.cluster.problem.clone());
-        if self.table_growth.failure().is_some() {
-            report.partial_failures.push("cannot enlarge its flow table".to_owned());
-        }
         report
     }
 
@@ -175,9 +169,7 @@ impl Agent {
 
     /// Stops load shedding, consensus and the connections to peers.
     async fn end(&mut self) {
-        if let Err(error) = self.host.load_shedder.restore_minimum(&self.config.running, &mut self.data_plane.maps) {
-            tracing::error!("cannot reset the shed level, the kernel timer will do it: {}", with_causes(&error));
-        }
+        self.host.load_shedder.restore_minimum(&self.config.running, &self.data_plane.maps);
         self.cluster.end().await;
     }
 

@@ -79,11 +79,7 @@ impl Agent {
                 return self.data_plane.collect_garbage(&scan).then_some(Input::TablesChanged);
             }
 
-            Output::ShedLevel(level) => {
-                if let Err(error) = self.host.load_shedder.write(&mut self.data_plane.maps, level) {
-                    tracing::error!("cannot update the shed level: {}", with_causes(&error));
-                }
-            }
+            Output::ShedLevel(level) => self.host.load_shedder.write(&self.data_plane.maps, level),
             Output::LossyLink(is_lossy) => self.cluster.liveness.paths.set_lossy_link(is_lossy),
             Output::Revert(revert) => {
                 let before = self.proposer().revert_unconfirmed(revert)?;
@@ -197,7 +193,7 @@ impl Agent {
 
     /// Returns the total of the packets that XDP has sent to backends; 0 if the map cannot be read.
     fn served_packets(&self) -> u64 {
-        ReasonCounts::read(&self.data_plane.maps).unwrap_or_default().sum([Reason::Served, Reason::Delivered])
+        ReasonCounts::read(&self.data_plane.maps).sum([Reason::Served, Reason::Delivered])
     }
 
     /// Returns whether this node may have a route to a VIP, or may hold one. It may if the maps cannot be read.

@@ -20,8 +20,6 @@ impl Agent {
             Timer::Tick => {
                 self.drills.update(&self.cluster, &self.event_log);
                 self.update_membership();
-                let DataPlane { directory, maps, desired, .. } = &self.data_plane;
-                self.table_growth.update(directory, &maps.flows, desired, |event| self.event_log.record(event));
                 self.update_last_resorts();
                 if self.cluster.node.backends().drains.awaits_first_counts(Time::now()) {
                     self.poll_flow_scan();

@@ -103,7 +103,7 @@ impl Agent {
                 failing_connections: paths.states.failing_connections(),
                 recent_flows: paths.states.recent_flows(Time::now()),
                 subnets: self.host.links.as_ref().map_or(&[], |links| &links.subnets),
-                is_resolved: &|id| self.data_plane.maps.neighbours.get(&id, 0).is_ok_and(|word| word & RESOLVED != 0),
+                is_resolved: &|id| self.data_plane.maps.neighbours.get(id) & RESOLVED != 0,
             },
         })
     }
@@ -129,7 +129,6 @@ impl Agent {
             local_clients: &self.data_plane.local_clients,
             port_usage: &self.port_usage,
             reply_sender: &self.reply_sender,
-            table_growth: &self.table_growth,
         }
     }
 

@@ -9,7 +9,6 @@ use redirector_base::breaker::{Breaker, Breakers};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink;
 use redirector_config::{Config, ConfigFiles, XdpMode};
-use redirector_dataplane::flows::growth_watch::TableGrowth;
 use redirector_dataplane::maps::install;
 use redirector_dataplane::maps::route_ranges::RangeWatch;
 use redirector_dataplane::network::unsent_replies::ReplySender;
@@ -81,7 +80,6 @@ impl Agent {
             upgrade,
             vips: None,
             host_repair: HostRepair::default(),
-            table_growth: TableGrowth::default(),
             status_cache: StatusCache::default(),
             status_cache_due: Time::now(),
             jobs: JoinSet::new(),
@@ -125,7 +123,6 @@ pub async fn load_alone(path: &Path, mode: Option<XdpMode>, prefer: Prefer) -> R
     let breakers = Breakers::default();
     let disk = breakers.breaker("data directory", DISK);
     let (config, mut data_plane, _) = load(path, mode, prefer, &breakers, &disk).await?;
-    data_plane.maps.flows.grow_fully(&data_plane.desired.table_needs)?;
     if data_plane.is_new {
         // Commands read the names of nodes from the maps, and no agent has written them yet.
         let mut names = config.running.names();

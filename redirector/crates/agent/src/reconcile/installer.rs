@@ -14,6 +14,7 @@ use redirector_base::netlink;
 use redirector_base::netlink::Neighbour;
 use redirector_config::{Config, Prefix, XdpMode};
 use redirector_dataplane::bpf::pin_lock;
+use redirector_dataplane::flows::resize;
 use redirector_dataplane::host_addresses;
 use redirector_dataplane::maps::held_vips;
 use redirector_dataplane::maps::install::GcStats;
@@ -121,16 +122,6 @@ pub(super) fn links(interfaces: Vec<Interface>) -> Links {
     interfaces.iter().map(link).collect()
 }
 
-fn warn_of_larger_tables(maps: &Maps, config: &Config) {
-    let (v4, v6) = maps.flows.capacity();
-    for (key, present, configured) in [("flows4", v4, config.map_sizes.flows4), ("flows6", v6, config.map_sizes.flows6)]
-    {
-        if present > configured as usize {
-            tracing::warn!(key, present, configured, "a smaller flow table takes effect after `redirector unload`");
-        }
-    }
-}
-
 /// Returns the interfaces that need a program. Several VLANs may share one.
 fn nics<'a>(config: &Config, all: &'a [Interface]) -> Vec<(&'a Interface, XdpMode)> {
     let mut nics: Vec<(&Interface, XdpMode)> = Vec::new();
@@ -175,10 +166,10 @@ impl DataPlane {
     ) -> Result<Self> {
         held_vips::note_restart(&directory, config)?;
         let had_maps = directory.join("PROGRAMS").exists();
+        resize::set_aside(&directory, config)?;
         let mut opened = load::open(load::OBJECT, &directory, config)?;
         let log = BpfLog::open(&mut opened).context("cannot open the log of the BPF programs")?;
         let mut maps = Maps::open(&directory)?;
-        warn_of_larger_tables(&maps, config);
         let present = overlay::read_present(&maps)?;
         if config.node.local_clients {
             local_clients::create_veth(&directory).context("cannot set up `local_clients`")?;
@@ -229,8 +220,7 @@ impl DataPlane {
             programs.push((interface.name.clone(), loader.fast_path(number.into())?));
         }
         let timer = loader.timer()?;
-        loader.install(shared)?;
-        loader.unpin_outdated()?;
+        loader.load(shared)?;
 
         reconciler::adopt(committed, &mut desired, maps.slots()?, &mut maps.liveness)?;
         reconciler::adopt_overlay(&mut desired, present, Time::now());
@@ -241,10 +231,17 @@ impl DataPlane {
         host_setup::keep_arp_settings(&directory, &desired.arp_interfaces)?;
         host_setup::keep_route_lookups(&directory, &desired.node.snat_sources)?;
         host_setup::keep_local_vips(&directory, &desired.local_vips())?;
+
+        let pause = resize::move_flows(&directory, &mut maps)?;
+        loader.install(shared)?;
         install::install(&mut maps, &desired)?;
         desired.forget_old_names();
-
         claim.hand_over(&directory, &programs)?;
+        if let Some(pause) = pause {
+            pause.end(&mut maps)?;
+        }
+
+        loader.unpin_outdated()?;
         if !config.node.local_clients {
             local_clients::remove(&directory).context("cannot undo `local_clients`")?;
         }
@@ -563,9 +560,7 @@ impl DataPlane {
 
     /// Logs the errors that XDP has counted.
     pub(crate) fn log_counters(&self, counters: &mut CounterWatch) {
-        if let Ok(unknown) = self.maps.reasons.get(&(Reason::HeartbeatBadVersion as u32), 0) {
-            counters.observe_unknown_heartbeats(unknown.iter().sum());
-        }
+        counters.observe_unknown_heartbeats(self.maps.counters.reason(Reason::HeartbeatBadVersion));
     }
 
     /// Deletes what the last scan found to be unused. Returns whether fewer paths need checks.

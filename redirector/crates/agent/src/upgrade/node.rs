@@ -62,7 +62,7 @@ impl NodeReadiness<'_> {
         let config = self.facts.config;
         let can_drain = state.members.iter().any(|(id, member)| *id != config.node.id && member.weight > 0);
         let unrouted = config.vips.iter().find(|vip| vip.advertise == Advertise::None);
-        let counts = ReasonCounts::read(&self.data_plane.maps).unwrap_or_default();
+        let counts = ReasonCounts::read(&self.data_plane.maps);
         Condition {
             not_ready: self.not_ready_reason(state),
             capacity_shortfall: self.capacity_shortfall(state),

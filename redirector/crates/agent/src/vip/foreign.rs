@@ -40,7 +40,7 @@ pub(super) fn is_holder(maps: &Maps, reported: &ReportedMacs, mac: Mac, vip: IpA
     } else {
         reported.contains_key(&mac) || !matches!(maps.peer_macs.get(&word, 0), Err(aya::maps::MapError::KeyNotFound))
     };
-    is_peer || maps.interfaces.iter().flatten().any(|interface| interface.mac == word)
+    is_peer || maps.interfaces.iter().any(|interface| interface.mac == word)
 }
 
 pub(super) fn conflict(vip: IpAddr, mac: Mac) -> ClusterProblem {

@@ -481,7 +481,7 @@ impl VipThread {
     fn open_segment(&mut self, name: &str) -> io::Result<()> {
         let index = net::interface::index(name)?;
         let nic = self.maps.ifindex_to_id.get(&index, 0).ok().map(|segment| u32::from(segment.interface()));
-        let xdp_interface = nic.and_then(|nic| self.maps.interfaces.get(&nic, 0).ok());
+        let xdp_interface = nic.map(|nic| self.maps.interfaces.get(nic));
         let xdp_interface = xdp_interface.ok_or_else(|| io::Error::other("XDP is not attached to it"))?;
         let segment = Segment::open(name, mac_bytes(xdp_interface.mac))?;
         segment.ignore_claims_except(&self.settings.interfaces.keys().copied().collect::<Vec<_>>())?;

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use aya::maps::{Map, MapData, PerCpuArray, RingBuf};
+use aya::maps::{Map, MapData, RingBuf};
 use crossbeam::channel::Sender;
 use redirector_base::clock::TimeExt as _;
 use redirector_base::waker::ThreadWaker;
 use redirector_dataplane::flows::{DeferredReader, FlowTables, read_event};
-use redirector_dataplane::maps;
+use redirector_dataplane::maps::{self, Counters};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::flow::FlowEntry;
@@ -49,26 +49,25 @@ pub(super) struct EventCounts {
 /// The ring buffer, and XDP's counter of events that did not fit into it.
 pub(super) struct Ring {
     ring: RingBuf<MapData>,
-    reasons: PerCpuArray<MapData, u64>,
+    counters: Counters,
     lost: u64,
     deferred: DeferredReader,
 }
 
 impl Ring {
-    /// Opens both maps. Drops old events, because a full sync follows anyway.
+    /// Opens both. Drops old events, because a full sync follows anyway.
     pub(super) fn open(directory: &Path) -> Result<Self, MapsError> {
         let mut ring: RingBuf<MapData> = maps::open(directory, "FLOW_EVENTS", Map::RingBuf)?;
         while ring.next().is_some() {}
-        let reasons = maps::open(directory, "REASONS", Map::PerCpuArray)?;
-        let mut ring = Self { ring, reasons, lost: 0, deferred: DeferredReader::new(Time::now()) };
+        let counters = Counters::open(directory)?;
+        let mut ring = Self { ring, counters, lost: 0, deferred: DeferredReader::new(Time::now()) };
         ring.newly_lost();
         Ok(ring)
     }
 
     /// Returns how many events XDP has lost since the last call.
     fn newly_lost(&mut self) -> u64 {
-        let values = self.reasons.get(&(Reason::FlowEventLost as u32), 0);
-        let lost = values.map_or(self.lost, |values| values.iter().sum());
+        let lost = self.counters.reason(Reason::FlowEventLost);
         lost.saturating_sub(std::mem::replace(&mut self.lost, lost))
     }
 

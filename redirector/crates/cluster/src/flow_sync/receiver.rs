@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use redirector_dataplane::flows::{InsertResult, PortHolder, Ports};
 use redirector_ebpf::flow_hash::FlowHash;
+use redirector_ebpf::tables::LocalNode;
 use redirector_ebpf::tables::flow::{COARSE_RANGE_S, FlowEntry, FlowRecord, FlowState, Serial};
 use redirector_ebpf::tables::names::kind;
 use redirector_policy::codec::FrameError;
@@ -267,14 +268,14 @@ impl FlowReceiver {
         // Merge the end flags: with asymmetric routing, only the older state may have the backend's FIN.
         let end_flags = binding.end_flags() | before.map_or(0, |flow| flow.binding().end_flags());
         let Some(flow) = ports.end(&flow, end_flags) else { return FlowOutcome::Missed };
-        let sources = &self.view.snat_sources;
+        let node = LocalNode { id: self.own.node.0, snat_sources: self.view.snat_sources, ..LocalNode::default() };
         let keeps_port = before.is_some() && ports.refresh(&flow, place);
-        if !keeps_port && !ports.take(&flow, place, sources, seen) {
+        if !keeps_port && !ports.take(&flow, place, &node, seen) {
             return FlowOutcome::Missed;
         }
         if member == self.own.node.0
             && !binding.is_finished()
-            && let Some(position) = sources.position_of(from.0)
+            && let Some(position) = node.snat_sources.position_of(from.0)
         {
             ports.add_replica(&flow, place, position);
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use redirector_base::error::with_causes;
 use redirector_base::waker::ThreadWaker;
-use redirector_dataplane::maps::{Maps, read};
+use redirector_dataplane::maps::Maps;
 use redirector_ebpf::tables::LocalNode;
 use redirector_tables::desired::ids::Registry;
 use redirector_tables::error::MapsError;
@@ -101,6 +101,6 @@ impl Shared {
 
 /// Reads names, idle timeouts and the description of this node from the maps.
 pub(super) fn read_settings(maps: &Maps) -> Result<(MapSettings, LocalNode), MapsError> {
-    let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    let node = maps.node.get();
     Ok((MapSettings { names: maps.registry()?, idle: node.idle }, node))
 }

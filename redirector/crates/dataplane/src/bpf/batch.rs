@@ -1,24 +1,21 @@
 //! Reads and writes whole maps. aya needs one system call per element: 16,384 calls for a slot table. Here, arrays that
 //! are replaced as a whole are copied through `mmap`. Other maps use the kernel's batch operations.
 
-use std::marker::PhantomData;
 use std::ops::Range;
 use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::path::Path as FilePath;
 
 use aya::Pod;
-use aya::maps::MapData;
-use aya::util::nr_cpus;
+use aya::maps::{MapData, MapError};
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_ARRAY;
 use redirector_base::bpf::bpf;
 use redirector_tables::error::MapsError;
 
 use super::mmap::Mapped;
-use super::pinned::{opened, read, written};
+use super::pinned::{read, written};
 
 const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
 const BPF_MAP_UPDATE_BATCH: libc::c_long = 26;
-pub(super) const BPF_F_MMAPABLE: u32 = 1 << 10;
+const BPF_F_MMAPABLE: u32 = 1 << 10;
 
 /// The kernel's `union bpf_attr` for batches.
 #[repr(C)]
@@ -144,63 +141,6 @@ pub(crate) fn read_hash<K: Pod, V: Pod>(map: &MapData, name: &'static str) -> Re
     }
 }
 
-/// Counters in a per-CPU array. The size of `V` is a multiple of eight bytes.
-pub struct Counters<V> {
-    map: MapData,
-    name: &'static str,
-    count: u32,
-    cpus: usize,
-    values: PhantomData<V>,
-}
-
-/// Counters per system call. This bounds the buffer, which has a value of each counter for each CPU.
-const COUNTERS_AT_ONCE: u32 = 1024;
-
-impl<V: Pod> Counters<V> {
-    /// Opens the pinned map of that name.
-    pub(crate) fn open(directory: &FilePath, name: &'static str) -> Result<Self, MapsError> {
-        const { assert!(size_of::<V>().is_multiple_of(8), "the kernel would pad each value") };
-        let map = MapData::from_pin(directory.join(name)).map_err(opened(directory, name))?;
-        let count = map.info().map_err(opened(directory, name))?.max_entries();
-        let cpus = nr_cpus().map_err(|(_, source)| read(name)(source))?;
-        Ok(Self { map, name, count, cpus, values: PhantomData })
-    }
-
-    /// Returns all counters. `sum` adds up the values of all CPUs. One system call reads many counters.
-    pub fn sums(&self, sum: impl Fn(&[V]) -> V) -> Result<Vec<V>, MapsError> {
-        let mut sums = Vec::with_capacity(self.count as usize);
-        self.for_each(|_, cpus| sums.push(sum(cpus)))?;
-        Ok(sums)
-    }
-
-    /// Calls `visit` with the index of each counter, and its value on each CPU.
-    pub fn for_each(&self, mut visit: impl FnMut(usize, &[V])) -> Result<(), MapsError> {
-        let Self { map, name, count, cpus, .. } = self;
-        let mut values: Vec<V> = Vec::new();
-        values.resize_with((*count).min(COUNTERS_AT_ONCE) as usize * cpus, zeroed);
-        for start in (0..*count).step_by(COUNTERS_AT_ONCE as usize) {
-            let range = start..(start + COUNTERS_AT_ONCE).min(*count);
-            // SAFETY: for each counter the kernel writes a value for every possible CPU.
-            let done = unsafe { look_up(map, range, values.as_mut_ptr().cast(), cpus * size_of::<V>()) };
-            let done = done.map_err(read(name))?;
-            for (index, cpus) in (start as usize..).zip(values.chunks(*cpus).take(done as usize)) {
-                visit(index, cpus);
-            }
-        }
-        Ok(())
-    }
-
-    /// Sets a counter to the `value` of each CPU.
-    pub fn set(&self, index: u32, value: impl Fn(usize) -> V) -> Result<(), MapsError> {
-        update(&self.map, &[index], &(0..self.cpus).map(value).collect::<Vec<_>>(), self.name)
-    }
-
-    /// Sets a counter to zero on all CPUs.
-    pub(crate) fn clear(&self, index: u32) -> Result<(), MapsError> {
-        self.set(index, |_| zeroed())
-    }
-}
-
 fn zeroed<V: Pod>() -> V {
     // SAFETY: any bytes are a valid `Pod`.
     unsafe { std::mem::zeroed() }
@@ -209,25 +149,18 @@ fn zeroed<V: Pod>() -> V {
 /// Creates a mappable array with these values, for use in a map of maps.
 pub fn new_array<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, MapsError> {
     const BPF_F_INNER_MAP: u32 = 1 << 12;
-    create_array(values, name, BPF_F_INNER_MAP | BPF_F_MMAPABLE)
-}
-
-/// Creates an array for a map of maps whose inner maps all have the same size. The verifier then inlines lookups.
-pub(crate) fn new_array_of_size<V: Pod>(values: &[V], name: &'static str) -> Result<MapData, MapsError> {
-    create_array(values, name, 0)
-}
-
-fn create_array<V: Pod>(values: &[V], name: &'static str, flags: u32) -> Result<MapData, MapsError> {
-    let map = zeroed_array::<V>(values.len(), name, flags)?;
+    let map = zeroed_array::<V>(values.len(), name, BPF_F_INNER_MAP).map_err(written(name))?;
     write_array(&map, values, name)?;
     Ok(map)
 }
 
-pub(super) fn zeroed_array<V>(count: usize, name: &'static str, flags: u32) -> Result<MapData, MapsError> {
+/// Creates a mappable array of zeros.
+pub(crate) fn zeroed_array<V>(count: usize, name: &'static str, flags: u32) -> Result<MapData, MapError> {
     let key = size_of::<u32>() as u32;
     let value = size_of::<V>() as u32;
-    let shape = aya_obj::Map::new_from_params(BPF_MAP_TYPE_ARRAY as u32, key, value, count as u32, flags);
-    MapData::create(shape, name, None).map_err(written(name))
+    let shape =
+        aya_obj::Map::new_from_params(BPF_MAP_TYPE_ARRAY as u32, key, value, count as u32, flags | BPF_F_MMAPABLE);
+    MapData::create(shape, name, None)
 }
 
 /// Writes `values` to the start of an array.

@@ -1,7 +1,6 @@
 //! Low-level access to BPF maps: pins, `mmap`, and the `bpf(2)` calls that aya lacks.
 
 pub mod batch;
-pub(crate) mod inner_arrays;
 pub(crate) mod map_in_map;
 pub(crate) mod mmap;
 pub mod pin_lock;

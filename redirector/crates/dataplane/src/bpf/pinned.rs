@@ -19,7 +19,7 @@ where
 pub(crate) fn open_data(directory: &FilePath, name: &'static str) -> Result<MapData, MapsError> {
     MapData::from_pin(directory.join(name)).map_err(|source| {
         // Every data plane has this map. If only another one is missing, a different build has loaded it.
-        match directory.join("LOCAL_NODE").try_exists() {
+        match directory.join("PROGRAMS").try_exists() {
             Ok(false) => MapsError::NotLoaded { directory: directory.to_owned() },
             _ => opened(directory, name)(source),
         }
@@ -84,10 +84,10 @@ mod tests {
                 io_error: std::io::Error::from_raw_os_error(libc::E2BIG),
             })
         };
-        let open = MapsError::Open { directory: "/pins".into(), name: "LOCAL_NODE", source: syscall_error().into() };
-        let system = read("LOCAL_NODE")(std::io::Error::from(std::io::ErrorKind::NotFound));
+        let open = MapsError::Open { directory: "/pins".into(), name: "NAMES", source: syscall_error().into() };
+        let system = read("NAMES")(std::io::Error::from(std::io::ErrorKind::NotFound));
         for (error, cause) in
-            [(open, "os error 7"), (written("LOCAL_NODE")(syscall_error()), "os error 7"), (system, "not found")]
+            [(open, "os error 7"), (written("NAMES")(syscall_error()), "os error 7"), (system, "not found")]
         {
             let printed = format!("{:#}", anyhow::Error::new(error));
             assert_eq!(printed.matches(cause).count(), 1, "{printed}");

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use redirector_ebpf::flow_hash::{FlowHash, HashKey};
+use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::pipeline::flow::preferred;
 use redirector_ebpf::tables::eviction::{self, Evictable, Eviction, FlowTable, Victim};
@@ -37,7 +37,7 @@ impl<R: CompactRecord> Table<R> {
     }
 
     fn find(&self, key: &HashKey, tuple: &Tuple) -> Option<Flow> {
-        let (bucket, tag) = self.locate(key, tuple)?;
+        let (bucket, tag) = self.locate(Self::flow_bits(key, tuple));
         self.find_in(bucket, tag, key, tuple)
     }
 
@@ -52,7 +52,7 @@ impl<R: CompactRecord> Table<R> {
     }
 
     /// Marks the entries of a bucket that have this tag as ambiguous. Returns whether there is one.
-    fn mark_ambiguous(&self, bucket: usize, tag: u32) -> bool {
+    pub(super) fn mark_ambiguous(&self, bucket: usize, tag: u32) -> bool {
         let mut is_ambiguous = false;
         for (_, way, entry) in self.entries(bucket..bucket + 1).filter(|(.., entry)| entry.tag() == tag) {
             is_ambiguous = true;
@@ -69,8 +69,7 @@ impl<R: CompactRecord> Table<R> {
         copy: &FlowInsert<'_>,
     ) -> Result<(usize, FlowEntry), NoFreeWay> {
         let bucket = self.shared_bucket(index).ok_or(NoFreeWay::Full)?;
-        let mut ways = std::iter::once(preferred(new.tag())).chain(0..WAYS);
-        if let Some(empty) = ways.find(|way| bucket.word(*way).load() == 0) {
+        if let Some(empty) = empty_way(bucket, new.tag()) {
             return Ok((empty, FlowEntry(0)));
         }
 
@@ -130,8 +129,8 @@ impl<R: CompactRecord> Table<R> {
             self.recount(index * WAYS + way);
             Some(())
         };
-        let flow_bits = FlowHash::of(key, &copy.record.tuple, copy.v6).flow_bits();
-        self.layout().newest().buckets_of(flow_bits).into_iter().any(|index| evict(index as usize).is_some())
+        let flow_bits = Self::flow_bits(key, &copy.record.tuple);
+        self.layout.buckets_of(flow_bits).into_iter().any(|index| evict(index as usize).is_some())
     }
 
     fn insert(
@@ -142,7 +141,7 @@ impl<R: CompactRecord> Table<R> {
         should_replace: impl Fn(&Flow) -> bool,
     ) -> InsertResult {
         for _ in 0..CAS_ATTEMPTS {
-            let Some((bucket, tag)) = self.locate(key, &copy.record.tuple) else { break };
+            let (bucket, tag) = self.locate(Self::flow_bits(key, &copy.record.tuple));
             let new = entry(tag);
             let (way, old, ambiguous, result) = match self.find_in(bucket, tag, key, &copy.record.tuple) {
                 Some(flow) if !should_replace(&flow) => return InsertResult::Kept,
@@ -177,6 +176,11 @@ impl<R: CompactRecord> Table<R> {
     }
 }
 
+/// Returns the empty way that a new entry with this tag takes.
+pub(super) fn empty_way(bucket: &Bucket, tag: u32) -> Option<usize> {
+    std::iter::once(preferred(tag)).chain(0..WAYS).find(|way| bucket.word(*way).load() == 0)
+}
+
 /// A table as the rules of eviction see it.
 struct WithTimeouts<'a, R> {
     table: &'a Table<R>,
@@ -197,7 +201,7 @@ impl<R: CompactRecord> FlowTable for WithTimeouts<'_, R> {
     }
 
     fn is_spare(&self, index: u32) -> bool {
-        self.table.layout().newest().is_spare(index)
+        self.table.layout.is_spare(index)
     }
 }
 

@@ -6,19 +6,19 @@
 mod counts;
 mod deferred;
 mod expiry;
-mod growth;
-pub mod growth_watch;
 mod half_closed;
 mod idle;
 pub mod inquiry;
 mod insert;
+mod port_tables;
 mod ports;
+pub mod resize;
 pub mod scan;
 pub mod scan_thread;
-mod segment;
 mod table;
 
 use std::collections::BTreeMap;
+use std::mem::offset_of;
 use std::path::Path as FilePath;
 use std::sync::Arc;
 
@@ -28,18 +28,18 @@ pub use ports::{PortHolder, PortUsage, Ports};
 use redirector_ebpf::flow_hash::HashKey;
 use redirector_ebpf::packet::Tuple;
 use redirector_ebpf::peer_liveness::IDLE_ROUND;
+use redirector_ebpf::tables::cpu_block::CpuBlock;
 use redirector_ebpf::tables::deferred_flows::DeferredFlows;
 use redirector_ebpf::tables::flow::{
-    Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, FlowState, SharedRecord, WAYS,
+    Bucket, FINE_TIMEOUT_MAX_S, FlowEntry, FlowLayout, FlowRecord, FlowRecord4, FlowRecord6, FlowState, SharedRecord,
+    WAYS,
 };
 use redirector_ebpf::tables::flow_event::{EVENT_VERSION, FlowEvent};
-use redirector_ebpf::tables::flow_layout::{SEGMENTS, SharedLayout};
-use redirector_ebpf::tables::snat::PortClaims;
 use redirector_tables::error::MapsError;
-use redirector_tables::flows::{Flow, FlowCounts, Occupancy, TableNeeds};
+use redirector_tables::flows::{Flow, FlowCounts, Occupancy};
 
+use self::port_tables::PortTables;
 use self::table::{CompactRecord, Table};
-use super::bpf::inner_arrays::InnerArrays;
 use super::bpf::mmap::Mapped;
 use super::bpf::read_pod;
 
@@ -54,8 +54,7 @@ const RECORD_DELAY_MS: u64 = 10 + IDLE_ROUND / 1_000_000;
 pub struct FlowTables {
     v4: Table<FlowRecord4>,
     v6: Table<FlowRecord6>,
-    /// The source NAT port tables: TCP, then UDP.
-    ports: InnerArrays<Mapped<PortClaims>>,
+    ports: Arc<PortTables>,
     /// The ring of each CPU.
     pub(crate) deferred: Mapped<DeferredFlows>,
 }
@@ -63,34 +62,35 @@ pub struct FlowTables {
 impl FlowTables {
     /// Maps the tables that are pinned in `directory`.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
-        let loads = Arc::new(Mapped::open(directory, "BACKEND_LOADS")?);
-        let layouts = Mapped::of_size(directory, "FLOW_LAYOUTS", 2)?;
-        let v4 = Table::new(false, &layouts, InnerArrays::open(directory, "FLOWS4")?, loads.clone());
-        let v6 = Table::new(true, &layouts, InnerArrays::open(directory, "FLOWS6")?, loads);
-        v4.map_segments()?;
-        v6.map_segments()?;
-        let ports = InnerArrays::open(directory, "SNAT_PORTS")?;
-        Ok(Self { v4, v6, ports, deferred: Mapped::open(directory, "DEFERRED_FLOWS")? })
+        Self::open_beside(directory, directory)
+    }
+
+    /// As [`Self::open`], but buckets and records are pinned in `flows`.
+    fn open_beside(directory: &FilePath, flows: &FilePath) -> Result<Self, MapsError> {
+        let loads = Mapped::open(directory, "BACKEND_LOADS")?;
+        Ok(Self {
+            v4: Table::open(flows, loads.clone())?,
+            v6: Table::open(flows, loads)?,
+            ports: Arc::new(PortTables::open(directory)?),
+            deferred: Mapped::<CpuBlock>::open(directory, "CPU_BLOCKS")?.field(offset_of!(CpuBlock, deferred)),
+        })
     }
 
     /// Creates empty tables in private memory, with `buckets` main buckets for each family; a power of two.
     pub(crate) fn in_memory(buckets: usize) -> Self {
-        let loads = Arc::new(Mapped::in_memory(1 << u16::BITS));
-        let layouts = Mapped::in_memory(2);
-        let tables = Self {
-            v4: Table::new(false, &layouts, InnerArrays::in_memory(SEGMENTS), loads.clone()),
-            v6: Table::new(true, &layouts, InnerArrays::in_memory(SEGMENTS), loads),
-            ports: InnerArrays::in_memory(2),
+        let loads = Mapped::in_memory(1 << u16::BITS);
+        let layout = FlowLayout { size: buckets as u32 };
+        Self {
+            v4: Table::in_memory(layout, loads.clone()),
+            v6: Table::in_memory(layout, loads),
+            ports: Arc::new(PortTables::in_memory()),
             deferred: Mapped::in_memory(1),
-        };
-        let flows = (buckets * WAYS) as u32;
-        let needs = TableNeeds { flows4: flows, flows6: flows, tcp_ports: true, udp_ports: true };
-        tables.create(&needs).and_then(|()| tables.grow_fully(&needs)).expect("a configuration allows no larger table");
-        tables
+        }
     }
 
-    pub(super) fn shared_layout(&self, v6: bool) -> &SharedLayout {
-        if v6 { self.v6.layout.shared(0) } else { self.v4.layout.shared(0) }
+    /// Returns the size of a family's table.
+    pub fn layout(&self, v6: bool) -> FlowLayout {
+        if v6 { self.v6.layout } else { self.v4.layout }
     }
 
     /// Returns a bucket that packets also read and write.
@@ -143,16 +143,14 @@ impl FlowTables {
         counts
     }
 
-    /// Returns the entries in the main and in the spare bucket of this tuple, in the generation that has it.
+    /// Returns the entries in the main and in the spare bucket of this tuple.
     pub fn buckets(&self, key: &HashKey, tuple: &Tuple, v6: bool) -> [[Option<Flow>; WAYS]; 2] {
-        let buckets = if v6 { self.v6.both_buckets(key, tuple) } else { self.v4.both_buckets(key, tuple) };
-        let flow = |bucket, way| if v6 { self.v6.flow(key, bucket, way) } else { self.v4.flow(key, bucket, way) };
-        buckets.map(|bucket| std::array::from_fn(|way| flow(bucket, way)))
+        if v6 { self.v6.both_buckets(key, tuple) } else { self.v4.both_buckets(key, tuple) }
     }
 
-    /// Returns the capacity in flows: IPv4 and IPv6. Spare buckets and older generations do not count.
+    /// Returns the capacity in flows: IPv4 and IPv6. Spare buckets do not count.
     pub fn capacity(&self) -> (usize, usize) {
-        (self.v4.capacity(), self.v6.capacity())
+        (self.v4.layout.capacity(), self.v6.layout.capacity())
     }
 
     /// Counts the assured flows that have not expired, in part `part` of `parts` of the fuller table.
@@ -182,8 +180,8 @@ impl FlowTables {
     /// Gives long-idle flows a coarser timestamp, so that it does not wrap. For part `part` of `parts` of a table.
     fn coarsen_stamps(&self, (part, parts): (usize, usize), idle: &[u32; 8], now: u64) {
         if idle.iter().any(|timeout_s| u64::from(*timeout_s) > FINE_TIMEOUT_MAX_S) {
-            self.v4.part(part, parts).for_each(|buckets| self.v4.coarsen_stamps(buckets, idle, now));
-            self.v6.part(part, parts).for_each(|buckets| self.v6.coarsen_stamps(buckets, idle, now));
+            self.v4.part(part, parts).into_iter().for_each(|buckets| self.v4.coarsen_stamps(buckets, idle, now));
+            self.v6.part(part, parts).into_iter().for_each(|buckets| self.v6.coarsen_stamps(buckets, idle, now));
         }
     }
 

@@ -7,13 +7,13 @@ use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::tables::flow::{FlowState, Timestamp};
 use redirector_ebpf::tables::snat::{
     BOOT_RANGES, Binding, Claim, ClaimState, PORT_TABLE_SIZE, Phase, Places, PortClaims, PortRange, PortShare, REST_S,
-    ReplyKey, SequenceNumbers, SnatSources,
+    ReplyKey, SequenceNumbers,
 };
 use redirector_ebpf::tables::{LocalNode, LocalStatus};
-use redirector_tables::flows::Flow;
+use redirector_tables::error::MapsError;
+use redirector_tables::flows::{Flow, TableNeeds};
 
 use super::{CAS_ATTEMPTS, FlowTables};
-use crate::bpf::inner_arrays::InnerArray;
 use crate::bpf::mmap::Mapped;
 
 /// Ports from which [`FlowTables::port_usage`] is estimated.
@@ -48,15 +48,6 @@ pub struct Ports<'a> {
     now: Timestamp,
 }
 
-impl InnerArray for Mapped<PortClaims> {
-    type Value = PortClaims;
-    const LENGTH: usize = PORT_TABLE_SIZE;
-
-    fn new(values: Self) -> Self {
-        values
-    }
-}
-
 impl FlowTables {
     /// Returns the port table at the monotonic time `now`, in nanoseconds. `idle` has the timeouts of flows.
     pub fn ports<'a>(&'a self, hash_key: &'a HashKey, idle: &'a [u32; 8], now: u64) -> Ports<'a> {
@@ -69,16 +60,30 @@ impl FlowTables {
         self.ports.get(table as usize)?.get(index as usize)
     }
 
-    /// Returns the port tables that exist.
-    pub(super) fn port_tables(&self) -> impl Iterator<Item = &Mapped<PortClaims>> {
+    /// Creates the needed port tables that do not exist yet.
+    pub fn create_port_tables(&self, needs: &TableNeeds) -> Result<(), MapsError> {
+        self.ports.create(needs)
+    }
+
+    fn port_tables(&self) -> impl Iterator<Item = &Mapped<PortClaims>> {
         (0..2).filter_map(|table| self.ports.get(table))
+    }
+
+    /// Returns the claims of all places.
+    pub(super) fn all_claims(&self) -> impl Iterator<Item = &Claim> {
+        self.port_tables().flat_map(Mapped::iter).flat_map(|place| &place.claims)
+    }
+
+    /// Returns the number of places in the port tables, and their memory in bytes.
+    pub fn port_table_size(&self) -> (usize, usize) {
+        let places = self.port_tables().count() * PORT_TABLE_SIZE;
+        (places, places * size_of::<PortClaims>())
     }
 
     /// Keeps the deadlines of unused ports from wrapping. It must run at least once a week.
     pub fn age_port_claims(&self, now_ns: u64) {
         let now_s = Timestamp::at(now_ns).seconds;
-        let places = self.port_tables().flat_map(|table| (0..table.count).map(|index| table.shared(index)));
-        for claim in places.flat_map(|place| &place.claims) {
+        for claim in self.all_claims() {
             let state = claim.state();
             let aged = state.with_recent_deadline(now_s);
             if aged != state {
@@ -154,7 +159,9 @@ impl<'a> Ports<'a> {
     /// Returns the sequence numbers of an open connection, if this node has seen them.
     pub fn numbers_of(&self, flow: &Flow, place: u32) -> Option<SequenceNumbers> {
         let (claim, state) = self.claim_of(flow, place)?;
-        Some(claim.numbers()).filter(|numbers| numbers.are_known() && state.phase() >= Phase::OPEN)
+        let line = Places::of_request(flow.record.tuple.protocol, claim.fingerprint());
+        let numbers = self.tables.port_claims(line)?.request.latest_numbers(claim.numbers(), flow.record.binding);
+        Some(numbers).filter(|numbers| numbers.are_known() && state.phase() >= Phase::OPEN)
     }
 
     /// Returns who has a member's port.
@@ -185,13 +192,13 @@ impl<'a> Ports<'a> {
 
     /// Gives a port to a replica that is new on this node. `seen` is the state by which the caller has decided that. If a
     /// packet has changed the claim since, this returns false.
-    pub fn take(&self, flow: &Flow, place: u32, sources: &SnatSources, seen: Option<ClaimState>) -> bool {
+    pub fn take(&self, flow: &Flow, place: u32, node: &LocalNode, seen: Option<ClaimState>) -> bool {
         let member = flow.record.binding.member();
-        let Some(claim) = self.tables.port_claims(place).and_then(|claims| claims.for_member(member, sources)) else {
+        let Some(claim) = self.tables.port_claims(place).and_then(|claims| claims.for_member(member, node)) else {
             return false;
         };
         let old = claim.state();
-        let is_unchanged = seen.map_or(sources.of(old.member()).is_none(), |seen| seen == old);
+        let is_unchanged = seen.map_or(node.snat_sources.of(old.member()).is_none(), |seen| seen == old);
         // Keep the old state if it records replicas of the port's last flow, or a quarantine.
         let is_kept = seen.is_some() && (old.has_replicas() || !old.has_flow());
         let base = if is_kept { old } else { ClaimState::new(member, self.now.seconds) };

@@ -10,7 +10,6 @@ use redirector_ebpf::flow_hash::FlowHash;
 use redirector_ebpf::pipeline::owner::NodeList;
 use redirector_ebpf::pipeline::route::keeps_its_ports;
 use redirector_ebpf::tables::flow::{FlowEntry, FlowState};
-use redirector_ebpf::tables::flow_layout::FlowLayout;
 use redirector_ebpf::tables::path::kind;
 use redirector_ebpf::tables::snat::Binding;
 use redirector_ebpf::tables::{LocalNode, MaglevEntry, NodeSet, Service, Slot};
@@ -331,8 +330,6 @@ impl Fills {
 pub struct FlowScan {
     task: ScanTask,
     part: usize,
-    /// The layouts of the flow tables at the start.
-    layouts: [FlowLayout; 2],
     tables: MaglevTables,
     /// The timeouts of the service with most flows, which are the shortest.
     expiry: FlowExpiry,
@@ -355,7 +352,6 @@ impl FlowScan {
         let fills = Fills::sample(&task, maps, flows);
         let mut scan = Self {
             part: 0,
-            layouts: flows.layouts(),
             tables: MaglevTables::new(),
             expiry: FlowExpiry {
                 timeouts: task.node.idle,
@@ -447,7 +443,7 @@ impl FlowScan {
             inquiries.begin_scan(self.task.alive);
             self.restore_half_closed(maps, flows, time);
         }
-        let Self { task, part, layouts, tables, expiry, fills, idle, is_counted, is_used, result } = self;
+        let Self { task, part, tables, expiry, fills, idle, is_counted, is_used, result } = self;
         let ScanTask { node, registry, overlay, alive, moved, .. } = &*task;
         let rules = FlowRules {
             task,
@@ -490,7 +486,6 @@ impl FlowScan {
         if *part < Self::PARTS {
             return None;
         }
-        flows.update_filters(*layouts);
         let unused = task.removed.iter().copied().filter(|backend| !is_used[usize::from(*backend)]).collect();
         Some(ScanResult { unused, ..std::mem::take(result) })
     }

@@ -197,7 +197,7 @@ struct Losses {
 
 impl Losses {
     fn read(maps: &Maps) -> Self {
-        let count = |reason: Reason| maps.reasons.get(&(reason as u32), 0).map_or(0, |cpus| cpus.iter().sum::<u64>());
+        let count = |reason| maps.counters.reason(reason);
         let unrecorded = count(Reason::FlowBucketFull) + count(Reason::FlowInsertLimit);
         Self { unrecorded, evicted: count(Reason::FlowEvicted) }
     }
@@ -218,7 +218,6 @@ impl Losses {
         known.store(before.total());
 
         let (v4, v6) = maps.flows.capacity();
-        let smallest = [v4, v6].into_iter().filter(|capacity| *capacity > 0).min().unwrap_or(0);
-        present.unrecorded > before.unrecorded || present.evicted > before.evicted + (smallest / WAYS) as u64
+        present.unrecorded > before.unrecorded || present.evicted > before.evicted + (v4.min(v6) / WAYS) as u64
     }
 }

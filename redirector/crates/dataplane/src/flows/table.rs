@@ -2,37 +2,44 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::path::Path;
 
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::flow_hash::{FlowHash, HashKey};
 use redirector_ebpf::packet::Tuple;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, FlowRecord4, FlowRecord6, WAYS};
-use redirector_ebpf::tables::flow_layout::{FlowLayout, Generation, SharedLayout, tag_of};
-use redirector_ebpf::tables::load::BackendLoad;
+use redirector_ebpf::tables::flow::{
+    Bucket, FlowEntry, FlowLayout, FlowRecord, FlowRecord4, FlowRecord6, SharedRecord, WAYS, tag_of,
+};
+use redirector_ebpf::tables::load::{BackendLoad, CountedBackends, ENTRIES_PER_WORD};
 use redirector_tables::error::MapsError;
 use redirector_tables::flows::{Flow, Occupancy};
 
-use super::segment::Segment;
-use crate::bpf::inner_arrays::InnerArrays;
 use crate::bpf::mmap::Mapped;
 
 /// The flow table of one address family.
 pub(super) struct Table<R> {
-    v6: bool,
-    pub(super) layout: Mapped<SharedLayout>,
-    pub(super) segments: InnerArrays<Segment<R>>,
+    pub(super) layout: FlowLayout,
+    buckets: Mapped<Bucket>,
+    records: Mapped<R>,
+    counted: Mapped<SharedU64>,
     /// Open connections by backend, shared by the tables of both families.
-    pub(super) loads: Arc<Mapped<BackendLoad>>,
+    pub(super) loads: Mapped<BackendLoad>,
 }
 
 /// Conversion between a flow record and the compact form of one address family.
 pub(super) trait CompactRecord: aya::Pod {
+    const V6: bool;
+    /// The names of the maps with buckets, records and counted backends.
+    const MAPS: [&str; 3];
+
     fn of(record: &FlowRecord) -> Self;
     fn record(&self) -> FlowRecord;
 }
 
 impl CompactRecord for FlowRecord4 {
+    const V6: bool = false;
+    const MAPS: [&str; 3] = ["FLOWS4", "RECORDS4", "COUNTED4"];
+
     fn of(record: &FlowRecord) -> Self {
         Self::of(record)
     }
@@ -43,6 +50,9 @@ impl CompactRecord for FlowRecord4 {
 }
 
 impl CompactRecord for FlowRecord6 {
+    const V6: bool = true;
+    const MAPS: [&str; 3] = ["FLOWS6", "RECORDS6", "COUNTED6"];
+
     fn of(record: &FlowRecord) -> Self {
         Self::of(record)
     }
@@ -53,56 +63,78 @@ impl CompactRecord for FlowRecord6 {
 }
 
 impl<R: CompactRecord> Table<R> {
-    pub(super) fn new(
-        v6: bool,
-        layouts: &Mapped<SharedLayout>,
-        segments: InnerArrays<Segment<R>>,
-        loads: Arc<Mapped<BackendLoad>>,
+    /// Maps the table that is pinned in `directory`.
+    pub(super) fn open(directory: &Path, loads: Mapped<BackendLoad>) -> Result<Self, MapsError> {
+        let [buckets, records, counted] = R::MAPS;
+        let buckets = Mapped::open(directory, buckets)?;
+        let records = Mapped::of_size(directory, records, buckets.count)?;
+        let counted = Mapped::of_size(directory, counted, buckets.count)?;
+        Ok(Self::new(buckets, &records, &counted, loads))
+    }
+
+    /// Creates an empty table in private memory.
+    pub(super) fn in_memory(layout: FlowLayout, loads: Mapped<BackendLoad>) -> Self {
+        let count = layout.buckets() as usize;
+        Self::new(Mapped::in_memory(count), &Mapped::in_memory(count), &Mapped::in_memory(count), loads)
+    }
+
+    fn new(
+        buckets: Mapped<Bucket>,
+        records: &Mapped<[R; WAYS]>,
+        counted: &Mapped<CountedBackends>,
+        loads: Mapped<BackendLoad>,
     ) -> Self {
-        Self { v6, layout: layouts.part(usize::from(v6) * size_of::<SharedLayout>(), 1), segments, loads }
+        let entries = buckets.count * WAYS;
+        Self {
+            layout: FlowLayout::with_buckets(buckets.count as u32),
+            records: records.part(0, entries),
+            counted: counted.part(0, entries / ENTRIES_PER_WORD as usize),
+            buckets,
+            loads,
+        }
     }
 
-    /// Maps all segments. One that cannot be mapped would look empty.
-    pub(super) fn map_segments(&self) -> Result<(), MapsError> {
-        (0..self.layout().segments()).try_for_each(|place| self.segments.map(place).map(drop))
-    }
-
-    pub(super) fn layout(&self) -> FlowLayout {
-        self.layout.shared(0).load()
-    }
-
-    pub(super) fn capacity(&self) -> usize {
-        self.layout().newest().size as usize * WAYS
-    }
-
-    /// Returns the number of buckets in all generations.
+    /// Returns the number of main and spare buckets.
     pub(super) fn buckets(&self) -> usize {
-        self.layout().newest().end() as usize
+        self.buckets.count
     }
 
-    fn generation_of(&self, bucket: usize) -> Option<Generation> {
-        self.layout().generations().find(|generation| bucket < generation.end() as usize)
+    pub(super) fn shared_bucket(&self, index: usize) -> Option<&Bucket> {
+        self.buckets.get(index)
     }
 
-    /// Returns the bucket and the tag of a flow, by the same rules as the flow stage. `None` if the table does not exist.
-    pub(super) fn locate(&self, key: &HashKey, tuple: &Tuple) -> Option<(usize, u32)> {
-        let bits = FlowHash::of(key, tuple, self.v6).flow_bits();
-        let layout = Some(self.layout()).filter(|layout| *layout != FlowLayout::default())?;
-        let bucket = |index: u32| self.shared_bucket(index as usize);
-        let main = layout.newest().main_bucket(bits);
-        let index = if bucket(main)?.has_tag(tag_of(bits)) {
-            main
-        } else {
-            SharedLayout::search(|| self.layout.get(0), bits, bucket)?
-        };
-        Some((index as usize, tag_of(bits)))
+    /// Returns the word that has the backend for which the entry at this index is counted.
+    pub(super) fn counted(&self, index: usize) -> Option<&SharedU64> {
+        self.counted.get(index / ENTRIES_PER_WORD as usize)
     }
 
-    /// Returns the main and the spare bucket of a flow.
-    pub(super) fn both_buckets(&self, key: &HashKey, tuple: &Tuple) -> [usize; 2] {
-        let bits = FlowHash::of(key, tuple, self.v6).flow_bits();
-        let generation = self.locate(key, tuple).and_then(|(bucket, _)| self.generation_of(bucket));
-        generation.map_or([0; 2], |generation| generation.buckets_of(bits).map(|index| index as usize))
+    pub(super) fn record(&self, index: usize) -> Option<FlowRecord> {
+        Some(self.records.read(index)?.record())
+    }
+
+    pub(super) fn shared_record(&self, index: usize) -> Option<&SharedRecord> {
+        self.records.tail(index)
+    }
+
+    pub(super) fn set_record(&self, index: usize, record: &FlowRecord) {
+        self.records.write(index, R::of(record));
+    }
+
+    /// Returns the bucket and the tag of a flow, by the same rules as the flow stage.
+    pub(super) fn locate(&self, flow_bits: u64) -> (usize, u32) {
+        let search = self.layout.search(flow_bits, |index| self.shared_bucket(index as usize));
+        (search.expect("a table has all buckets of its layout").bucket() as usize, tag_of(flow_bits))
+    }
+
+    /// Returns the bits of a tuple's hash that place it in the table.
+    pub(super) fn flow_bits(key: &HashKey, tuple: &Tuple) -> u64 {
+        FlowHash::of(key, tuple, R::V6).flow_bits()
+    }
+
+    /// Returns the entries in the main and in the spare bucket of a tuple.
+    pub(super) fn both_buckets(&self, key: &HashKey, tuple: &Tuple) -> [[Option<Flow>; WAYS]; 2] {
+        let buckets = self.layout.buckets_of(Self::flow_bits(key, tuple));
+        buckets.map(|bucket| std::array::from_fn(|way| self.flow(key, bucket as usize, way)))
     }
 
     pub(super) fn word(&self, bucket: usize, way: usize) -> Option<&SharedU64> {
@@ -116,10 +148,9 @@ impl<R: CompactRecord> Table<R> {
         }
         // If a packet changes the record during the read, its hash does not match the entry.
         let record = self.record(bucket * WAYS + way)?;
-        let bits = FlowHash::of(key, &record.tuple, self.v6).flow_bits();
-        let is_consistent =
-            tag_of(bits) == entry.tag() && self.generation_of(bucket)?.buckets_of(bits).contains(&(bucket as u32));
-        is_consistent.then_some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record })
+        let bits = Self::flow_bits(key, &record.tuple);
+        let is_consistent = tag_of(bits) == entry.tag() && self.layout.buckets_of(bits).contains(&(bucket as u32));
+        is_consistent.then_some(Flow { v6: R::V6, place: (bucket as u32, way), entry, record })
     }
 
     /// Returns the entries of some buckets, with bucket and way. Most buckets are usually empty, so each is checked as
@@ -140,15 +171,16 @@ impl<R: CompactRecord> Table<R> {
         Some(std::array::from_fn(|way| bucket.word(way).load()))
     }
 
-    /// Returns the buckets of part `part` of `parts`. A bucket stays in its part when the table grows, so a scan misses none.
-    pub(super) fn part(&self, part: usize, parts: usize) -> impl Iterator<Item = Range<usize>> {
-        self.layout().generations().flat_map(move |generation| part_of(generation, part, parts))
+    /// Returns the main and the spare buckets of part `part` of `parts`.
+    pub(super) fn part(&self, part: usize, parts: usize) -> [Range<usize>; 2] {
+        let size = self.layout.size as usize;
+        [0..size, size..self.buckets()]
+            .map(|all| all.start + all.len() * part / parts..all.start + all.len() * (part + 1) / parts)
     }
 
-    /// Counts the selected entries in part `part` of `parts` of the newest generation.
-    /// Spare buckets add entries, but no capacity.
+    /// Counts the selected entries in part `part` of `parts`. Spare buckets add entries, but no capacity.
     pub(super) fn occupancy(&self, part: usize, parts: usize, is_counted: &impl Fn(FlowEntry) -> bool) -> Occupancy {
-        let [main, spare] = part_of(self.layout().newest(), part, parts);
+        let [main, spare] = self.part(part, parts);
         let capacity = (main.len() * WAYS) as u64;
         let used = self.entries(main).chain(self.entries(spare)).filter(|&(_, _, entry)| is_counted(entry)).count();
         Occupancy { used: capacity.min(used as u64), capacity }
@@ -156,10 +188,10 @@ impl<R: CompactRecord> Table<R> {
 
     /// Estimates each service's share of the capacity, from a sample of about this many `entries`.
     pub(super) fn usage(&self, entries: usize, is_counted: &mut impl FnMut(&Flow) -> bool) -> BTreeMap<u16, f64> {
-        let [main, spare] = part_of(self.layout().newest(), 0, self.capacity().div_ceil(entries).max(1));
+        let [main, spare] = self.part(0, self.layout.capacity().div_ceil(entries).max(1));
         let capacity = (main.len() * WAYS) as f64;
         let sample = self.entries(main).chain(self.entries(spare)).filter_map(|(bucket, way, entry)| {
-            Some(Flow { v6: self.v6, place: (bucket as u32, way), entry, record: self.record(bucket * WAYS + way)? })
+            Some(Flow { v6: R::V6, place: (bucket as u32, way), entry, record: self.record(bucket * WAYS + way)? })
         });
         let mut usage = BTreeMap::new();
         for flow in sample.filter(is_counted) {
@@ -189,7 +221,7 @@ impl<R: CompactRecord> Table<R> {
                 }
             };
             let clear = || self.word(bucket, way).is_some_and(|word| word.compare_exchange(entry.0, 0));
-            if is_over(entry, flow.as_ref()) && clear() { swept += 1 } else { on_kept(self.v6, entry, flow) }
+            if is_over(entry, flow.as_ref()) && clear() { swept += 1 } else { on_kept(R::V6, entry, flow) }
         }
         self.uncount_deleted(buckets);
         swept
@@ -209,12 +241,4 @@ impl<R: CompactRecord> Table<R> {
     pub(super) fn flows<'a>(&'a self, key: &'a HashKey) -> impl Iterator<Item = Flow> + 'a {
         self.entries(0..self.buckets()).filter_map(|(bucket, way, _)| self.flow(key, bucket, way))
     }
-}
-
-/// Returns the main and the spare buckets of part `part` of `parts` of a generation.
-fn part_of(generation: Generation, part: usize, parts: usize) -> [Range<usize>; 2] {
-    let [first, size, end] = [generation.first, generation.size, generation.end()].map(|index| index as usize);
-    let main = first..first + size;
-    let spare = first + size..end;
-    [main, spare].map(|all| all.start + all.len() * part / parts..all.start + all.len() * (part + 1) / parts)
 }

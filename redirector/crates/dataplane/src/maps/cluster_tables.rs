@@ -5,7 +5,7 @@ use redirector_ebpf::tables::{MaglevEntry, Pool, Slot};
 use redirector_tables::committed::{ClusterTables, MaglevChange};
 use redirector_tables::error::MapsError;
 
-use super::{Maps, read, written};
+use super::{Maps, written};
 use crate::bpf::batch;
 
 /// Number of tables that are replaced in one call. Each needs a file descriptor for a moment.
@@ -32,7 +32,7 @@ impl ClusterTables for Maps {
     }
 
     fn pool(&self, id: u16) -> Result<Pool, MapsError> {
-        self.pools.get(&u32::from(id), 0).map_err(read("POOLS"))
+        Ok(self.pools.get(id))
     }
 
     fn maglev_table(&self, pool: &Pool) -> Result<Vec<MaglevEntry>, MapsError> {
@@ -47,7 +47,7 @@ impl ClusterTables for Maps {
             let arrays: Vec<_> = changes.iter().map(array).collect::<Result<_, MapsError>>()?;
             batch::replace_arrays(&self.all_pool_tables, &arrays, "MAGLEV_TABLES")?;
             for change in changes {
-                self.pools.set(u32::from(change.id), change.pool, 0).map_err(written("POOLS"))?;
+                self.pools.set(change.id, change.pool);
             }
         }
         Ok(())

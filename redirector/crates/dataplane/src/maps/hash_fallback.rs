@@ -7,7 +7,7 @@ use aya::maps::{Array, Map, MapData};
 use redirector_ebpf::flow_hash::{DestinationHash, FlowHash, HashKey};
 use redirector_ebpf::pipeline::maglev;
 use redirector_ebpf::tables::flow::FlowRecord;
-use redirector_ebpf::tables::service_cache::{self, ServiceCacheSet};
+use redirector_ebpf::tables::service_cache;
 use redirector_ebpf::tables::{MaglevEntry, Service};
 
 use super::{Maps, current_table};
@@ -55,16 +55,14 @@ impl Maps {
         } else {
             service.pool
         };
-        let pool = self.pools.get(&pool.into(), 0).ok()?;
+        let pool = self.pools.get(pool);
         let table = current_table(|| self.pool_tables.get(&pool.table.into(), 0)).ok()?;
         Some(Fallback { service, table: Map::Array(table).try_into().ok()?, maglev_entries: pool.maglev_entries })
     }
 
     fn cached_service(&self, key: &HashKey, FlowRecord { tuple, .. }: &FlowRecord, v6: bool) -> Option<Service> {
-        let cache = current_table(|| self.service_cache.get(&0, 0)).ok()?;
-        let cache: Array<MapData, ServiceCacheSet> = Map::Array(cache).try_into().ok()?;
-        let set = |index: u32| cache.get(&index, 0).ok();
-        let on_port = set(service_cache::set_of(DestinationHash::of(key, tuple, v6)))?.find(tuple, v6).copied();
-        on_port.or_else(|| set(service_cache::set_of_range(key, tuple, v6))?.find_range(tuple, v6).copied())
+        let set = |index| self.service_cache_set(index);
+        let on_port = set(service_cache::set_of(DestinationHash::of(key, tuple, v6))).find(tuple, v6).copied();
+        on_port.or_else(|| set(service_cache::set_of_range(key, tuple, v6)).find_range(tuple, v6).copied())
     }
 }

@@ -39,23 +39,23 @@ pub fn install_after(
     desired: &DesiredTables,
     before: Option<&DesiredTables>,
 ) -> Result<(), MapsError> {
-    maps.flows.create(&desired.table_needs)?;
+    maps.flows.create_port_tables(&desired.table_needs)?;
     write_names(maps, desired)?;
     write_neighbour_ids(maps, desired)?;
     write_interfaces(maps, desired)?;
     write_peer_paths(maps, desired)?;
     // Keep the flags that the timer owns. Packets would otherwise see wrong ones until its next round.
-    let LocalNode { is_stale, is_in_drill, .. } = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
-    maps.node.set(0, LocalNode { is_stale, is_in_drill, ..desired.node }, 0).map_err(written("LOCAL_NODE"))?;
-    write_alive(maps, desired)?;
+    let LocalNode { is_stale, is_in_drill, .. } = maps.node.get();
+    maps.node.set(LocalNode { is_stale, is_in_drill, ..desired.node });
+    write_alive(maps, desired);
     committed::slots(maps, desired)?;
     if before.is_none_or(|before| desired.nat_sources != before.nat_sources) {
         // Replies from outside the filter would reach the kernel untranslated.
-        widen_vip_filter(maps, &desired.vip_filter())?;
+        widen_vip_filter(maps, &desired.vip_filter());
         update(&mut maps.nat_sources, &desired.nat_sources, "NAT_SOURCES")?;
     }
     if before.is_none_or(|before| desired.paths != before.paths || desired.peers != before.peers) {
-        write_paths(maps, desired, before)?;
+        write_paths(maps, desired, before);
     }
     if before.is_none_or(|before| !has_same_backends(desired, before)) {
         write_backends(maps, desired, before)?;
@@ -94,14 +94,14 @@ fn write_backends(maps: &mut Maps, desired: &DesiredTables, before: Option<&Desi
     for &id in desired.registry.backends.keys() {
         let Some(backend) = desired.effective_backend(id) else { continue };
         if before.and_then(|before| before.effective_backend(id)) != Some(backend) {
-            maps.backends.set(u32::from(id), backend, 0).map_err(written("BACKENDS"))?;
+            maps.backends.set(id, backend);
         }
     }
     Ok(())
 }
 
 /// Writes the paths to backends that `before` does not have.
-fn write_paths(maps: &mut Maps, desired: &DesiredTables, before: Option<&DesiredTables>) -> Result<(), MapsError> {
+fn write_paths(maps: &Maps, desired: &DesiredTables, before: Option<&DesiredTables>) {
     // A removed backend gets another path when its node leaves the cluster.
     let of_removed =
         desired.removed_backends().filter_map(|(_, backend)| desired.registry.paths.get_key_value(&backend.paths[0]));
@@ -109,12 +109,11 @@ fn write_paths(maps: &mut Maps, desired: &DesiredTables, before: Option<&Desired
         if before.is_some_and(|before| before.paths.get(&id) == Some(path)) {
             continue;
         }
-        if maps.paths.get(&u32::from(id), 0).map_err(read("PATHS"))? != *path {
-            maps.paths.set(u32::from(id), path, 0).map_err(written("PATHS"))?;
-            maps.path_alive.set(u32::from(id), alive::ON, 0).map_err(written("PATH_ALIVE"))?;
+        if maps.paths.get(id) != *path {
+            maps.paths.set(id, *path);
+            maps.path_alive.set(id, alive::ON);
         }
     }
-    Ok(())
 }
 
 /// Writes the paths to other nodes. The timer selects one per node; this only replaces a selected path that no longer
@@ -133,12 +132,11 @@ fn write_peer_paths(maps: &mut Maps, desired: &DesiredTables) -> Result<(), Maps
 }
 
 /// Writes the configured alive bits if no timer is running that would write them.
-fn write_alive(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
+fn write_alive(maps: &Maps, desired: &DesiredTables) {
     const STOPPED_NS: u64 = 1_000_000_000;
-    if now().saturating_sub(maps.liveness.timer_state().last.load()) < STOPPED_NS {
-        return Ok(());
+    if now().saturating_sub(maps.liveness.timer_state().last.load()) >= STOPPED_NS {
+        maps.alive.set(desired.alive);
     }
-    maps.alive.set(0, desired.alive, 0).map_err(written("ALIVE_NODES"))
 }
 
 /// Checks the limits that depend on the host, or on the backends from DNS. Validation knows neither.
@@ -190,7 +188,8 @@ fn write_names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError
 
 fn clear_counters(maps: &mut Maps, NameKey { kind, id }: NameKey) -> Result<(), MapsError> {
     if kind == kind::BACKEND {
-        return maps.backend_traffic.clear(id);
+        maps.counters.clear_backend(id as u16);
+        return Ok(());
     }
     for class in class::CRITICAL..=class::LOW {
         for reason in DenyReason::ALL {
@@ -198,7 +197,8 @@ fn clear_counters(maps: &mut Maps, NameKey { kind, id }: NameKey) -> Result<(), 
             maps.denied.remove(&key.0).or_else(ignore_missing).map_err(written("DENIED"))?;
         }
     }
-    maps.all_service_traffic.clear(id)
+    maps.counters.clear_service(id as u16);
+    Ok(())
 }
 
 /// Writes the names of nodes, which are part of the cluster's state.
@@ -228,7 +228,7 @@ fn write_interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), Maps
     let mut segments: Table<_, _> = desired.vlans.iter().map(|(segment, vlan)| (vlan.ifindex, *segment)).collect();
     for (number, interface) in desired.interfaces.iter().enumerate() {
         let number = number as u32;
-        maps.interfaces.set(number, interface, 0).map_err(written("INTERFACES"))?;
+        maps.interfaces.set(number, *interface);
         if interface.ifindex != 0 {
             let result = maps.devices.set(number, interface.ifindex, None, 0);
             result.map_err(|_| written("REDIRECT_DEVS")(std::io::Error::last_os_error()))?;
@@ -247,7 +247,7 @@ fn write_interfaces(maps: &mut Maps, desired: &DesiredTables) -> Result<(), Maps
 fn remove_old_names(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for key in desired.old_names() {
         if key.kind == kind::POOL {
-            maps.pools.set(key.id, Pool::default(), 0).map_err(written("POOLS"))?;
+            maps.pools.set(key.id, Pool::default());
         }
         maps.names.remove(&key).or_else(ignore_missing).map_err(written("NAMES"))?;
     }
@@ -311,7 +311,7 @@ fn remove_former_members(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
 fn remove_unused_next_hops(maps: &mut Maps, desired: &mut DesiredTables) -> Result<(), MapsError> {
     let named: Vec<u32> = desired.registry.of(kind::NEIGHBOUR).into_iter().map(|(id, _)| id).collect();
     for id in named.into_iter().filter(|id| !desired.neighbours.contains_key(id)) {
-        maps.neighbours.set(id, 0, 0).map_err(written("NEIGHBOURS"))?;
+        maps.neighbours.set(id, 0);
         release_id(maps, &mut desired.registry, kind::NEIGHBOUR, id)?;
     }
     Ok(())
@@ -323,7 +323,7 @@ fn release(maps: &mut Maps, desired: &mut DesiredTables, unused: &BTreeSet<u16>)
     let mut released = 0;
     // A backend may have been added again since the scan.
     for &id in unused.iter().filter(|id| !desired.backends.contains_key(id)) {
-        maps.backends.set(u32::from(id), Backend::default(), 0).map_err(written("BACKENDS"))?;
+        maps.backends.set(id, Backend::default());
         Arc::make_mut(&mut registry.backends).remove(&id);
         release_id(maps, registry, kind::BACKEND, u32::from(id))?;
         released += 1;
@@ -335,8 +335,8 @@ fn release(maps: &mut Maps, desired: &mut DesiredTables, unused: &BTreeSet<u16>)
     let in_use: HashSet<u16> = registry.backends.values().flat_map(|backend| backend.paths).collect();
     let paths: Vec<u16> = registry.of(kind::PATH).into_iter().map(|(id, _)| id as u16).collect();
     for id in paths.into_iter().filter(|id| !in_use.contains(id)) {
-        maps.paths.set(u32::from(id), Path::default(), 0).map_err(written("PATHS"))?;
-        maps.path_alive.set(u32::from(id), alive::OFF, 0).map_err(written("PATH_ALIVE"))?;
+        maps.paths.set(id, Path::default());
+        maps.path_alive.set(id, alive::OFF);
         Arc::make_mut(&mut registry.paths).remove(&id);
         Arc::make_mut(&mut desired.watched).remove(&id);
         release_id(maps, registry, kind::PATH, u32::from(id))?;
@@ -353,9 +353,9 @@ fn release_id(maps: &mut Maps, registry: &mut Registry, kind: u32, id: u32) -> R
 /// Writes a next hop's MAC address. If the next hop is another node, also writes the source address that identifies its
 /// forwarded packets. `word` is the address, with [`PERMANENT`] if the operator has set it.
 pub fn set_neighbour(maps: &mut Maps, id: u32, word: u64, peer: Option<NodeId>) -> Result<(), MapsError> {
-    let before = maps.neighbours.get(&id, 0).map_err(read("NEIGHBOURS"))?;
+    let before = maps.neighbours.get(id);
     if before != word | RESOLVED {
-        maps.neighbours.set(id, word | RESOLVED, 0).map_err(written("NEIGHBOURS"))?;
+        maps.neighbours.set(id, word | RESOLVED);
     }
     let Some(node) = peer else { return Ok(()) };
     let old = before & !(RESOLVED | PERMANENT);

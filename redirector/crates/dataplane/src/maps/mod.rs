@@ -1,6 +1,8 @@
 //! The pinned maps with their types. The only place that assigns types to map names.
 
 mod cluster_tables;
+mod counters;
+mod globals;
 mod hash_fallback;
 pub mod held_vips;
 pub mod in_memory;
@@ -17,7 +19,9 @@ use std::sync::Arc;
 
 use aya::maps::lpm_trie::LpmTrie;
 use aya::maps::xdp::DevMap;
-use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuHashMap};
+use aya::maps::{Array, ArrayOfMaps, HashMap, Map, MapData, MapError, PerCpuHashMap};
+pub use counters::Counters;
+pub use globals::{Globals, Table, Value};
 use parking_lot::Mutex;
 use paths::PathMaps;
 use peers::LivenessMaps;
@@ -31,7 +35,7 @@ use redirector_ebpf::tables::snat::PortShare;
 use redirector_ebpf::tables::trace::TraceFilter;
 use redirector_ebpf::tables::{
     Backend, BackendState, ClosedService, DeniedKey, LocalNode, MaglevEntry, NatKey, NatSource, NeighbourKey, NodeSet,
-    Outage, Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Traffic, Vip, XdpInterface,
+    Outage, Path, Pool, PoolOverride, SegmentId, Service, ServiceKey, Slot, Vip, XdpInterface,
 };
 use redirector_policy::backend::BackendId;
 use redirector_tables::desired::ids::Registry;
@@ -39,15 +43,14 @@ use redirector_tables::error::MapsError;
 use redirector_types::node::NodeId;
 
 use super::bpf::batch;
-use super::bpf::batch::Counters;
 use super::bpf::pinned::open_data;
 pub use super::bpf::pinned::{open, open_array, read, written};
 use super::flows::FlowTables;
 
 /// All maps of a node.
 pub struct Maps {
-    pub node: Array<MapData, LocalNode>,
-    pub interfaces: Array<MapData, XdpInterface>,
+    pub node: Value<LocalNode>,
+    pub interfaces: Table<XdpInterface>,
     pub devices: DevMap<MapData>,
     pub ifindex_to_id: HashMap<MapData, u32, SegmentId>,
     pub vlans: HashMap<MapData, SegmentId, XdpInterface>,
@@ -55,8 +58,10 @@ pub struct Maps {
     pub vips6: HashMap<MapData, Address, Vip>,
     pub prefixes4: LpmTrie<MapData, u32, Vip>,
     pub prefixes6: LpmTrie<MapData, [u32; 4], Vip>,
-    pub service_cache: ArrayOfMaps<MapData>,
-    pub vip_filter: Array<MapData, u64>,
+    /// Both halves, and the first set of the one that packets use.
+    service_cache: Table<ServiceCacheSet>,
+    service_cache_start: Value<u64>,
+    pub vip_filter: Table<u64>,
     pub services: HashMap<MapData, ServiceKey, Service>,
     pub ranges: LpmTrie<MapData, [u32; 2], Service>,
     pub clients: LpmTrie<MapData, [u32; 5], u8>,
@@ -64,7 +69,7 @@ pub struct Maps {
     pub nat_sources: HashMap<MapData, NatKey, NatSource>,
     pub pool_overrides: Array<MapData, PoolOverride>,
     pub outages: HashMap<MapData, u16, Outage>,
-    pub pools: Array<MapData, Pool>,
+    pub pools: Table<Pool>,
     pub pool_clocks: Array<MapData, [u64; 2]>,
     pub pool_tables: ArrayOfMaps<MapData>,
     /// The same map, for replacing many tables in one call.
@@ -72,33 +77,23 @@ pub struct Maps {
     pub slots: ArrayOfMaps<MapData>,
     /// The slot table as last read or written by this process.
     pub(super) known_slots: Mutex<Option<Vec<Slot>>>,
-    pub alive: Array<MapData, NodeSet>,
+    pub alive: Value<NodeSet>,
     pub peers: Array<MapData, Path>,
     pub peer_egress: Array<MapData, u64>,
     pub peer_macs: HashMap<MapData, u64, u32>,
-    pub backends: Array<MapData, Backend>,
-    pub paths: Array<MapData, Path>,
-    pub path_alive: Array<MapData, u64>,
-    pub neighbours: Array<MapData, u64>,
+    pub backends: Table<Backend>,
+    pub paths: Table<Path>,
+    pub path_alive: Table<u64>,
+    pub neighbours: Table<u64>,
     pub neighbour_ids: HashMap<MapData, NeighbourKey, u32>,
     pub held4: HashMap<MapData, u32, u32>,
     pub held6: HashMap<MapData, Address, u32>,
     pub port_shares: Array<MapData, PortShare>,
-    pub reasons: PerCpuArray<MapData, u64>,
-    /// The same map, for reading all counters in one call.
-    pub all_reasons: Counters<u64>,
-    pub shed_relief: Counters<u64>,
+    pub counters: Counters,
     pub denied: PerCpuHashMap<MapData, u32, u64>,
-    pub service_traffic: PerCpuArray<MapData, Traffic>,
-    /// The same map, for reading all counters in a few calls.
-    pub all_service_traffic: Counters<Traffic>,
-    pub backend_traffic: Counters<[Traffic; 4]>,
     pub names: HashMap<MapData, NameKey, Name>,
-    /// The same maps, for reading them in a few calls.
+    /// The same map, for reading it in a few calls.
     all_names: MapData,
-    all_backends: MapData,
-    all_paths: MapData,
-    all_path_alive: MapData,
     pub trace: Array<MapData, TraceFilter>,
     pub flows: FlowTables,
     pub liveness: LivenessMaps,
@@ -114,9 +109,14 @@ pub fn fragment_owners(directory: &FilePath) -> Result<Vec<u16>, MapsError> {
 impl Maps {
     /// Opens the maps that are pinned in `directory`.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
+        let globals = Globals::open(directory)?;
+        // The global data has room for all ids. Other maps with these ids have the configured sizes.
+        let size_of = |name| Ok(open_data(directory, name)?.info().map_err(read(name))?.max_entries());
+        let (paths, path_alive) = globals.paths();
+        let path_ids = size_of("PATH_LATCHES")?;
         Ok(Self {
-            node: open(directory, "LOCAL_NODE", Map::Array)?,
-            interfaces: open(directory, "INTERFACES", Map::Array)?,
+            node: globals.node(),
+            interfaces: globals.interfaces(),
             devices: open(directory, "REDIRECT_DEVS", Map::DevMap)?,
             ifindex_to_id: open(directory, "IFINDEX_TO_ID", Map::HashMap)?,
             vlans: open(directory, "VLANS", Map::HashMap)?,
@@ -124,8 +124,9 @@ impl Maps {
             vips6: open(directory, "VIPS6", Map::HashMap)?,
             prefixes4: open(directory, "VIP_PREFIXES4", Map::LpmTrie)?,
             prefixes6: open(directory, "VIP_PREFIXES6", Map::LpmTrie)?,
-            service_cache: open(directory, "SERVICE_CACHE", Map::ArrayOfMaps)?,
-            vip_filter: open(directory, "VIP_FILTER", Map::Array)?,
+            service_cache: globals.service_cache(),
+            service_cache_start: globals.service_cache_start(),
+            vip_filter: globals.vip_filter(),
             services: open(directory, "SERVICES", Map::HashMap)?,
             ranges: open(directory, "PORT_RANGES", Map::LpmTrie)?,
             clients: open(directory, "CLIENTS", Map::LpmTrie)?,
@@ -133,36 +134,28 @@ impl Maps {
             nat_sources: open(directory, "NAT_SOURCES", Map::HashMap)?,
             pool_overrides: open(directory, "POOL_OVERRIDES", Map::Array)?,
             outages: open(directory, "OUTAGES", Map::HashMap)?,
-            pools: open(directory, "POOLS", Map::Array)?,
+            pools: globals.pools().truncated(size_of("POOL_CLOCKS")?),
             pool_clocks: open(directory, "POOL_CLOCKS", Map::Array)?,
             pool_tables: open(directory, "MAGLEV_TABLES", Map::ArrayOfMaps)?,
             all_pool_tables: open_data(directory, "MAGLEV_TABLES")?,
             slots: open(directory, "SLOTS", Map::ArrayOfMaps)?,
             known_slots: Mutex::default(),
-            alive: open(directory, "ALIVE_NODES", Map::Array)?,
+            alive: globals.alive(),
             peers: open(directory, "PEER_PATHS", Map::Array)?,
             peer_egress: open(directory, "PEER_EGRESS", Map::Array)?,
             peer_macs: open(directory, "PEER_MACS", Map::HashMap)?,
-            backends: open(directory, "BACKENDS", Map::Array)?,
-            paths: open(directory, "PATHS", Map::Array)?,
-            path_alive: open(directory, "PATH_ALIVE", Map::Array)?,
-            neighbours: open(directory, "NEIGHBOURS", Map::Array)?,
+            backends: globals.backends().truncated(size_of("BACKEND_LOADS")?),
+            paths: paths.truncated(path_ids),
+            path_alive: path_alive.truncated(path_ids),
+            neighbours: globals.neighbours().truncated(size_of("NEIGHBOUR_IDS")?),
             neighbour_ids: open(directory, "NEIGHBOUR_IDS", Map::HashMap)?,
             held4: open(directory, "HELD_VIPS4", Map::HashMap)?,
             held6: open(directory, "HELD_VIPS6", Map::HashMap)?,
             port_shares: open(directory, "PORT_SHARES", Map::Array)?,
-            reasons: open(directory, "REASONS", Map::PerCpuArray)?,
-            all_reasons: Counters::open(directory, "REASONS")?,
-            shed_relief: Counters::open(directory, "SHED_RELIEF")?,
+            counters: Counters::open(directory)?,
             denied: open(directory, "DENIED", Map::PerCpuHashMap)?,
-            service_traffic: open(directory, "SERVICE_TRAFFIC", Map::PerCpuArray)?,
-            all_service_traffic: Counters::open(directory, "SERVICE_TRAFFIC")?,
-            backend_traffic: Counters::open(directory, "BACKEND_TRAFFIC")?,
             names: open(directory, "NAMES", Map::HashMap)?,
             all_names: open_data(directory, "NAMES")?,
-            all_backends: open_data(directory, "BACKENDS")?,
-            all_paths: open_data(directory, "PATHS")?,
-            all_path_alive: open_data(directory, "PATH_ALIVE")?,
             trace: open(directory, "TRACE_FILTER", Map::Array)?,
             flows: FlowTables::open(directory)?,
             liveness: LivenessMaps::open(directory)?,
@@ -178,9 +171,9 @@ impl Maps {
         Ok(counts)
     }
 
-    /// Returns the state by which XDP treats a backend's flows now. A failed lookup counts as active.
+    /// Returns the state by which XDP treats a backend's flows now.
     pub fn backend_state(&self, backend: BackendId) -> BackendState {
-        BackendState::from_number(self.backends.get(&backend.0.into(), 0).map_or(0, |backend| backend.state))
+        BackendState::from_number(self.backends.get(backend.0).state)
     }
 
     /// Returns the path that packets to another node use now. All zeros if the node is not a member.
@@ -191,20 +184,27 @@ impl Maps {
 
     /// Reads the registry: all names, and the map entries of backends and paths.
     pub fn registry(&self) -> Result<Registry, MapsError> {
-        let mut registry = read_registry(&self.all_names, &self.all_backends, &self.all_paths)?;
+        let mut registry = read_registry(&self.all_names, &self.backends, &self.paths)?;
         registry.loaded_sizes.extend([
             (kind::SERVICE, self.pool_overrides.len()),
-            (kind::POOL, self.pools.len()),
-            (kind::BACKEND, self.backends.len()),
-            (kind::PATH, self.paths.len()),
-            (kind::NEIGHBOUR, self.neighbours.len()),
+            (kind::POOL, self.pools.size()),
+            (kind::BACKEND, self.backends.size()),
+            (kind::PATH, self.paths.size()),
+            (kind::NEIGHBOUR, self.neighbours.size()),
         ]);
         Ok(registry)
     }
 
-    /// Returns the alive words of all paths, by id.
-    pub fn alive_paths(&self) -> Result<Vec<u64>, MapsError> {
-        whole_array(&self.all_path_alive, "PATH_ALIVE")
+    /// Returns when all packets that are being processed now have left XDP.
+    ///
+    /// The kernel waits for that whenever an inner map is replaced, so this replaces the slot table by itself.
+    pub(crate) fn wait_for_packets(&mut self) -> Result<(), MapsError> {
+        match self.slots.get(&0, 0) {
+            Ok::<MapData, _>(table) => self.slots.set(0, &table, 0).map_err(written("SLOTS")),
+            // No program has been attached yet.
+            Err(MapError::KeyNotFound) => Ok(()),
+            Err(source) => Err(read("SLOTS")(source)),
+        }
     }
 
     /// Returns the current Maglev table of a pool; empty if it has none yet.
@@ -236,45 +236,37 @@ impl Maps {
         Ok(services)
     }
 
-    /// Returns the current service cache; empty if there is none yet.
-    pub fn service_cache(&self) -> Result<Vec<ServiceCacheSet>, MapsError> {
-        match current_table(|| self.service_cache.get(&0, 0)) {
-            Ok(table) => batch::read_array(&table, SETS as u32, "SERVICE_CACHE"),
-            Err(MapError::KeyNotFound) => Ok(Vec::new()),
-            Err(source) => Err(read("SERVICE_CACHE")(source)),
-        }
+    /// Returns the current service cache.
+    pub fn service_cache(&self) -> Vec<ServiceCacheSet> {
+        (0..SETS as u32).map(|set| self.service_cache_set(set)).collect()
+    }
+
+    fn service_cache_set(&self, set: u32) -> ServiceCacheSet {
+        self.service_cache.get(self.service_cache_start.get() as u32 + set)
     }
 
     /// Returns the current slot table; empty if there is none yet.
     pub fn slots(&self) -> Result<Vec<Slot>, MapsError> {
         match current_table(|| self.slots.get(&0, 0)) {
-            Ok(table) => whole_array(&table, "SLOTS"),
+            Ok::<MapData, _>(table) => {
+                batch::read_array(&table, table.info().map_err(read("SLOTS"))?.max_entries(), "SLOTS")
+            }
             Err(MapError::KeyNotFound) => Ok(Vec::new()),
             Err(source) => Err(read("SLOTS")(source)),
         }
     }
 }
 
-fn read_registry(names: &MapData, backends: &MapData, paths: &MapData) -> Result<Registry, MapsError> {
+fn read_registry(names: &MapData, backends: &Table<Backend>, paths: &Table<Path>) -> Result<Registry, MapsError> {
     let names = batch::read_hash::<NameKey, Name>(names, "NAMES")?;
     let mut registry = Registry::new(names.iter().map(|(key, name)| (*key, name_text(name))));
     let ids = |kind: u32| names.iter().filter(move |(key, _)| key.kind == kind).map(|(key, _)| key.id as u16);
-    let used = |kind: u32| ids(kind).max().map_or(0, |last| u32::from(last) + 1);
-    let paths: Vec<Path> = batch::read_array(paths, used(kind::PATH), "PATHS")?;
-    let path = |id: u16| Some((id, *paths.get(usize::from(id))?));
-    registry.paths = Arc::new(ids(kind::PATH).filter_map(path).collect());
-    let backends: Vec<Backend> = batch::read_array(backends, used(kind::BACKEND), "BACKENDS")?;
-    let backend = |id: u16| Some((id, *backends.get(usize::from(id))?));
-    registry.backends = Arc::new(ids(kind::BACKEND).filter_map(backend).collect());
+    registry.paths = Arc::new(ids(kind::PATH).map(|id| (id, paths.get(id))).collect());
+    registry.backends = Arc::new(ids(kind::BACKEND).map(|id| (id, backends.get(id))).collect());
     if registry.has_repeated_names(kind::PATH) {
         registry.prefer_used_paths();
     }
     Ok(registry)
-}
-
-/// Reads all values of an array.
-fn whole_array<V: aya::Pod>(map: &MapData, name: &'static str) -> Result<Vec<V>, MapsError> {
-    batch::read_array(map, map.info().map_err(read(name))?.max_entries(), name)
 }
 
 /// Opens an inner map that the agent replaces as a whole. The lookup returns the map's id, and the map may be replaced
@@ -305,13 +297,12 @@ pub(crate) fn name_of(text: &str) -> Name {
 }
 
 /// The packets of each [`Reason`] since the maps were created, on all CPUs.
-#[derive(Default)]
 pub struct ReasonCounts(Vec<u64>);
 
 impl ReasonCounts {
     /// Reads all counters at once.
-    pub fn read(maps: &Maps) -> Result<Self, MapsError> {
-        maps.all_reasons.sums(|cpus| cpus.iter().sum()).map(Self)
+    pub fn read(maps: &Maps) -> Self {
+        Self(Reason::ALL.iter().map(|reason| maps.counters.reason(*reason)).collect())
     }
 
     /// Returns the packets with any of these reasons.

@@ -13,7 +13,7 @@ use redirector_tables::error::MapsError;
 
 use super::services::vips_and_services;
 use super::update::update;
-use super::{Maps, read, written};
+use super::{Maps, read};
 
 /// Reads the state that an earlier agent has left in the maps, so that new tables can inherit it.
 pub fn read_present(maps: &Maps) -> Result<DesiredTables, MapsError> {
@@ -121,7 +121,7 @@ pub(super) fn write_closed(maps: &mut Maps, overlay: &Overlay) -> Result<(), Map
 fn write_backends(maps: &mut Maps, desired: &DesiredTables, backends: BTreeSet<BackendId>) -> Result<(), MapsError> {
     for BackendId(id) in backends {
         if let Some(backend) = desired.effective_backend(id) {
-            maps.backends.set(id.into(), backend, 0).map_err(written("BACKENDS"))?;
+            maps.backends.set(id, backend);
         }
     }
     Ok(())
@@ -135,7 +135,7 @@ pub(super) fn write_panic_modes(
     for id in pools {
         let is_panic_mode = desired.overlay.panic_pools.contains(&id).into();
         let pool = Pool { is_panic_mode, ..ClusterTables::pool(maps, id.0)? };
-        maps.pools.set(id.0.into(), pool, 0).map_err(written("POOLS"))?;
+        maps.pools.set(id.0, pool);
     }
     Ok(())
 }

@@ -4,7 +4,6 @@ use std::path::Path as FilePath;
 
 use aya::maps::{Array, MapData};
 use redirector_ebpf::atomic::SharedU64;
-use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::client_sequence::SequenceCell;
 use redirector_ebpf::tables::liveness::SuspectLatch;
 use redirector_ebpf::tables::nat::REPLY_COUNTER;
@@ -13,7 +12,7 @@ use redirector_ebpf::tables::path_monitor::{MONITORS, PathMonitorConfig, PathMon
 use redirector_tables::error::MapsError;
 use redirector_tables::paths::PathTables;
 
-use crate::bpf::batch::Counters;
+use super::{Counters, Globals};
 use crate::bpf::mmap::Mapped;
 use crate::bpf::pinned::{open_array, read, written};
 
@@ -26,7 +25,7 @@ pub struct PathMaps {
     latches: Mapped<SuspectLatch>,
     flow_samples: Mapped<FlowSample>,
     sequence_cells: Mapped<SequenceCell>,
-    backend_traffic: Counters<[Traffic; 4]>,
+    counters: Counters,
 }
 
 impl PathMaps {
@@ -38,9 +37,9 @@ impl PathMaps {
             monitor_rx: Mapped::of_size(directory, "MONITOR_RX", MONITORS)?,
             tracked: Mapped::open(directory, "TRACKED_PATHS")?,
             latches: Mapped::open(directory, "PATH_LATCHES")?,
-            flow_samples: Mapped::open(directory, "FLOW_SAMPLES")?,
+            flow_samples: Globals::open(directory)?.flow_samples(),
             sequence_cells: Mapped::open(directory, "CLIENT_SEQS")?,
-            backend_traffic: Counters::open(directory, "BACKEND_TRAFFIC")?,
+            counters: Counters::open(directory)?,
         })
     }
 
@@ -73,14 +72,11 @@ impl PathTables for PathMaps {
     }
 
     fn flow_samples(&self) -> impl Iterator<Item = &FlowSample> {
-        (0..self.flow_samples.count).map(|cell| self.flow_samples.shared(cell))
+        self.flow_samples.iter()
     }
 
-    fn reply_counts(&self) -> Result<Vec<u64>, MapsError> {
-        let mut counts = Vec::new();
-        self.backend_traffic
-            .for_each(|_, cpus| counts.push(cpus.iter().map(|cpu| cpu[usize::from(REPLY_COUNTER)].packets).sum()))?;
-        Ok(counts)
+    fn reply_count(&self, backend: u16) -> u64 {
+        self.counters.backend(backend)[usize::from(REPLY_COUNTER)].packets
     }
 
     fn rows(&self) -> usize {

@@ -5,7 +5,6 @@ use std::path::Path as FilePath;
 
 use aya::maps::{Array, MapData};
 use redirector_ebpf::abi::NODES;
-use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::NodeSet;
 use redirector_ebpf::tables::liveness::{
     HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus, SuspectLatch, TimerState, TrackedPeerCell, link,
@@ -14,6 +13,7 @@ use redirector_tables::error::MapsError;
 use redirector_tables::liveness::LivenessTables;
 use redirector_types::node::NodeId;
 
+use super::{Globals, Value};
 use crate::bpf::mmap::Mapped;
 use crate::bpf::pinned::{open_array, read, written};
 
@@ -26,13 +26,14 @@ pub struct LivenessMaps {
     tracked_peers: Mapped<TrackedPeerCell>,
     latches: Mapped<SuspectLatch>,
     timer_state: Mapped<TimerState>,
-    alive: Mapped<[SharedU64; 4]>,
-    unfit: Mapped<[SharedU64; 4]>,
+    alive: Value<NodeSet>,
+    unfit: Value<NodeSet>,
 }
 
 impl LivenessMaps {
     /// Opens the maps that are pinned in `directory`.
     pub fn open(directory: &FilePath) -> Result<Self, MapsError> {
+        let globals = Globals::open(directory)?;
         Ok(Self {
             heartbeat_config: open_array(directory, "HEARTBEAT_CONF")?,
             local_status: Mapped::of_size(directory, "LOCAL_STATUS", 1)?,
@@ -40,9 +41,9 @@ impl LivenessMaps {
             link_rx: Mapped::of_size(directory, "LINK_RX", LINKS)?,
             tracked_peers: Mapped::of_size(directory, "TRACKED_PEERS", NODES)?,
             latches: Mapped::of_size(directory, "PEER_LATCHES", NODES)?,
-            timer_state: Mapped::of_size(directory, "TIMER_STATE", 1)?,
-            alive: Mapped::of_size(directory, "ALIVE_NODES", 1)?,
-            unfit: Mapped::of_size(directory, "UNFIT_NODES", 1)?,
+            timer_state: globals.timer(),
+            alive: globals.alive(),
+            unfit: globals.unfit(),
         })
     }
 
@@ -78,11 +79,11 @@ impl LivenessTables for LivenessMaps {
     }
 
     fn unfit(&self) -> NodeSet {
-        NodeSet { words: std::array::from_fn(|at| self.unfit.shared(0)[at].load()) }
+        self.unfit.get()
     }
 
     fn alive(&self) -> NodeSet {
-        NodeSet { words: std::array::from_fn(|at| self.alive.shared(0)[at].load()) }
+        self.alive.get()
     }
 
     fn tracked_peer(&self, row: usize) -> &TrackedPeerCell {

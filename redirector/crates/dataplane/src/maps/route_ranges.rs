@@ -14,17 +14,15 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use aya::maps::{Array, MapData};
 use redirector_base::clock::TimeExt as _;
 use redirector_base::netlink::route_prefixes::{self, NextChange, RoutedPrefix};
 use redirector_base::worker;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::tables::{LocalNode, RouteRange, RouteRanges};
 use redirector_tables::address::address;
-use redirector_tables::error::MapsError;
 use redirector_types::time::Time;
 
-use super::{open_array, read, written};
+use super::{Globals, Table, Value};
 
 /// A host with more routes gets no ranges. With BGP it may have a million.
 const ROUTES_MAX: usize = 4096;
@@ -47,24 +45,21 @@ impl RangeWatch {
     /// Starts the thread for the data plane with these pins, in this thread's network namespace.
     pub fn start(directory: &Path) -> Result<Self> {
         let alive = Arc::new(());
-        let writer = Writer {
-            node: open_array(directory, "LOCAL_NODE")?,
-            ranges: open_array(directory, "ROUTE_RANGES")?,
-            handle: Arc::downgrade(&alive),
-        };
+        let globals = Globals::open(directory)?;
+        let writer = Writer { node: globals.node(), ranges: globals.route_ranges(), handle: Arc::downgrade(&alive) };
         worker::spawn("route-ranges", move || writer.run()).context("cannot start the route monitor thread")?;
         Ok(Self { _alive: alive })
     }
 }
 
 struct Writer {
-    node: Array<MapData, LocalNode>,
-    ranges: Array<MapData, RouteRanges>,
+    node: Value<LocalNode>,
+    ranges: Table<RouteRanges>,
     handle: Weak<()>,
 }
 
 impl Writer {
-    fn run(mut self) {
+    fn run(self) {
         while self.handle.strong_count() > 0 {
             match self.publish_until_change() {
                 Ok(()) => thread::sleep(INTERVAL),
@@ -76,8 +71,8 @@ impl Writer {
         }
     }
 
-    fn publish_until_change(&mut self) -> Result<()> {
-        let node = self.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+    fn publish_until_change(&self) -> Result<()> {
+        let node = self.node.get();
         if node.has_nat == 0 && node.snat_sources.is_empty() {
             return Ok(());
         }
@@ -87,20 +82,18 @@ impl Writer {
         let families = [false, true].map(|v6| widest_ranges(&prefixes, v6));
 
         // Write the new ranges as expired first, since a packet may read a half-written value.
-        self.write(&families, 0)?;
+        self.write(&families, 0);
         let mut timeout = Duration::ZERO;
         while !change.wait(timeout) && self.handle.strong_count() > 0 {
-            self.write(&families, (Time::now() + LIFETIME).as_nanos())?;
+            self.write(&families, (Time::now() + LIFETIME).as_nanos());
             timeout = INTERVAL;
         }
-        Ok(self.write(&families, 0)?)
+        self.write(&families, 0);
+        Ok(())
     }
 
-    fn write(&mut self, families: &[RouteRanges; 2], until_ns: u64) -> Result<(), MapsError> {
-        for (index, ranges) in (0..).zip(families) {
-            self.ranges.set(index, RouteRanges { until_ns, ..*ranges }, 0).map_err(written("ROUTE_RANGES"))?;
-        }
-        Ok(())
+    fn write(&self, families: &[RouteRanges; 2], until_ns: u64) {
+        (0_u32..).zip(families).for_each(|(index, ranges)| self.ranges.set(index, RouteRanges { until_ns, ..*ranges }));
     }
 }
 

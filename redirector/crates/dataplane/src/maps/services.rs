@@ -4,19 +4,19 @@ use std::collections::HashMap as Table;
 use std::net::IpAddr;
 
 use aya::maps::lpm_trie::Key;
+use redirector_ebpf::tables::service_cache::{SETS, ServiceCacheSet};
 use redirector_tables::address::address;
 use redirector_tables::desired::DesiredTables;
 use redirector_tables::desired::service_cache::ServiceCache;
 use redirector_tables::error::MapsError;
 
 use super::update::{update, update_trie};
-use super::{Maps, read, written};
-use crate::bpf::batch;
+use super::{Maps, written};
 
 /// Writes the VIPs and services, with their pool overrides.
 ///
 /// # Errors
-/// Fails if the kernel rejects a read or a write, or cannot create the service cache. Earlier writes are not undone.
+/// Fails if the kernel rejects a read or a write. Earlier writes are not undone.
 pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(), MapsError> {
     for (&id, pool_override) in &desired.overlay.pool_overrides {
         maps.pool_overrides.set(id.0.into(), pool_override, 0).map_err(written("POOL_OVERRIDES"))?;
@@ -49,29 +49,28 @@ pub fn vips_and_services(maps: &mut Maps, desired: &DesiredTables) -> Result<(),
     }
     let ServiceCache { cells, vip_filter } = desired.service_cache();
     // Addresses outside the VIP filter bypass the service lookup, so a VIP is added to it first and removed last.
-    let present = widen_vip_filter(maps, &vip_filter)?;
+    widen_vip_filter(maps, &vip_filter);
     update(&mut maps.vips4, &vips4, "VIPS4")?;
     update(&mut maps.vips6, &vips6, "VIPS6")?;
     update_trie(&mut maps.prefixes4, &prefixes4, "VIP_PREFIXES4")?;
     update_trie(&mut maps.prefixes6, &prefixes6, "VIP_PREFIXES6")?;
-    if maps.service_cache()? != cells {
-        let table = batch::new_array_of_size(&cells, "SERVICE_CACHE")?;
-        maps.service_cache.set(0, &table, 0).map_err(written("SERVICE_CACHE"))?;
+    if maps.service_cache() != cells {
+        replace_service_cache(maps, &cells)?;
     }
     update_trie(&mut maps.clients, &desired.clients, "CLIENTS")?;
-    set_vip_filter(maps, &present, |word| vip_filter[word])
-}
-
-/// Adds bits to the VIP filter. Returns its words before that.
-pub(super) fn widen_vip_filter(maps: &mut Maps, added: &[u64]) -> Result<Vec<u64>, MapsError> {
-    let present: Vec<u64> = maps.vip_filter.iter().collect::<Result<_, _>>().map_err(read("VIP_FILTER"))?;
-    set_vip_filter(maps, &present, |word| present[word] | added[word])?;
-    Ok(present)
-}
-
-fn set_vip_filter(maps: &mut Maps, present: &[u64], target: impl Fn(usize) -> u64) -> Result<(), MapsError> {
-    for word in (0..present.len()).filter(|word| target(*word) != present[*word]) {
-        maps.vip_filter.set(word as u32, target(word), 0).map_err(written("VIP_FILTER"))?;
-    }
+    (0_u32..).zip(vip_filter).for_each(|(index, word)| maps.vip_filter.set(index, word));
     Ok(())
+}
+
+/// Fills the half of the service cache that packets do not use, and lets them use it.
+fn replace_service_cache(maps: &mut Maps, sets: &[ServiceCacheSet]) -> Result<(), MapsError> {
+    let start = SETS as u32 - maps.service_cache_start.get() as u32;
+    (start..).zip(sets).for_each(|(index, set)| maps.service_cache.set(index, *set));
+    maps.service_cache_start.set(start.into());
+    maps.wait_for_packets()
+}
+
+/// Adds bits to the VIP filter.
+pub(super) fn widen_vip_filter(maps: &Maps, added: &[u64]) {
+    (0_u32..).zip(added).for_each(|(index, word)| maps.vip_filter.set(index, maps.vip_filter.get(index) | word));
 }

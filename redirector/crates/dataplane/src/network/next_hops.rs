@@ -148,7 +148,7 @@ async fn kernel_table() -> Vec<Neighbour> {
 /// Returns whether the maps have the operator's MAC address for a next hop.
 pub fn is_permanent(maps: &Maps, desired: &DesiredTables, index: u32, address: IpAddr) -> bool {
     let mut hops = desired.neighbours.iter().filter(|(_, hop)| hop.interface == index && hop.address == address);
-    hops.any(|(id, _)| maps.neighbours.get(id, 0).is_ok_and(|word| word & PERMANENT != 0))
+    hops.any(|(id, _)| maps.neighbours.get(*id) & PERMANENT != 0)
 }
 
 /// Learns a peer's MAC address from its heartbeats, if the operator's permanent neighbour entry is wrong. XDP would

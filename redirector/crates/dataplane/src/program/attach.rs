@@ -357,7 +357,7 @@ pub(super) fn pins(directory: &Path) -> Result<Vec<PathBuf>, LoadError> {
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), LoadError> {
-    let removed = if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     removed.map_err(|source| LoadError::Directory { doing: "removing", path: path.to_owned(), source })
 }
 

@@ -3,10 +3,11 @@
 //! The configured directory has a subdirectory for each ABI version, with a pin for each map, each program and each
 //! interface's link. A new agent adopts these pins.
 
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use aya::maps::MapInfo;
+use aya::maps::{Map, MapData, MapError, MapInfo};
 use aya::programs::{ProgramError, Xdp};
 use aya::util::nr_cpus;
 use aya::{Ebpf, EbpfLoader, VerifierLogLevel};
@@ -14,21 +15,22 @@ use redirector_base::bpf::link::Mode;
 use redirector_base::process::has_capabilities;
 use redirector_config::Config;
 use redirector_ebpf::abi::{EVERY_INTERFACE, INTERFACES_MAX, NODES};
+use redirector_ebpf::tables::flow::FlowLayout;
+use redirector_ebpf::tables::globals::Globals;
 pub use redirector_object::OBJECT;
 use redirector_policy::version::MAP_LAYOUT;
 use rustix::thread::CapabilitySet;
 
 pub use super::error::LoadError;
 use super::{attach, private_directory};
-use crate::bpf::map_in_map;
+use crate::bpf::{batch, map_in_map};
 
 /// Pinned maps: all that must outlive the program.
 pub const PINNED: &[&str] = &[
-    "LOCAL_NODE",
+    "GLOBALS",
     "PROGRAMS",
     // The fast path of each interface passes packets to the same programs.
     "PACKET_CONTEXT",
-    "INTERFACES",
     "REDIRECT_DEVS",
     "VLANS",
     "IFINDEX_TO_ID",
@@ -36,23 +38,17 @@ pub const PINNED: &[&str] = &[
     "VIPS6",
     "VIP_PREFIXES4",
     "VIP_PREFIXES6",
-    "SERVICE_CACHE",
-    "VIP_FILTER",
     "SERVICES",
     "PORT_RANGES",
     "CLIENTS",
     "NAT_SOURCES",
     "CLOSED_SERVICES",
-    "ROUTE_RANGES",
     "NEXT_HOP_USE",
     "POOL_OVERRIDES",
     "OUTAGES",
-    "POOLS",
     "POOL_CLOCKS",
     "MAGLEV_TABLES",
     "SLOTS",
-    "ALIVE_NODES",
-    "UNFIT_NODES",
     "HEARTBEAT_CONF",
     "LOCAL_STATUS",
     "LINK_TX",
@@ -60,38 +56,32 @@ pub const PINNED: &[&str] = &[
     "TRACKED_PEERS",
     "PEER_LATCHES",
     "PEER_EVENTS",
-    "TIMER_STATE",
     "TIMER",
     "PEER_PATHS",
     "PEER_EGRESS",
     "PEER_MACS",
-    "BACKENDS",
-    "PATHS",
-    "PATH_ALIVE",
     "MONITOR_CONF",
     "MONITOR_TX",
     "MONITOR_RX",
     "TRACKED_PATHS",
     "PATH_LATCHES",
-    "FLOW_SAMPLES",
     "CLIENT_SEQS",
-    "NEIGHBOURS",
     "NEIGHBOUR_IDS",
     "HELD_VIPS4",
     "HELD_VIPS6",
     "FLOWS4",
     "FLOWS6",
-    "FLOW_LAYOUTS",
+    "RECORDS4",
+    "RECORDS6",
+    "COUNTED4",
+    "COUNTED6",
     "BACKEND_LOADS",
     "SNAT_PORTS",
     "PORT_SHARES",
     "FLOW_EVENTS",
-    "DEFERRED_FLOWS",
     "FRAGMENTS",
-    "RATE_LIMITS",
-    "SHED_RELIEF",
     "SOURCE_LIMITS",
-    "REASONS",
+    "CPU_BLOCKS",
     "DENIED",
     "SERVICE_TRAFFIC",
     "BACKEND_TRAFFIC",
@@ -105,7 +95,7 @@ pub const PINNED: &[&str] = &[
 ];
 
 /// Pinned maps of the decap program.
-const PINNED_DECAP: &[&str] = &["DECAP_CONFIG", "DECAP_SOURCES", "DECAP_VIPS", "DECAP_ADDRESSES", "REASONS"];
+const PINNED_DECAP: &[&str] = &["DECAP_CONFIG", "DECAP_SOURCES", "DECAP_VIPS", "DECAP_ADDRESSES", "DECAP_REASONS"];
 
 /// Returns the directory of this version's pins.
 pub fn directory(pins: &Path) -> PathBuf {
@@ -159,11 +149,12 @@ const OTHER_NAMES: u32 = (NODES + INTERFACES_MAX) as u32;
 const PREFIXES: u32 = 1 << 30;
 
 /// For each key of `[map_sizes]`, a map that has just that size.
-const SIZED_AS_CONFIGURED: [&str; 4] = ["HELD_VIPS4", "OUTAGES", "POOLS", "BACKENDS"];
+const SIZED_AS_CONFIGURED: [&str; 4] = ["HELD_VIPS4", "OUTAGES", "POOL_CLOCKS", "BACKEND_LOADS"];
 
 /// Returns the size of each map whose size is configurable.
-fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
+fn sizes(config: &Config, cpus: usize) -> Vec<(&'static str, u32)> {
     let tables = &config.map_sizes;
+    let [buckets4, buckets6] = [tables.flows4, tables.flows6].map(|flows| FlowLayout::for_flows(flows).buckets());
     let names = tables.vips + tables.services + tables.pools + tables.backends + tables.path_ids() + OTHER_NAMES;
     // A change writes its new entries before it deletes the old ones, so some hash maps have twice the size.
     vec![
@@ -171,7 +162,6 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
         ("VIP_PREFIXES6", PREFIXES),
         ("PORT_RANGES", PREFIXES),
         ("CLIENTS", PREFIXES),
-        ("NEIGHBOURS", tables.next_hop_ids()),
         ("NEIGHBOUR_IDS", tables.next_hop_ids()),
         ("VIPS4", tables.vips * 2),
         ("VIPS6", tables.vips * 2),
@@ -180,32 +170,31 @@ fn sizes(config: &Config) -> Vec<(&'static str, u32)> {
         ("SERVICES", tables.services * 2),
         ("POOL_OVERRIDES", tables.services),
         ("OUTAGES", tables.services),
-        ("POOLS", tables.pools),
         ("MAGLEV_TABLES", tables.pools * 2),
         ("NAMES", names + tables.next_hop_ids()),
-        ("BACKENDS", tables.backends),
-        ("PATHS", tables.path_ids()),
-        ("PATH_ALIVE", tables.path_ids()),
         ("TRACKED_PATHS", tables.path_ids()),
         ("PATH_LATCHES", tables.path_ids()),
         ("BACKEND_LOADS", tables.backends),
         ("POOL_CLOCKS", tables.pools),
         ("PORT_SHARES", tables.services),
-        ("RATE_LIMITS", tables.services),
         ("SERVICE_TRAFFIC", tables.services),
         ("BACKEND_TRAFFIC", tables.backends),
-        // The agent's scan finds the flows of a CPU without a ring.
-        ("DEFERRED_FLOWS", nr_cpus().map_or(1, |cpus| cpus as u32)),
+        ("FLOWS4", buckets4),
+        ("RECORDS4", buckets4),
+        ("COUNTED4", buckets4),
+        ("FLOWS6", buckets6),
+        ("RECORDS6", buckets6),
+        ("COUNTED6", buckets6),
+        ("CPU_BLOCKS", cpus as u32),
     ]
 }
 
 /// Parses the object for one interface and XDP mode. [`open`] must have pinned its maps.
 pub(super) fn instantiate(object: &[u8], directory: &Path, mode: Mode, interface: u32) -> Result<Ebpf, LoadError> {
-    let mut loader = node_loader(directory, &interface);
-    Ok(match mode {
-        Mode::Native => loader.load(object)?,
-        Mode::Generic => loader.load(&without_fragments(object))?,
-    })
+    match mode {
+        Mode::Native => parse(object, directory, interface, &[]),
+        Mode::Generic => parse(&without_fragments(object), directory, interface, &[]),
+    }
 }
 
 /// Returns the object with programs that receive each packet in one piece.
@@ -239,12 +228,13 @@ pub fn remove_program_array(directory: &Path) -> Result<(), LoadError> {
 /// Creates and pins the maps that `directory` lacks. Returns the object for native XDP and [`EVERY_INTERFACE`], without
 /// any loaded program.
 pub fn open(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, LoadError> {
-    let mut sizes = sizes(config);
+    let cpus =
+        nr_cpus().map_err(|(path, source)| LoadError::Directory { doing: "reading", path: path.into(), source })?;
+    let mut sizes = sizes(config, cpus);
     for (name, size) in &mut sizes {
         let path = directory.join(*name);
         if path.exists() {
-            let info = MapInfo::from_pin(&path);
-            let pinned = info.map_err(|source| LoadError::Pinned { path: path.clone(), source })?.max_entries();
+            let pinned = pinned_size(path)?;
             // Releases differ in the sizes that they derive from the same settings.
             if pinned != *size && SIZED_AS_CONFIGURED.contains(name) {
                 tracing::warn!(
@@ -261,23 +251,55 @@ pub fn open(object: &[u8], directory: &Path, config: &Config) -> Result<Ebpf, Lo
     if PINNED.iter().any(|name| !directory.join(name).exists()) {
         map_in_map::create(object, directory, configured)?;
     }
-    let mut loader = node_loader(directory, &EVERY_INTERFACE);
-    for (name, size) in &sizes {
-        loader.map_max_entries(name, *size);
+    let globals = directory.join("GLOBALS");
+    if !globals.exists() {
+        let pin = |map: MapData| map.pin(&globals).map_err(|error| MapError::PinError { name: None, error });
+        let created = batch::zeroed_array::<Globals>(1, "GLOBALS", 0).and_then(pin);
+        created.map_err(|source| LoadError::Pinned { path: globals.clone(), source })?;
     }
-    Ok(loader.load(object)?)
+    parse(object, directory, EVERY_INTERFACE, &sizes)
 }
 
-/// Creates a loader that uses the pinned maps of a node.
-fn node_loader<'a>(directory: &Path, interface: &'a u32) -> EbpfLoader<'a> {
+fn pinned_size(path: PathBuf) -> Result<u32, LoadError> {
+    Ok(MapInfo::from_pin(&path).map_err(|source| LoadError::Pinned { path, source })?.max_entries())
+}
+
+/// Parses the object, with the pinned maps of a node. Those that are missing are created with these sizes.
+fn parse(object: &[u8], directory: &Path, interface: u32, sizes: &[(&'static str, u32)]) -> Result<Ebpf, LoadError> {
+    let main_buckets = |name| {
+        let size = sizes.iter().find(|(map, _)| *map == name).map(|(_, size)| Ok(*size));
+        size.unwrap_or_else(|| pinned_size(directory.join(name))).map(|size| FlowLayout::with_buckets(size).size)
+    };
+    let flow_buckets = [main_buckets("FLOWS4")?, main_buckets("FLOWS6")?];
+
     let mut loader = loader();
-    loader.override_global("INTERFACE", interface, true);
+    loader.override_global("INTERFACE", &interface, true).override_global("FLOW_BUCKETS", &flow_buckets, true);
     // The object always contains the decap program's maps; on a node they are made as small as possible.
     loader.map_max_entries("DECAP_SOURCES", 1).map_max_entries("DECAP_VIPS", 1);
+    for (name, size) in sizes {
+        loader.map_max_entries(name, *size);
+    }
     for name in PINNED {
         loader.map_pin_path(name, directory.join(name));
     }
-    loader
+    let ebpf = loader.load(object)?;
+    let path = directory.join("GLOBALS");
+    share_globals(&ebpf, &path).map_err(|source| LoadError::Pinned { path, source })?;
+    Ok(ebpf)
+}
+
+/// Lets the programs use the pinned global data.
+///
+/// aya would write zeros to a pinned section, so it gets a map of its own. The instructions name that by its file descriptor,
+/// which now becomes one for the pinned map. libbpf reuses maps the same way.
+fn share_globals(ebpf: &Ebpf, pin: &Path) -> Result<(), MapError> {
+    let Some(Map::Array(own)) = ebpf.map(".bss.globals") else { return Err(MapError::KeyNotFound) };
+    let pinned = MapData::from_pin(pin)?;
+    // SAFETY: both descriptors are open, and stay so.
+    if unsafe { libc::dup3(pinned.fd().as_fd().as_raw_fd(), own.fd().as_fd().as_raw_fd(), libc::O_CLOEXEC) } < 0 {
+        return Err(io::Error::last_os_error().into());
+    }
+    Ok(())
 }
 
 /// Creates a loader that requests only the verifier's statistics. The full log of a large program has many megabytes,
@@ -292,10 +314,9 @@ fn loader<'a>() -> EbpfLoader<'a> {
 /// possible, and disappear with the loader.
 pub fn open_decap(directory: &Path) -> Result<Ebpf, LoadError> {
     let mut loader = loader();
-    let of_a_node = ["SERVICE_TRAFFIC", "BACKEND_TRAFFIC", "SOURCE_LIMITS", "PATHS", "FRAGMENTS"];
-    let of_paths =
-        ["PATH_ALIVE", "MONITOR_TX", "MONITOR_RX", "TRACKED_PATHS", "PATH_LATCHES", "FLOW_SAMPLES", "CLIENT_SEQS"];
-    for name in of_a_node.into_iter().chain(of_paths) {
+    for name in
+        ["SOURCE_LIMITS", "FRAGMENTS", "MONITOR_TX", "MONITOR_RX", "TRACKED_PATHS", "PATH_LATCHES", "CLIENT_SEQS"]
+    {
         loader.map_max_entries(name, 1);
     }
     // A ring buffer needs at least one page. Where pages are larger, aya rounds the size up.
@@ -344,7 +365,8 @@ fn last_lines(log: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_PERCPU_ARRAY;
+    use aya_obj::generated::bpf_map_type::{BPF_MAP_TYPE_ARRAY, BPF_MAP_TYPE_PERCPU_ARRAY};
+    use redirector_ebpf::tables::snat::{PORT_TABLE_SIZE, PortClaims};
 
     use super::*;
 
@@ -360,30 +382,38 @@ mod tests {
         }
     }
 
-    /// Returns the MiB that the maps take for each possible CPU.
-    fn per_cpu_mib(map_sizes: &str) -> f64 {
-        let text = format!("node = {{ name = 'n1' }}\ninterface = [{{ name = 'eth0' }}]\n[map_sizes]\n{map_sizes}");
-        let sizes = sizes(&redirector_config::parse("test", &text).unwrap());
-        let mut bytes = size_of::<redirector_ebpf::tables::deferred_flows::DeferredFlows>() as u32;
+    /// Returns the MiB that the arrays of a node with the default sizes take.
+    fn arrays_mib(cpus: usize) -> f64 {
+        let config =
+            redirector_config::parse("test", "node = { name = 'n1' }\ninterface = [{ name = 'eth0' }]").unwrap();
+        let sizes = sizes(&config, cpus);
+        let mut bytes = 0;
         for (name, map) in aya_obj::Object::parse(OBJECT).unwrap().maps {
-            if map.map_type() == BPF_MAP_TYPE_PERCPU_ARRAY as u32 {
-                let configured = sizes.iter().find(|(sized, _)| *sized == name);
-                bytes += map.value_size() * configured.map_or(map.max_entries(), |(_, size)| *size);
-            }
+            let entries = sizes.iter().find(|(sized, _)| *sized == name).map_or(map.max_entries(), |(_, size)| *size);
+            let copies = match map.map_type() {
+                kind if kind == BPF_MAP_TYPE_ARRAY as u32 => 1,
+                kind if kind == BPF_MAP_TYPE_PERCPU_ARRAY as u32 => cpus,
+                _ => 0,
+            };
+            bytes += copies * map.value_size() as usize * entries as usize;
         }
-        f64::from(bytes) / f64::from(1 << 20)
+        bytes as f64 / f64::from(1 << 20)
     }
 
     #[test]
-    fn guide_and_chart_count_the_memory_of_each_cpu() {
+    fn guide_and_chart_count_the_memory_of_the_maps() {
         let guide = include_str!("../../../../docs/production.md");
-        for map_sizes in ["", "services = 1024\nbackends = 1024"] {
-            let figure = format!("{:.1} MiB for each", per_cpu_mib(map_sizes));
+        let per_cpu_mib = arrays_mib(1) - arrays_mib(0);
+        let port_table_mib = (PORT_TABLE_SIZE * size_of::<PortClaims>()) as f64 / f64::from(1 << 20);
+        assert!(per_cpu_mib < 1.0);
+        for figure in
+            [format!("{:.0} MiB", arrays_mib(0)), format!("{per_cpu_mib:.1} MiB"), format!("{port_table_mib:.0} MiB")]
+        {
             assert!(guide.contains(&figure), "production.md lacks `{figure}`");
         }
 
-        // The agent and the other maps, as the guide has them.
-        let needed_mib = 70.0 + 27.0 + 128.0 * per_cpu_mib("");
+        // With the agent, as the guide has it, and source NAT for TCP.
+        let needed_mib = 70.0 + arrays_mib(128) + port_table_mib;
         let (_, request) = include_str!("../../../../packaging/helm/values.yaml").split_once("memory: ").unwrap();
         let requested_mib: f64 = request.split_once("Mi").unwrap().0.parse().unwrap();
         assert!(requested_mib >= needed_mib, "a Node with 128 CPUs needs {needed_mib} MiB");

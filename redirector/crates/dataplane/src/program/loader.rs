@@ -59,6 +59,11 @@ impl<'a> Loader<'a> {
         Ok(Self { object, directory, mode, pin_prefix, parsed: opened.filter(|_| mode == Mode::Native) })
     }
 
+    /// Lets the kernel verify shared programs, so that [installing](Self::install) them takes no time.
+    pub fn load(&mut self, programs: ProgramSet) -> Result<(), LoadError> {
+        programs.iter().try_for_each(|(_, name)| self.program(name, EVERY_INTERFACE).map(drop))
+    }
+
     /// Puts shared programs into the tail-call array. An attached fast path calls them from now on.
     ///
     /// # Errors
@@ -192,7 +197,10 @@ pub fn verify(config: &Config) -> Result<(), LoadError> {
     pins.push("-check");
     // A killed check may have left its pins.
     let _ = fs::remove_dir_all(&pins);
-    let loaded = single(load::OBJECT, &load::prepare(Path::new(&pins))?, config, programs)
+    // The verifier does not depend on the size of the flow tables, and the host may lack the memory for two of each.
+    let mut config = config.clone();
+    (config.map_sizes.flows4, config.map_sizes.flows6) = (1024, 1024);
+    let loaded = single(load::OBJECT, &load::prepare(Path::new(&pins))?, &config, programs)
         .and_then(|mut ebpf| load::program(&mut ebpf, "redirector_timer").map(drop));
     let removed = fs::remove_dir_all(&pins);
     loaded.and(removed.map_err(|source| LoadError::Directory { doing: "removing", path: pins.into(), source }))

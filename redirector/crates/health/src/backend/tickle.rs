@@ -318,7 +318,7 @@ impl Tickler {
                 if path.kind == kind::LOCAL { LOOPBACK } else { self.interfaces[usize::from(path.interface)] };
             let target = as_translated(flow.destination(), path);
             let addresses = FrameAddresses {
-                target_mac: mac_bytes(maps.neighbours.get(&path.neighbour, 0)?),
+                target_mac: mac_bytes(maps.neighbours.get(path.neighbour)),
                 ..FrameAddresses::over(path, interface.mac, source.ip(), target.ip())
             };
             let frame = |segment: &Segment| tickle(&addresses, source.port(), target.port(), *segment);

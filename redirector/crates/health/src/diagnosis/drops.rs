@@ -72,9 +72,8 @@ pub(super) struct DropWatch {
 impl DropWatch {
     /// Starts a sample if one is due, or completes it.
     pub(super) fn update(&mut self, desired: &DesiredTables, maps: &Maps) {
-        if let Some(Ok(dropped)) = self.reading.try_join_next()
-            && let Ok(counts) = ReasonCounts::read(maps)
-        {
+        if let Some(Ok(dropped)) = self.reading.try_join_next() {
+            let counts = ReasonCounts::read(maps);
             let sent = counts.sum(Reason::ALL.iter().copied().filter(|reason| reason.action() == XdpAction::Transmit));
             let served = counts.sum([Reason::Served, Reason::Forwarded, Reason::ForwardedFinal]);
             let wrong_heartbeats = counts.sum([Reason::HeartbeatBadAuth]);

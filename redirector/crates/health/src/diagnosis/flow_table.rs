@@ -1,4 +1,4 @@
-//! Reports a flow table that cannot grow, and names the service that fills one.
+//! Reports a flow table that is almost full, and names the service that fills it.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,8 @@ const FULL_USAGE: f64 = 0.85;
 
 impl HostDiagnosis<'_> {
     pub(super) fn flow_table_problem(&self) -> Option<ClusterProblem> {
-        let cause = match (self.table_growth.failure(), self.describe_full_table()) {
-            (Some(failure), Some(full)) => format!("{full}, which cannot grow: {failure}"),
-            (Some(failure), None) => format!("its flow table cannot grow: {failure}"),
-            (None, Some(full)) => format!("{full}: unless that is a flood, raise `flows4` or `flows6` in [map_sizes]"),
-            (None, None) => return None,
-        };
+        let full = self.describe_full_table()?;
+        let cause = format!("{full}: unless that is a flood, raise `flows4` or `flows6` in [map_sizes]");
         Some(self.own_problem(ProblemKind::FlowTableFull, cause, "redirector get stats"))
     }
 

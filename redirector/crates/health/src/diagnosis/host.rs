@@ -2,7 +2,6 @@
 
 use redirector_base::bpf::link::Mode;
 use redirector_config::Config;
-use redirector_dataplane::flows::growth_watch::TableGrowth;
 use redirector_dataplane::maps::Maps;
 use redirector_dataplane::network::unsent_replies::ReplySender;
 use redirector_dataplane::program::filter_watch::FilterWatch;
@@ -57,7 +56,6 @@ pub struct HostDiagnosis<'a> {
     pub local_clients: &'a LocalClientsWatch,
     pub port_usage: &'a PortUsageWatch,
     pub reply_sender: &'a ReplySender,
-    pub table_growth: &'a TableGrowth,
 }
 
 impl HostDiagnosis<'_> {

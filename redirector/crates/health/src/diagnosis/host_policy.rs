@@ -81,7 +81,7 @@ impl PolicyWatch {
         if self.last.is_some_and(|last| last.at.elapsed() < INTERVAL) {
             return;
         }
-        let Some(sample) = Sample::take(maps) else { return };
+        let sample = Sample::take(maps);
         let Some(last) = self.last.replace(sample) else { return };
 
         let passed = sample.passed.saturating_sub(last.passed);
@@ -106,12 +106,12 @@ impl PolicyWatch {
 }
 
 impl Sample {
-    fn take(maps: &Maps) -> Option<Self> {
-        let counts = ReasonCounts::read(maps).ok()?;
+    fn take(maps: &Maps) -> Self {
+        let counts = ReasonCounts::read(maps);
         let forwarded = counts.sum([Reason::NatReplyViaKernel]);
         let passed = forwarded + counts.sum([Reason::Delivered, Reason::NoServicePass]);
         let served = counts.sum([Reason::Served]);
-        Some(Self { at: Time::now(), forwarded, passed, served, reverse_path_drops: reverse_path_drops().unwrap_or(0) })
+        Self { at: Time::now(), forwarded, passed, served, reverse_path_drops: reverse_path_drops().unwrap_or(0) }
     }
 }
 

@@ -136,9 +136,8 @@ pub(super) struct OwnDropWatch {
 impl OwnDropWatch {
     /// Takes a sample if one is due.
     pub(super) fn update(&mut self, maps: &Maps) {
-        if self.sampled_at.elapsed() >= INTERVAL
-            && let Ok(counts) = ReasonCounts::read(maps)
-        {
+        if self.sampled_at.elapsed() >= INTERVAL {
+            let counts = ReasonCounts::read(maps);
             self.observe(|reason| counts.sum([reason]), Time::now());
         }
     }

@@ -37,11 +37,9 @@ pub(super) struct RedirectWatch {
 impl RedirectWatch {
     /// Starts a sample if one is due, or completes it.
     pub(super) fn update(&mut self, desired: &DesiredTables, maps: &Maps, mode: Mode) {
-        if let Some(Ok(mut hardware)) = self.reading.try_join_next()
-            && let Some(sent) = sent_by_cpu(maps)
-        {
+        if let Some(Ok(mut hardware)) = self.reading.try_join_next() {
             hardware.has_redirects |= desired.local_clients.is_some();
-            self.observe(&hardware, &sent, Time::now());
+            self.observe(&hardware, &sent_by_cpu(maps), Time::now());
         }
         if mode == Mode::Native && self.reading.is_empty() && self.started_at.elapsed() >= INTERVAL {
             let nics = desired.host_interfaces.iter().filter(|(_, link)| link.vlan.is_none());
@@ -77,16 +75,8 @@ fn queues(hazard: &Hazard) -> Option<usize> {
     }
 }
 
-fn sent_by_cpu(maps: &Maps) -> Option<Vec<u64>> {
-    let mut sent = Vec::new();
-    let add = |index, counts: &[u64]| {
-        if Reason::ALL.get(index).is_some_and(|reason| SENT_ON.contains(reason)) {
-            sent.resize(counts.len(), 0);
-            sent.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
-        }
-    };
-    maps.all_reasons.for_each(add).ok()?;
-    Some(sent)
+fn sent_by_cpu(maps: &Maps) -> Vec<u64> {
+    maps.counters.cpus().map(|cpu| SENT_ON.iter().map(|reason| cpu.reasons[*reason as usize].load()).sum()).collect()
 }
 
 #[cfg(test)]

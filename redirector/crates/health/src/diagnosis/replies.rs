@@ -8,7 +8,6 @@ use std::time::Duration;
 use redirector_base::clock::TimeExt as _;
 use redirector_dataplane::maps::Maps;
 use redirector_ebpf::packet::protocol;
-use redirector_ebpf::tables::Traffic;
 use redirector_ebpf::tables::names::kind;
 use redirector_status::snapshot::{NatReplies, NodeSnapshot};
 use redirector_tables::desired::DesiredTables;
@@ -88,12 +87,9 @@ impl ReplyWatch {
         if watched.is_empty() {
             return;
         }
-        let by_rank = |cpus: &[[Traffic; 4]]| std::array::from_fn(|at| Traffic::sum(cpus.iter().map(|cpu| cpu[at])));
-        // The next sample tries again.
-        let Ok(traffic) = maps.backend_traffic.sums(by_rank) else { return };
         self.started_at.get_or_insert(now);
         for id in watched {
-            let Some([by_path @ .., replies]) = traffic.get(usize::from(id)) else { continue };
+            let [by_path @ .., replies] = maps.counters.backend(id);
             let sent = by_path.iter().map(|path| path.packets).sum();
             let replies = replies.packets;
             let counts = self.backends.entry(id).or_insert(Counts { sent, replies, ..Counts::default() });

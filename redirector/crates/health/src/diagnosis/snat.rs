@@ -42,11 +42,7 @@ impl HostDiagnosis<'_> {
             advice.text.extend(self.describe_fullest_ports());
             advice
         });
-        let flow_entries = self
-            .watch
-            .drops
-            .without_flow_entry
-            .problem(&config.node.name, || flow_entry_advice(self.table_growth.failure()));
+        let flow_entries = self.watch.drops.without_flow_entry.problem(&config.node.name, flow_entry_advice);
         [ports, flow_entries, quarantine_problem(config, status, now)].into_iter().flatten().collect()
     }
 
@@ -78,9 +74,9 @@ fn quarantine_problem(config: &Config, status: &LocalStatus, now: Time) -> Optio
     Some(ClusterProblem::on_node(ProblemKind::SnatExhausted, &config.node.name, cause, "redirector get nodes"))
 }
 
-fn flow_entry_advice(growth_failure: Option<&str>) -> Advice {
+fn flow_entry_advice() -> Advice {
     let fix = "raise `flows4` or `flows6` in [map_sizes], or `flow_inserts_per_second` if that is set";
-    Advice { text: format!("it cannot track them: {}", growth_failure.unwrap_or(fix)), command: "redirector get stats" }
+    Advice { text: format!("it cannot track them: {fix}"), command: "redirector get stats" }
 }
 
 /// Explains a lack of ports. The counter does not say of which protocol, so the advice follows the services.
@@ -144,15 +140,13 @@ mod tests {
 
     #[test]
     fn recent_rejections_say_what_to_add() {
-        for (growth_failure, advice) in [(None, "them: raise `flows4`"), (Some("no memory"), "them: no memory")] {
-            let mut rejections: Rejections = Rejections::default();
-            for (seconds, total, rejected) in [(100, 7, 0), (102, 10, 3), (104, 12, 5), (160, 12, 5), (164, 12, 0)] {
-                rejections.update(total, Time::from_secs(seconds));
-                let problem = rejections.problem("n1", || flow_entry_advice(growth_failure));
-                assert_eq!(problem.is_some(), rejected > 0, "at {seconds} s");
-                if let Some(ClusterProblem { cause, .. }) = problem {
-                    assert!(cause.contains(&format!(" {rejected} new")) && cause.contains(advice), "{cause}");
-                }
+        let mut rejections: Rejections = Rejections::default();
+        for (seconds, total, rejected) in [(100, 7, 0), (102, 10, 3), (104, 12, 5), (160, 12, 5), (164, 12, 0)] {
+            rejections.update(total, Time::from_secs(seconds));
+            let problem = rejections.problem("n1", flow_entry_advice);
+            assert_eq!(problem.is_some(), rejected > 0, "at {seconds} s");
+            if let Some(ClusterProblem { cause, .. }) = problem {
+                assert!(cause.contains(&format!(" {rejected} new")) && cause.contains("raise `flows4`"), "{cause}");
             }
         }
     }

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use aya::maps::{Array, MapData};
 use redirector_base::net::packet_socket::PacketSocket;
+use redirector_dataplane::maps::Table;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_node::path_health::monitor_plan::{MonitorTarget, PathMonitorPlan};
 use redirector_tables::paths::PathTables as _;
@@ -78,7 +78,7 @@ impl PathMonitors {
         self.due
     }
 
-    pub(super) fn read_next_hops(&mut self, neighbours: &Array<MapData, u64>) {
+    pub(super) fn read_next_hops(&mut self, neighbours: &Table<u64>) {
         for target in &mut self.targets {
             target.target_mac = next_hop_mac(neighbours, target.end.monitor.path.neighbour);
         }

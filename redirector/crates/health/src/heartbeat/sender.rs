@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
 use redirector_base::clock::now;
 use redirector_base::net;
@@ -18,9 +17,9 @@ use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::real_time::be_real_time;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_dataplane::bpf::ring::Wakeups;
-use redirector_dataplane::maps;
 use redirector_dataplane::maps::paths::PathMaps;
 use redirector_dataplane::maps::peers::LivenessMaps;
+use redirector_dataplane::maps::{Globals, Table};
 use redirector_ebpf::tables::liveness::{measures_round_trip, slot};
 use redirector_node::heartbeats::schedule::{HeartbeatPlan, HeartbeatScheduler, LinkPlan};
 use redirector_node::path_health::monitor_plan::PathMonitorPlan;
@@ -62,7 +61,7 @@ impl HeartbeatSender {
     /// Starts the thread in the current network namespace. It sends nothing before it has a plan.
     pub fn start(directory: &FilePath) -> Result<Self> {
         let maps = LivenessMaps::open(directory)?;
-        let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
+        let neighbours = Globals::open(directory)?.neighbours();
         let seed = getrandom::u64().map_err(|error| anyhow!("cannot get a random nonce for heartbeats: {error}"))?;
         let shared = Arc::new(Shared::default());
         let (changed, changes) = watch::channel(0);
@@ -128,7 +127,7 @@ struct SenderThread {
     peer_events: Wakeups,
     shared: Arc<Shared>,
     maps: LivenessMaps,
-    neighbours: Array<MapData, u64>,
+    neighbours: Table<u64>,
     changed: watch::Sender<u64>,
     scheduler: HeartbeatScheduler,
     links: Vec<Link>,

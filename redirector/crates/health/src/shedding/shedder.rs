@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use redirector_base::proc::{CpuTime, ReceiveBacklog};
 use redirector_config::{Config, SheddingConfig};
-use redirector_dataplane::maps::{Maps, read, written};
+use redirector_dataplane::maps::Maps;
 use redirector_ebpf::reason::{Reason, XdpAction};
 use redirector_node::shedding::load::{CpuSample, Load, Sample};
 use redirector_node::shedding::shedder::{LoadShedder, ShedLevel};
-use redirector_tables::error::MapsError;
 use redirector_types::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -42,9 +41,6 @@ pub struct LoadStatus {
 /// Connects a node's [`LoadShedder`] to this host.
 #[derive(Debug, Default)]
 pub struct KernelShedder {
-    /// `SHED_RELIEF` as last written: for each CPU, how many of the highest shed levels do not apply there. `None`
-    /// before this agent has written it.
-    reliefs: Option<Vec<u8>>,
     measured: Option<Capacity>,
     /// The part of the flow tables that the last sample has counted.
     part: usize,
@@ -89,64 +85,55 @@ impl KernelShedder {
     }
 
     /// Applies a level to XDP and to the agent's own work.
-    ///
-    /// # Errors
-    /// Fails if a map cannot be read or written. The maps keep their level until the next call.
-    pub fn write(&mut self, maps: &mut Maps, ShedLevel { level, reliefs }: ShedLevel) -> Result<(), MapsError> {
+    pub fn write(&self, maps: &Maps, ShedLevel { level, reliefs }: ShedLevel) {
         // The reliefs are written first. Otherwise idle CPUs would deny flows for a moment.
-        if self.reliefs.as_ref() != Some(&reliefs) {
-            maps.shed_relief.set(0, |cpu| reliefs.get(cpu).copied().unwrap_or(0).into())?;
-            self.reliefs = Some(reliefs);
+        for (cpu, block) in maps.counters.cpus().enumerate() {
+            let relief = reliefs.get(cpu).copied().unwrap_or(0).into();
+            // A needless write would take the cache line from its CPU.
+            if block.shed_relief.load() != relief {
+                block.shed_relief.store(relief);
+            }
         }
-        write_level(maps, level)
+        write_level(maps, level);
     }
 
     /// Sets the configured minimum before the agent stops, since nothing measures the load afterwards.
-    ///
-    /// # Errors
-    /// Fails if the level cannot be written. The kernel timer then lowers it a little later.
-    pub fn restore_minimum(&self, config: &Config, maps: &mut Maps) -> Result<(), MapsError> {
-        write_level(maps, config.limits.min_shed_level)
+    pub fn restore_minimum(&self, config: &Config, maps: &Maps) {
+        write_level(maps, config.limits.min_shed_level);
     }
 
     /// Reads the counters. `queue` is the number of flow events that wait for replication, and how many may. Returns
     /// `None` if the node is too quiet for another sample, which would read `/proc` and a part of the flow tables.
-    pub fn sample(
-        &mut self,
-        maps: &Maps,
-        queue: (u64, u64),
-        has_receive_drops: bool,
-        now: Time,
-    ) -> Result<Option<Sample>, MapsError> {
+    pub fn sample(&mut self, maps: &Maps, queue: (u64, u64), has_receive_drops: bool, now: Time) -> Option<Sample> {
         let mut packets = 0;
         let mut denied = 0;
         let mut cpus = Vec::new();
-        maps.all_reasons.for_each(|index, counts| {
-            let Some(reason) = Reason::ALL.get(index).filter(|reason| !reason.is_note()) else {
-                return;
-            };
-            let sum: u64 = counts.iter().sum();
-            packets += sum;
-            if reason.action() == XdpAction::Drop {
-                denied += sum;
+        for block in maps.counters.cpus() {
+            let mut cpu = CpuSample::default();
+            for &reason in Reason::ALL.iter().filter(|reason| !reason.is_note()) {
+                let count = block.reasons[reason as usize].load();
+                packets += count;
+                if reason.action() == XdpAction::Drop {
+                    denied += count;
+                }
+                if reason.action() != XdpAction::Pass {
+                    cpu.packets += count;
+                }
             }
-            if reason.action() != XdpAction::Pass {
-                cpus.resize(counts.len(), CpuSample::default());
-                cpus.iter_mut().zip(counts).for_each(|(cpu, count)| cpu.packets += count);
-            }
-        })?;
+            cpus.push(cpu);
+        }
         self.xdp_packets = XdpPackets { all: packets, denied };
         if !self.take_turn(packets, now) {
-            return Ok(None);
+            return None;
         }
         add_cpu_times(&mut cpus);
 
-        let node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+        let node = maps.node.get();
         let (v4, v6) = maps.flows.capacity();
         let parts = (v4.max(v6) / SAMPLE_ENTRIES).max(1);
         self.part = (self.part + 1) % parts;
         let flows = maps.flows.sample_occupancy(self.part, parts, &node.idle, now.as_nanos());
-        Ok(Some(Sample { at: now, packets, cpus, has_receive_drops, flows, queue }))
+        Some(Sample { at: now, packets, cpus, has_receive_drops, flows, queue })
     }
 
     fn take_turn(&mut self, packets: u64, now: Time) -> bool {
@@ -159,14 +146,13 @@ impl KernelShedder {
     }
 }
 
-fn write_level(maps: &mut Maps, level: u8) -> Result<(), MapsError> {
-    let mut node = maps.node.get(&0, 0).map_err(read("LOCAL_NODE"))?;
+fn write_level(maps: &Maps, level: u8) {
+    let mut node = maps.node.get();
     if node.shed_level != level {
         node.shed_level = level;
-        maps.node.set(0, node, 0).map_err(written("LOCAL_NODE"))?;
+        maps.node.set(node);
     }
     work::set_level(level);
-    Ok(())
 }
 
 /// Adds the kernel's counters of the CPUs that are online. Without `/proc`, the load does not include soft interrupts.

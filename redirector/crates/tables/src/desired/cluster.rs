@@ -83,7 +83,8 @@ impl DesiredTables {
             local: address(local),
             remote: address(member.address),
             ..plain
-        };
+        }
+        .with_outer_header();
         self.peers.insert(member.id, path);
         self.peer_paths.insert((member.id, path.interface), path);
         self.links.insert((member.id, path.interface), path);
@@ -98,7 +99,10 @@ impl DesiredTables {
             // Routed packets go to the node's one address, whichever interface they use.
             let kind = if is_l2 { path_kind::L2 } else { path_kind::HOP };
             let routed = Path { kind, outer_v6: path.outer_v6, local: path.local, remote: path.remote, ..link };
-            self.peer_paths.insert((member.id, link.interface), Path { remote_port: path.remote_port, ..routed });
+            self.peer_paths.insert(
+                (member.id, link.interface),
+                Path { remote_port: path.remote_port, ..routed }.with_outer_header(),
+            );
         }
         Ok(())
     }

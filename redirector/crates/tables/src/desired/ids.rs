@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use redirector_config::Renames;
+use redirector_ebpf::tables::cpu_block::{BACKENDS_PER_CPU, SERVICES_PER_CPU};
 use redirector_ebpf::tables::names::{NameKey, kind};
 use redirector_ebpf::tables::{Backend, Path};
 
@@ -162,13 +163,20 @@ impl Registry {
         Ok(id)
     }
 
-    /// Returns an id that was not used recently: the one after the greatest, or else the lowest free one.
+    /// Returns an id that was not used recently: the one after the greatest, or else the lowest free one. Ids stay among
+    /// those that each CPU counts for itself, as long as one of them is free.
     fn assign_new(&mut self, kind: u32, name: &str, size: u32) -> Result<u32, IdsExhausted> {
         let size = self.loaded_sizes.get(&kind).map_or(size, |loaded| size.min(*loaded));
         let used = |id: &u32| self.names.contains_key(&(kind, *id));
         let greatest = self.names.range((kind, 0)..=(kind, u32::MAX)).next_back().map_or(0, |(&(_, id), _)| id);
+        let preferred = match kind {
+            kind::SERVICE => size.min(SERVICES_PER_CPU as u32),
+            kind::BACKEND => size.min(BACKENDS_PER_CPU as u32),
+            _ => size,
+        };
+        let is_dense = || self.names.range((kind, 0)..(kind, preferred)).count() + 1 >= preferred as usize;
         let id = match greatest + 1 {
-            next if next < size => next,
+            next if next < preferred || next < size && is_dense() => next,
             _ => (1..size).find(|id| !used(id)).ok_or_else(|| IdsExhausted {
                 kind,
                 name: name.to_owned(),
@@ -238,6 +246,25 @@ mod tests {
         let backends: String = (0..5000).map(backend).collect();
         let text = format!("interface = [{{ name = 'eth0' }}]\n[[pool]]\nname = 'web'\nbackend = [{backends}]");
         assert_eq!(compile_text(&text).neighbours.len(), 5000);
+    }
+
+    #[test]
+    fn ids_stay_among_those_of_each_cpu_until_all_are_in_use() {
+        for (kind, bound) in [(kind::SERVICE, SERVICES_PER_CPU as u32), (kind::BACKEND, BACKENDS_PER_CPU as u32)] {
+            let mut registry = Registry::default();
+            let assign =
+                |registry: &mut Registry, name: u32| registry.assign(kind, &name.to_string(), 4 * bound).unwrap();
+            let mut last = assign(&mut registry, 0);
+            for name in 1..2 * bound {
+                let id = assign(&mut registry, name);
+                assert!(id < bound && id != last, "{id}");
+                registry.release(kind, last);
+                last = id;
+            }
+
+            let further = (2 * bound..3 * bound).map(|name| assign(&mut registry, name));
+            assert_eq!(further.filter(|id| *id >= bound).collect::<Vec<_>>(), [bound, bound + 1]);
+        }
     }
 
     #[test]

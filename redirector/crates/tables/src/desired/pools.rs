@@ -384,7 +384,8 @@ impl DesiredTables {
             local: address(local),
             remote: address(path.remote),
             ..plain
-        })
+        }
+        .with_outer_header())
     }
 }
 

@@ -192,20 +192,12 @@ impl DesiredTables {
         }
     }
 
-    /// Sets which flow and port tables must exist. Any service tracks flows while its pool changes.
+    /// Sets which port tables must exist.
     pub(super) fn set_table_needs(&mut self, config: &Config) {
-        let flows = |v6, size| {
-            if config.services.iter().any(|service| service.vip.address().is_ipv6() == v6) { size } else { 0 }
-        };
         // A service may still have flows in a pool that it no longer uses, so its present pool does not decide.
         let has_snat = self.paths.values().any(|path| path.kind == kind::SNAT);
         let needs_ports = |protocol| has_snat && config.services.iter().any(|service| service.protocol == protocol);
-        self.table_needs = TableNeeds {
-            flows4: flows(false, config.map_sizes.flows4),
-            flows6: flows(true, config.map_sizes.flows6),
-            tcp_ports: needs_ports(Protocol::Tcp),
-            udp_ports: needs_ports(Protocol::Udp),
-        };
+        self.table_needs = TableNeeds { tcp_ports: needs_ports(Protocol::Tcp), udp_ports: needs_ports(Protocol::Udp) };
     }
 
     /// Adds prefixes to a numbered list. The number is the first 32 bits of the key, so it adds to the prefix length.

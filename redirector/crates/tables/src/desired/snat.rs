@@ -30,8 +30,7 @@ impl DesiredTables {
                 }
             }
         }
-        let first = |v6| self.node.snat_sources.addresses_of(self.node.id, v6).first().copied().unwrap_or_default();
-        self.node.first_sources = [first(false), first(true)];
+        self.node.own_sources = self.node.snat_sources.all_of(self.node.id);
         let paths = self.paths.values().filter(|path| path.kind == kind::SNAT);
         let backends: Vec<Prefix> = paths.map(|path| ip(&path.remote, path.outer_v6 != 0).into()).collect();
         self.list_clients(SNAT_BACKENDS, &backends);

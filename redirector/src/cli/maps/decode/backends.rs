@@ -8,10 +8,10 @@ use redirector_config::CanaryShare;
 use redirector_dataplane::bpf::batch::read_array;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::outage::cause;
-use redirector_ebpf::tables::{BackendState, MaglevEntry, Pool, PoolOverride};
+use redirector_ebpf::tables::{BackendState, MaglevEntry, PoolOverride};
 use redirector_tables::address::ip;
 
-use super::{Contents, Decoder, Fill, entries_of};
+use super::{Contents, Decoder, Fill, entries_of, in_use};
 use crate::api::view::names::protocol;
 use crate::api::view::{LocalMaps, Ports, join_ports};
 use crate::cli::endpoint::Endpoint;
@@ -19,18 +19,20 @@ use crate::cli::maps::backend::{self, JoinedBackend};
 use crate::cli::maps::entry::entry;
 
 pub(in crate::cli::maps) fn pools(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(Contents::sorted(decoder.array::<Pool>("POOLS")?.into_iter().map(|(id, pool)| {
+    let pools = &decoder.maps.pools;
+    let contents = Contents::sorted(in_use(pools.iter()).into_iter().map(|(id, pool)| {
         entry!(pool: decoder.names.pool(id as u16) =>
             maglev_entries: pool.maglev_entries, panic_mode: pool.is_panic_mode != 0,
             migrating_for_s: seconds_until(pool.migrating_until))
         .at(id)
-    })))
+    }));
+    Ok(contents.with_capacity(pools.size() as usize))
 }
 
 /// Decodes all Maglev tables. One that no pool uses is named by its number.
 pub(in crate::cli::maps) fn maglev_tables(decoder: &Decoder) -> Result<Contents<'_>> {
     let Decoder { maps, names, .. } = decoder;
-    let pools = decoder.array::<Pool>("POOLS")?;
+    let pools = in_use(maps.pools.iter());
     let mut tables = Vec::new();
     let mut inner_bytes = 0;
     for number in 0..maps.pool_tables.len() {
@@ -74,7 +76,7 @@ pub(in crate::cli::maps) fn pool_overrides(decoder: &Decoder) -> Result<Contents
 
 pub(in crate::cli::maps) fn backends(decoder: &Decoder) -> Result<Contents<'_>> {
     let backends = backend::read_all(&LocalMaps::read(decoder.maps.clone())?)?.into_iter();
-    Ok(Contents::of(backends.map(|JoinedBackend { id, backend, endpoint, closed_services, path }| {
+    let contents = Contents::of(backends.map(|JoinedBackend { id, backend, endpoint, closed_services, path }| {
         let state = decoder.names.registry.backends.get(&id).map(|row| BackendState::from_number(row.state));
         let state = state.filter(|state| *state != BackendState::Active);
         entry!(backend: backend.full_name() =>
@@ -84,7 +86,8 @@ pub(in crate::cli::maps) fn backends(decoder: &Decoder) -> Result<Contents<'_>> 
             flows: backend.flows, connections: backend.connections, packets: backend.packets, bytes: backend.bytes,
             closed_services: closed_services)
         .at(id.into())
-    })))
+    }));
+    Ok(contents.with_capacity(decoder.maps.backends.size() as usize))
 }
 
 pub(in crate::cli::maps) fn loads(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {

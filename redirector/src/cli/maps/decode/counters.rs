@@ -7,10 +7,10 @@ use redirector_dataplane::maps::read;
 use redirector_ebpf::packet::Address;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::Traffic;
+use redirector_ebpf::tables::names::kind;
 use redirector_tables::address::ip;
 
-use super::{Contents, Decoder, entries_of, nonzero};
-use crate::api::view::backend_traffic;
+use super::{Contents, Decoder, nonzero};
 use crate::api::view::names::{priority_name, protocol};
 use crate::cli::maps::entry::entry;
 
@@ -25,8 +25,8 @@ const ERRORS: [&str; 6] = [
 ];
 
 pub(in crate::cli::maps) fn reasons(decoder: &Decoder) -> Result<Contents<'_>> {
-    let counters = Reason::ALL.iter().zip(entries_of(decoder.maps.reasons.iter(), "REASONS")?);
-    Ok(Contents::of(counters.filter_map(|(reason, cpus)| {
+    Ok(Contents::of(Reason::ALL.iter().filter_map(|reason| {
+        let cpus: Vec<u64> = decoder.maps.counters.cpus().map(|cpu| cpu.reasons[*reason as usize].load()).collect();
         let packets: u64 = nonzero(cpus.iter().sum())?;
         let verdict = (!reason.is_note()).then(|| format!("{:?}", reason.action()).to_lowercase());
         let entry = entry!(reason: reason.name() => verdict: verdict, packets: packets, per_cpu: &cpus[..]);
@@ -35,7 +35,7 @@ pub(in crate::cli::maps) fn reasons(decoder: &Decoder) -> Result<Contents<'_>> {
 }
 
 pub(in crate::cli::maps) fn services(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
-    let counters = (0..).zip(maps.all_service_traffic.sums(|cpus| Traffic::sum(cpus.iter().copied()))?);
+    let counters = names.registry.of(kind::SERVICE).into_iter().map(|(id, _)| (id, maps.counters.service(id as u16)));
     Ok(Contents::sorted(counters.filter(|(_, traffic)| traffic.packets != 0).map(|(id, traffic)| {
         entry!(service: names.service(id as u16) =>
             connections: traffic.connections, packets: traffic.packets, bytes: traffic.bytes)
@@ -44,14 +44,14 @@ pub(in crate::cli::maps) fn services(Decoder { maps, names, .. }: &Decoder) -> R
 }
 
 pub(in crate::cli::maps) fn backends(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(Contents::sorted((0..).zip(backend_traffic(&decoder.maps)?).filter_map(|(id, traffic)| {
-        let [by_rank @ .., replies] = nonzero(traffic)?;
+    Ok(Contents::sorted(decoder.names.registry.backends.keys().filter_map(|&id| {
+        let [by_rank @ .., replies] = nonzero(decoder.maps.counters.backend(id))?;
         let sent = Traffic::sum(by_rank);
-        let entry = entry!(backend: decoder.names.backend_if(id as u16) =>
+        let entry = entry!(backend: decoder.names.backend_if(id) =>
             connections: sent.connections, packets: sent.packets, bytes: sent.bytes,
             packets_by_path: by_rank.map(|path| path.packets), reply_packets: nonzero(replies.packets),
             reply_bytes: nonzero(replies.bytes), bytes_by_path: by_rank.map(|path| path.bytes));
-        Some(entry.at(id))
+        Some(entry.at(id.into()))
     })))
 }
 

@@ -3,7 +3,6 @@
 use anyhow::Result;
 use redirector_base::clock::now;
 use redirector_dataplane::maps::fragment_owners;
-use redirector_ebpf::tables::flow::WAYS;
 use redirector_ebpf::tables::snat::{PortRange, PortShare};
 use redirector_tables::flows::Flow;
 use redirector_types::node::NodeId;
@@ -12,14 +11,6 @@ use super::{Contents, Decoder, nonzero};
 use crate::api::view::names::{protocol, state};
 use crate::api::view::{age_s, idle_s};
 use crate::cli::maps::entry::{Entry, entry};
-
-pub(in crate::cli::maps) fn layouts(decoder: &Decoder) -> Result<Contents<'_>> {
-    Ok(Contents::of([("ipv4", false), ("ipv6", true)].map(|(family, v6)| {
-        let layout = decoder.maps.flows.layout(v6);
-        let sizes: Vec<usize> = layout.generations().map(|generation| generation.size as usize * WAYS).collect();
-        entry!(family: family => generations: sizes, segments: layout.segments()).at(v6.into())
-    })))
-}
 
 pub(in crate::cli::maps) fn snat_ports(decoder: &Decoder) -> Result<Contents<'_>> {
     let (capacity, bytes) = decoder.maps.flows.port_table_size();
@@ -32,10 +23,7 @@ pub(in crate::cli::maps) fn snat_ports(decoder: &Decoder) -> Result<Contents<'_>
 /// Decodes the flows of one address family.
 pub(in crate::cli::maps) fn table<const V6: bool>(decoder: &Decoder) -> Result<Contents<'_>> {
     let (capacity4, capacity6) = decoder.maps.flows.capacity();
-    let mut contents = flows(decoder, |flow| flow.v6 == V6, flow_entry);
-    contents.fill.capacity = Some(if V6 { capacity6 } else { capacity4 });
-    contents.fill.inner_bytes = decoder.maps.flows.memory(V6);
-    Ok(contents)
+    Ok(flows(decoder, |flow| flow.v6 == V6, flow_entry).with_capacity(if V6 { capacity6 } else { capacity4 }))
 }
 
 fn flows(decoder: &Decoder, is_in_map: fn(&Flow) -> bool, decode: fn(&Decoder, &Flow) -> Entry) -> Contents<'_> {
@@ -73,7 +61,8 @@ fn snat_port(Decoder { names, node, .. }: &Decoder, flow: &Flow) -> Entry {
 
 pub(in crate::cli::maps) fn deferred(decoder: &Decoder) -> Result<Contents<'_>> {
     let used = decoder.maps.flows.deferred_by_cpu().enumerate().filter(|(_, connections)| *connections != 0);
-    Ok(Contents::of(used.map(|(cpu, connections)| entry!(cpu: cpu => connections: connections))))
+    let contents = Contents::of(used.map(|(cpu, connections)| entry!(cpu: cpu => connections: connections)));
+    Ok(contents.with_capacity(decoder.maps.counters.cpus().count()))
 }
 
 /// Counts the entries of the fragment table by service. Their keys are hashes, so the packets cannot be named.

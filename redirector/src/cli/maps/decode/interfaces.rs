@@ -8,15 +8,15 @@ use redirector_dataplane::maps::{open, open_array};
 use redirector_dataplane::program::shared::ProgramSet;
 use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::path::PERMANENT;
-use redirector_ebpf::tables::{NeighbourKey, NextHopUse, RouteRanges, XdpInterface};
+use redirector_ebpf::tables::{NeighbourKey, NextHopUse, ROUTE_CACHE_BITS, RouteRanges};
 use redirector_tables::address::ip;
 
-use super::{Contents, Decoder, Fill, entries_of, nonzero};
+use super::{Contents, Decoder, entries_of, in_use, nonzero};
 use crate::api::view::names::mac;
 use crate::cli::maps::entry::entry;
 
 pub(in crate::cli::maps) fn attached(decoder: &Decoder) -> Result<Contents<'_>> {
-    let interfaces = decoder.array::<XdpInterface>("INTERFACES")?.into_iter().filter(|(_, row)| row.ifindex != 0);
+    let interfaces = (0..).zip(decoder.maps.interfaces.iter()).filter(|(_, row)| row.ifindex != 0);
     Ok(Contents::of(interfaces.map(|(id, row)| {
         entry!(interface: decoder.names.interface(id as u8) => ifindex: row.ifindex, mac: mac(row.mac), mtu: row.mtu)
             .at(id)
@@ -53,14 +53,14 @@ pub(in crate::cli::maps) fn programs(decoder: &Decoder) -> Result<Contents<'_>> 
 }
 
 pub(in crate::cli::maps) fn neighbours(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
-    let words = entries_of(maps.neighbours.iter(), "NEIGHBOURS")?;
-    Ok(Contents::sorted(names.registry.of(kind::NEIGHBOUR).into_iter().filter_map(|(id, _)| {
+    let contents = Contents::sorted(names.registry.of(kind::NEIGHBOUR).into_iter().filter_map(|(id, _)| {
         let (next_hop, interface) = names.registry.next_hop(id)?;
-        let word = *words.get(id as usize)?;
+        let word = maps.neighbours.get(id);
         let entry = entry!(next_hop: next_hop, interface: interface =>
             mac: mac(word).unwrap_or_else(|| "unresolved".to_owned()), permanent: word & PERMANENT != 0);
         Some(entry.at(id))
-    })))
+    }));
+    Ok(contents.with_capacity(maps.neighbours.size() as usize))
 }
 
 pub(in crate::cli::maps) fn neighbour_ids(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
@@ -74,7 +74,7 @@ pub(in crate::cli::maps) fn neighbour_ids(Decoder { maps, names, .. }: &Decoder)
 /// Decodes the ranges of both address families, unless they have expired.
 pub(in crate::cli::maps) fn route_ranges(decoder: &Decoder) -> Result<Contents<'_>> {
     let mut entries = Vec::new();
-    for (family, RouteRanges { until_ns, ranges }) in decoder.array::<RouteRanges>("ROUTE_RANGES")? {
+    for (family, RouteRanges { until_ns, ranges }) in in_use(decoder.globals()?.route_ranges().iter()) {
         let v6 = family != 0;
         let at = |position| ip(&address_at(position, v6), v6);
         entries.extend(ranges.iter().filter(|range| range.count != 0 && now() < until_ns).map(|range| {
@@ -82,8 +82,13 @@ pub(in crate::cli::maps) fn route_ranges(decoder: &Decoder) -> Result<Contents<'
                 routed_like: ip(&range.sample, v6))
         }));
     }
-    let capacity = Some(2 * RouteRanges::default().ranges.len());
-    Ok(Contents { fill: Fill { used: Some(entries.len()), capacity, inner_bytes: 0 }, ..Contents::of(entries) })
+    Ok(Contents::of(entries).with_capacity(2 * RouteRanges::default().ranges.len()))
+}
+
+/// Describes the cache. Only its own CPU can read an entry consistently.
+pub(in crate::cli::maps) fn route_cache(decoder: &Decoder) -> Result<Contents<'_>> {
+    let cpus = decoder.maps.counters.cpus().count();
+    Ok(Contents::of([entry!(=> cpus: cpus, routes_per_cpu: 1_u32 << ROUTE_CACHE_BITS)]).with_capacity(1))
 }
 
 pub(in crate::cli::maps) fn next_hop_use(decoder: &Decoder) -> Result<Contents<'_>> {

@@ -2,13 +2,14 @@
 //! burst is available again.
 
 use anyhow::Result;
-use aya::maps::{Map, PerCpuArray};
 use redirector_base::clock::now;
-use redirector_ebpf::pipeline::admission::LEVEL_MAX;
+use redirector_ebpf::pipeline::admission::{LEVEL_MAX, clock_of};
 use redirector_ebpf::pipeline::route::ROUNDS_PER_S;
+use redirector_ebpf::tables::cpu_block::{CpuBlock, SERVICES_PER_CPU};
+use redirector_ebpf::tables::names::kind;
 use redirector_ebpf::tables::{RATE_LIMITS, UNSENT_REPLIES_PER_S};
 
-use super::{Contents, Decoder, entries_of, nonzero};
+use super::{Contents, Decoder, nonzero};
 use crate::cli::maps::entry::entry;
 
 /// The names of [`redirector_ebpf::tables::RateLimit`], by number.
@@ -18,21 +19,29 @@ const NAMES: [&str; RATE_LIMITS] = ["new-flows", "inserts", "replies", "unsent-r
 pub(in crate::cli::maps) fn per_cpu(decoder: &Decoder) -> Result<Contents<'_>> {
     let node = &decoder.node;
     let rates = [node.new_flows, node.flow_inserts_per_s, node.replies, UNSENT_REPLIES_PER_S, ROUNDS_PER_S];
-    let map = PerCpuArray::<_, [u64; RATE_LIMITS]>::try_from(Map::PerCpuArray(decoder.pin("RATE_LIMITS")?))?;
-    let services = entries_of(map.iter(), "RATE_LIMITS")?;
+    let named = decoder.names.registry.of(kind::SERVICE).into_iter().map(|(id, _)| id as u16);
+    // Packets without a service use id 0.
+    let services: Vec<u16> = named.chain([0]).collect();
     Ok(Contents::of(NAMES.into_iter().zip(rates).enumerate().map(|(limit, (name, rate))| {
-        let times = services.iter().enumerate().flat_map(|(id, cpus)| cpus.iter().map(move |cpu| (cpu[limit], id)));
-        let (time, id) = times.max().filter(|(time, _)| left_us(*time) > 0).unwrap_or_default();
-        entry!(limit: name => is_on: rate != 0, per_second_and_cpu: rate, refilled_in_us: left_us(time),
-            busiest_service: nonzero(id as u16).map(|id| decoder.names.service(id)))
+        let on_cpus = |id| decoder.maps.counters.cpus().map(move |cpu| (refilled_in_us(cpu, id, limit), id));
+        let busiest = services.iter().copied().flat_map(on_cpus).max();
+        let (left_us, id) = busiest.filter(|(left_us, _)| *left_us > 0).unwrap_or_default();
+        entry!(limit: name => is_on: rate != 0, per_second_and_cpu: rate, refilled_in_us: left_us,
+            busiest_service: nonzero(id).map(|id| decoder.names.service(id)))
     })))
 }
 
+fn refilled_in_us(cpu: &CpuBlock, service: u16, limit: usize) -> u64 {
+    let word = cpu.rate_limits[usize::from(service) % SERVICES_PER_CPU][limit].load();
+    // A time in the past wraps around, and one of a service that shares the word is far away.
+    u32::try_from(word.wrapping_sub(clock_of(service, now()))).map_or(0, |left_ns| u64::from(left_ns) / 1000)
+}
+
 pub(in crate::cli::maps) fn shed_levels(decoder: &Decoder) -> Result<Contents<'_>> {
-    let map = PerCpuArray::<_, u64>::try_from(Map::PerCpuArray(decoder.pin("SHED_RELIEF")?))?;
-    let reliefs = map.get(&0, 0)?.to_vec();
-    let levels = reliefs.into_iter().map(|relief| decoder.node.shed_level.min(LEVEL_MAX.saturating_sub(relief as u8)));
-    Ok(Contents::of(levels.enumerate().map(|(cpu, level)| entry!(cpu: cpu => shed_level: level))))
+    let reliefs = decoder.maps.counters.cpus().map(|cpu| cpu.shed_relief.load());
+    let levels = reliefs.map(|relief| decoder.node.shed_level.min(LEVEL_MAX.saturating_sub(relief as u8)));
+    let contents = Contents::of(levels.enumerate().map(|(cpu, level)| entry!(cpu: cpu => shed_level: level)));
+    Ok(contents.with_capacity(decoder.maps.counters.cpus().count()))
 }
 
 /// Decodes the limits that are not refilled yet. The others are as good as unused.

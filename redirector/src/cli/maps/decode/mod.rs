@@ -22,7 +22,7 @@ use aya::maps::MapData;
 use redirector_base::clock::{now, timespec};
 use redirector_config::Prefix;
 use redirector_dataplane::bpf::batch::read_array;
-use redirector_dataplane::maps::Maps;
+use redirector_dataplane::maps::{Globals, Maps};
 use redirector_dataplane::program::load;
 use redirector_ebpf::atomic::SharedU64;
 use redirector_ebpf::tables::LocalNode;
@@ -93,6 +93,12 @@ impl<'a> Contents<'a> {
         entries.sort_by_cached_key(Entry::key_text);
         Self::of(entries)
     }
+
+    /// Returns the same, for a map with room for this many entries.
+    fn with_capacity(mut self, capacity: usize) -> Self {
+        self.fill.capacity = Some(capacity);
+        self
+    }
 }
 
 impl Decoder {
@@ -107,6 +113,10 @@ impl Decoder {
         MapData::from_pin(&path).with_context(|| format!("cannot open {}", path.display()))
     }
 
+    fn globals(&self) -> Result<Globals> {
+        Ok(Globals::open(&self.directory)?)
+    }
+
     /// Describes a ring buffer. Reading its records would take them from the agent or from `trace`.
     pub(super) fn ring(&self, name: &str) -> Result<Contents<'_>> {
         let ring = self.pin(name)?;
@@ -116,13 +126,12 @@ impl Decoder {
         Ok(Contents { fill: Fill { used: is_empty.then_some(0), ..Fill::default() }, ..Contents::of([entry]) })
     }
 
-    /// Returns the values of an array that are not all zero, with their indices. The array must not be per CPU.
+    /// Returns the [used](in_use) values of an array that has its own pin. It must not be per CPU.
     fn array<V: Pod + Default + PartialEq>(&self, name: &'static str) -> Result<Vec<(u32, V)>> {
         let map = self.pin(name)?;
         let info = map.info()?;
         ensure!(info.value_size() as usize == size_of::<V>(), "map {name} is of another version of this program");
-        let values = read_array(&map, info.max_entries(), name)?;
-        Ok((0..).zip(values).filter(|(_, value)| *value != V::default()).collect())
+        Ok(in_use(read_array(&map, info.max_entries(), name)?))
     }
 
     /// Decodes the values of an array. If the scope collapses runs, all equal values become one entry, adjacent or not,
@@ -150,6 +159,11 @@ impl Decoder {
         });
         Contents::new(entries.len(), entries)
     }
+}
+
+/// Returns the values that are not all zero, with their indices.
+fn in_use<V: Default + PartialEq>(values: impl IntoIterator<Item = V>) -> Vec<(u32, V)> {
+    (0..).zip(values).filter(|(_, value)| *value != V::default()).collect()
 }
 
 /// Formats the first ranges of ascending indices: `0-3,7,9,…`.

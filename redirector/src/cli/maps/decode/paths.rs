@@ -12,15 +12,16 @@ use redirector_tables::address::ip;
 use redirector_tables::paths::PathTables as _;
 use redirector_types::node::NodeId;
 
-use super::{Contents, Decoder, age_us, nonzero};
+use super::{Contents, Decoder, age_us, in_use, nonzero};
 use crate::api::view::names::{Names, mode};
 use crate::cli::maps::backend::far_end;
 use crate::cli::maps::entry::{Entry, Field, entry};
 
 pub(in crate::cli::maps) fn to_backends(decoder: &Decoder) -> Result<Contents<'_>> {
     let names = &decoder.names;
-    let paths = decoder.array::<Path>("PATHS")?.into_iter();
-    Ok(Contents::sorted(paths.map(|(id, row)| path(names, Field::new("path", names.path(id as u16)), &row).at(id))))
+    let paths = in_use(decoder.maps.paths.iter()).into_iter();
+    let entries = paths.map(|(id, row)| path(names, Field::new("path", names.path(id as u16)), &row).at(id));
+    Ok(Contents::sorted(entries).with_capacity(decoder.maps.paths.size() as usize))
 }
 
 pub(in crate::cli::maps) fn to_peers(decoder: &Decoder) -> Result<Contents<'_>> {
@@ -42,11 +43,11 @@ fn path(names: &Names, key: Field, path: &Path) -> Entry {
 }
 
 pub(in crate::cli::maps) fn alive(Decoder { maps, names, .. }: &Decoder) -> Result<Contents<'_>> {
-    let words = maps.alive_paths()?;
-    Ok(Contents::sorted(names.registry.of(kind::PATH).into_iter().map(|(id, name)| {
-        let state = words.get(id as usize).copied();
-        entry!(path: name => alive: state == Some(word::ON), carrier: state != Some(word::UNPLUGGED)).at(id)
-    })))
+    let contents = Contents::sorted(names.registry.of(kind::PATH).into_iter().map(|(id, name)| {
+        let state = maps.path_alive.get(id);
+        entry!(path: name => alive: state == word::ON, carrier: state != word::UNPLUGGED).at(id)
+    }));
+    Ok(contents.with_capacity(maps.path_alive.size() as usize))
 }
 
 /// Returns the tracked paths with their positions in the list.

@@ -9,12 +9,12 @@ use redirector_ebpf::flow_hash::DestinationHash;
 use redirector_ebpf::packet::{Address, Tuple};
 use redirector_ebpf::tables::held_vip::HeldVip;
 use redirector_ebpf::tables::service::{CANARY_CLIENTS, SNAT_BACKENDS, option};
-use redirector_ebpf::tables::service_cache::{ServiceCacheSet, reply_filter_bit, vip_filter_bit};
+use redirector_ebpf::tables::service_cache::{reply_filter_bit, vip_filter_bit};
 use redirector_ebpf::tables::{Service, ServiceKey};
 use redirector_tables::address::{address, ip};
 use redirector_types::node::NodeId;
 
-use super::{Contents, Decoder, Fill, entries_of};
+use super::{Contents, Decoder, entries_of, in_use};
 use crate::api::view::names::{echo, priority_name, protocol, unmatched};
 use crate::api::view::{Ports, client_prefixes, join_ports, port_range, ranges, vips_in_maps};
 use crate::cli::endpoint::Endpoint;
@@ -84,16 +84,13 @@ fn by_key(decoder: &Decoder, services: impl Iterator<Item = (ServiceKey, u32, Se
 }
 
 pub(in crate::cli::maps) fn cache(decoder: &Decoder) -> Result<Contents<'_>> {
-    let sets = decoder.maps.service_cache()?;
+    let sets = decoder.maps.service_cache();
     let ways = sets.iter().flat_map(|set| set.ways);
     let cached = ways.clone().filter(|way| way.key != 0).map(|way| {
         let vip = ip(&way.vip, way.is_v6()).into();
         (Listener { vip, protocol: (way.key >> 16) as u8, service: way.service }, way.ports.into())
     });
-    let contents = listeners(decoder, cached.collect());
-    let inner_bytes = sets.len() * size_of::<ServiceCacheSet>();
-    let fill = Fill { used: contents.fill.used, capacity: Some(ways.count()), inner_bytes };
-    Ok(Contents { fill, ..contents })
+    Ok(listeners(decoder, cached.collect()).with_capacity(ways.count()))
 }
 
 fn listeners(decoder: &Decoder, mut listeners: Vec<(Listener, Ports)>) -> Contents<'_> {
@@ -152,7 +149,7 @@ pub(in crate::cli::maps) fn filter(decoder: &Decoder) -> Result<Contents<'_>> {
         }
     }
 
-    Ok(Contents::of(decoder.array::<u64>("VIP_FILTER")?.into_iter().map(|(index, word)| {
+    Ok(Contents::of(in_use(decoder.maps.vip_filter.iter()).into_iter().map(|(index, word)| {
         entry!(word: index => bits_set: word.count_ones(), addresses: addresses.get(&index)).at(index)
     })))
 }

@@ -17,9 +17,8 @@ use redirector_ebpf::pipeline::admission;
 use redirector_ebpf::reason::Reason;
 use redirector_ebpf::tables::client_sequence::{SEQUENCE_CELLS, SequenceCell};
 use redirector_ebpf::tables::eviction::Victim;
-use redirector_ebpf::tables::flow::{FlowEntry, FlowRecord, SharedRecord, WAYS};
+use redirector_ebpf::tables::flow::{FlowEntry, FlowLayout, FlowRecord, Search, SharedRecord, WAYS};
 use redirector_ebpf::tables::flow_event::FlowEvent;
-use redirector_ebpf::tables::flow_layout::{FlowLayout, SharedLayout};
 use redirector_ebpf::tables::fragment::{FRAGMENT_SETS, FragmentSet};
 use redirector_ebpf::tables::liveness::{HeartbeatConfig, LINKS, LinkRx, LinkTx, LocalStatus};
 use redirector_ebpf::tables::load::{BackendLoad, PoolClocks};
@@ -179,7 +178,7 @@ impl MemoryTables {
 
     /// Returns all non-empty entries of a family's flow table, with their positions.
     pub fn entries(&self, v6: bool) -> Vec<(u32, u64)> {
-        let buckets = (0..self.flows.layout(v6).newest().end()).map_while(|index| self.flows.shared_bucket(v6, index));
+        let buckets = (0..).map_while(|index| self.flows.shared_bucket(v6, index));
         let entries = buckets.flat_map(|bucket| &bucket.entries);
         entries.enumerate().map(|(at, word)| (at as u32, word.load())).filter(|(_, entry)| *entry != 0).collect()
     }
@@ -339,9 +338,8 @@ impl Tables for MemoryTables {
         self.flows.layout(v6)
     }
 
-    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> u32 {
-        SharedLayout::search(|| Some(self.flows.shared_layout(v6)), flow_bits, |index| self.bucket(v6, index))
-            .unwrap_or(u32::MAX)
+    fn search_flow_table(&self, v6: bool, flow_bits: u64) -> Search {
+        self.flow_layout(v6).search(flow_bits, |index| self.bucket(v6, index)).unwrap_or(Search::FAILED)
     }
 
     fn choose_victim(&self, v6: bool, index: u32, service: u16) -> Victim {
@@ -415,7 +413,7 @@ impl Tables for MemoryTables {
     }
 
     fn try_acquire(&self, service: u16, limit: RateLimit, rate: u32) -> bool {
-        admission::try_acquire(self.rate_limit(service, limit), rate, self.now.get())
+        admission::try_acquire(self.rate_limit(service, limit), rate, admission::clock_of(service, self.now.get()))
     }
 
     fn try_acquire_for_source(&self, service: u16, prefix: u64) -> bool {

@@ -1,6 +1,7 @@
 //! The stages that the BPF program runs as subprograms or tail calls. On the host, they are ordinary calls.
 
 use redirector_ebpf::packet::{Frame, Packet};
+use redirector_ebpf::pipeline::fast_path::{Arrival, Framing};
 use redirector_ebpf::pipeline::flow::BucketKind;
 use redirector_ebpf::pipeline::owner::NodeList;
 use redirector_ebpf::pipeline::route::Hop;
@@ -11,6 +12,7 @@ use redirector_ebpf::pipeline::{
 };
 use redirector_ebpf::reason::Verdict;
 use redirector_ebpf::tables::eviction::Evictable;
+use redirector_ebpf::tables::flow::FlowEntry;
 use redirector_ebpf::tables::passive_check::{SampleKey, SampleTarget};
 use redirector_ebpf::tables::{ForwardedBy, Service, Tables as _, XdpInterface};
 
@@ -91,6 +93,28 @@ impl Subprograms for MemoryTables {
 
     fn snat<F: Frame>(&self, frame: &mut F, context: &mut PacketContext) -> Verdict {
         snat::run(frame, self, context)
+    }
+
+    fn open_flow<F: Frame>(&self, frame: &mut F, arrival: Arrival<'_>) -> Option<Verdict> {
+        fast_path::tracking::open_flow(frame, self, arrival)
+    }
+
+    fn continue_flow<F: Frame>(
+        &self,
+        frame: &mut F,
+        arrival: Arrival<'_>,
+        index: u32,
+        entry: FlowEntry,
+    ) -> Option<Verdict> {
+        fast_path::tracking::continue_flow(frame, self, arrival, index, entry)
+    }
+
+    fn leased_request<F: Frame>(&self, frame: &mut F, arrival: Arrival<'_>) -> Option<Verdict> {
+        fast_path::snat::leased_request(frame, self, arrival)
+    }
+
+    fn leased_reply<F: Frame>(&self, frame: &mut F, framing: Framing) -> Option<Verdict> {
+        fast_path::snat::leased_reply(frame, self, framing)
     }
 
     fn snat_request<F: Frame>(&self, frame: &mut F, service: &Service) -> Option<Verdict> {

@@ -10,7 +10,6 @@ use std::thread::park_timeout;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
 use redirector_base::clock::{TimeExt as _, sleep_until};
 use redirector_base::net::packet_socket::PacketSocket;
@@ -18,7 +17,7 @@ use redirector_base::net::reserved_port::ReservedPorts;
 use redirector_base::netlink::loopback::LOOPBACK;
 use redirector_base::worker::{StopFlag, Worker};
 use redirector_config::L4CheckTiming;
-use redirector_dataplane::maps;
+use redirector_dataplane::maps::{Globals, Table};
 use redirector_ebpf::tables::path::RESOLVED;
 use redirector_node::path_health::host_check::{HostCheck, HostResults, OwnLoss, ResponseKind};
 use redirector_node::path_health::l4_plan::{L4Plan, is_neighbour, own_address, replace_checks};
@@ -121,7 +120,7 @@ impl Running {
             shared: shared.clone(),
             secret,
             _ports: ports,
-            neighbours: maps::open_array(directory, "NEIGHBOURS")?,
+            neighbours: Globals::open(directory)?.neighbours(),
             responses: responses::sockets(secret.ports(), RESPONSE_MAX as u32).context(CANNOT_START)?.into(),
             sockets: Sockets::default(),
             own_host: OwnHost::default(),
@@ -140,7 +139,7 @@ struct CheckThread {
     shared: Arc<Shared>,
     secret: Secret,
     _ports: ReservedPorts,
-    neighbours: Array<MapData, u64>,
+    neighbours: Table<u64>,
     responses: Arc<[Socket; 2]>,
     sockets: Sockets,
     own_host: OwnHost,
@@ -351,8 +350,7 @@ impl CheckThread {
             let mut next_hop = None;
             for _ in 0..HOST_CHECKS_MAX {
                 let Some(due_check) = host.state.next(now, own_loss) else { break };
-                let word =
-                    *next_hop.get_or_insert_with(|| self.neighbours.get(&host.checks.path.neighbour, 0).unwrap_or(0));
+                let word = *next_hop.get_or_insert_with(|| self.neighbours.get(host.checks.path.neighbour));
                 host.mac = mac_bytes(word);
                 // An unresolved next hop gets no frame. Then the check fails, since clients' packets would be lost, too.
                 if word & RESOLVED == 0 && !host.is_local() {

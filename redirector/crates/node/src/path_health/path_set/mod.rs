@@ -359,16 +359,11 @@ impl<P: SharedProbe, M: PathTables> PathChecks for PathSet<P, M> {
         now: Time,
     ) -> Vec<(&'a BackendName, u64)> {
         let mut own_counts = Vec::new();
-        if self.passive.nat_paths.is_empty() {
-            return own_counts;
-        }
-        // Without new counts, no further flow counts as unanswered.
-        let Ok(counts) = self.maps.reply_counts() else { return own_counts };
         for id in &self.passive.nat_paths {
             if let Some(path) = self.paths.get_mut(id)
                 && let Some(backend) = catalog.backends.get(&path.backend)
-                && let Some(&own) = counts.get(usize::from(path.backend.0))
             {
+                let own = self.maps.reply_count(path.backend.0);
                 path.passive.replies.count(own, peers.nat_replies(&backend.name), counted_until, now);
                 own_counts.push((&backend.name, own));
             }

@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
-use aya::maps::{Array, MapData};
 use parking_lot::Mutex;
 use redirector_base::net::packet::{IpPacket, port};
 use redirector_base::net::packet_socket::PacketSocket;
 use redirector_base::net::socket::register;
+use redirector_dataplane::maps::Table;
 use redirector_ebpf::packet::protocol;
 use socket2::Socket;
 use tokio::io::unix::AsyncFd;
@@ -35,14 +35,14 @@ pub(super) struct Route {
 pub(super) struct Forwarder {
     /// The interface of the namespace.
     interface: AsyncFd<File>,
-    neighbours: Array<MapData, u64>,
+    neighbours: Table<u64>,
     /// Routes by the port of this node.
     pub(super) routes: Mutex<HashMap<u16, Route>>,
 }
 
 impl Forwarder {
     /// Creates a forwarder without routes. It must be called within a tokio runtime.
-    pub(super) fn new(interface: File, neighbours: Array<MapData, u64>) -> io::Result<Self> {
+    pub(super) fn new(interface: File, neighbours: Table<u64>) -> io::Result<Self> {
         let interface = register(interface)?;
         Ok(Self { interface, neighbours, routes: Mutex::default() })
     }

@@ -30,7 +30,7 @@ use redirector_base::net::reserved_port::mute;
 use redirector_base::net::socket::register;
 use redirector_base::netlink;
 use redirector_config::ProbeKind;
-use redirector_dataplane::maps;
+use redirector_dataplane::maps::Globals;
 use redirector_tables::desired::checks::{CHECK_TTL, VipPath};
 use redirector_tables::error::MapsError;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -89,7 +89,7 @@ impl VipProber {
     pub(super) fn start(directory: &FilePath, runtime: &Runtime) -> Result<Self, StartError> {
         let (namespace, interface) = Namespace::create()?;
         let _context = runtime.enter();
-        let neighbours = maps::open_array(directory, "NEIGHBOURS")?;
+        let neighbours = Globals::open(directory)?.neighbours();
         let forwarder = Forwarder::new(interface, neighbours).map_err(StartError::Socket)?;
         let shared = Arc::new(Shared { namespace, forwarder });
         for socket in responses::sockets(PORTS, u32::MAX).map_err(StartError::Socket)? {
