@@ -42,17 +42,6 @@ fn set_scheduler(policy: i32, priority: i32) -> io::Result<()> {
     crate::checked(unsafe { libc::sched_setscheduler(0, policy, &raw const parameters) }).map(drop)
 }
 
-/// Returns how often the scheduler has preempted this thread.
-pub fn involuntary_switches() -> i64 {
-    // SAFETY: all bytes zero is a valid `rusage`, and the call writes only that.
-    let usage = unsafe {
-        let mut usage: libc::rusage = std::mem::zeroed();
-        libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage);
-        usage
-    };
-    usage.ru_nivcsw
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
