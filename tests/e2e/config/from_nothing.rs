@@ -50,14 +50,14 @@ fn site_is_built_by_add_and_can_lose_its_last_backend() -> Result<()> {
     run(&add_backend)?;
     wait_until("the service is served again", is_served)?;
     idle.ensure_on(&["b1"])?;
-    tables_are_created_when_a_service_needs_them(&cluster)
+    tables_are_ready_for_further_services(&cluster)
 }
 
-fn tables_are_created_when_a_service_needs_them(cluster: &Cluster) -> Result<()> {
+fn tables_are_ready_for_further_services(cluster: &Cluster) -> Result<()> {
     let flows = cluster.maps("n1")?.flows;
-    ensure!(flows.capacity() == (65_536, 0) && flows.port_table_size() == (0, 0), "{:?}", flows.capacity());
+    ensure!(flows.capacity() == (1 << 20, 65_536), "the flow tables have the sizes {:?}", flows.capacity());
+    ensure!(flows.port_table_size() == (0, 0), "there is a table of ports without source NAT");
 
     cluster.apply_by_force()?;
-    ensure!(flows.capacity() == (65_536, 65_536), "{:?}", flows.capacity());
     ensure_new_connections_reach(cluster, &["b1"])
 }
