@@ -163,8 +163,8 @@ impl Registry {
         Ok(id)
     }
 
-    /// Returns an id that was not used recently: the one after the greatest, or else the lowest free one. Ids stay among
-    /// those that each CPU counts for itself, as long as one of them is free.
+    /// Returns an id that was not used recently: the one after the greatest, or else the lowest free one. Ids go beyond
+    /// those that each CPU counts for itself only when all of these are in use.
     fn assign_new(&mut self, kind: u32, name: &str, size: u32) -> Result<u32, IdsExhausted> {
         let size = self.loaded_sizes.get(&kind).map_or(size, |loaded| size.min(*loaded));
         let used = |id: &u32| self.names.contains_key(&(kind, *id));
@@ -176,7 +176,7 @@ impl Registry {
         };
         let is_dense = || self.names.range((kind, 0)..(kind, preferred)).count() + 1 >= preferred as usize;
         let id = match greatest + 1 {
-            next if next < preferred || next < size && is_dense() => next,
+            next if next < size && (next != preferred || is_dense()) => next,
             _ => (1..size).find(|id| !used(id)).ok_or_else(|| IdsExhausted {
                 kind,
                 name: name.to_owned(),
